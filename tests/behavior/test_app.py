@@ -1,0 +1,77 @@
+"""The fixture runs tests, handlers and callbacks where an application would run them."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from typing import Any
+
+import trio
+
+import microos
+from tests.behavior.app import App
+
+
+def running_under() -> str:
+    if threading.current_thread().name.startswith("microos"):
+        return "the node's thread"
+    if trio.lowlevel.in_trio_run():
+        return "trio"
+    try:
+        return type(asyncio.get_running_loop()).__module__.partition(".")[0]
+    except RuntimeError:
+        return "threads"
+
+
+async def test_application_code_runs_in_its_front_end(app: App) -> None:
+    probe = microos.Service("probe")
+    seen = {"test": running_under()}
+
+    def record(place: str) -> int:
+        seen[place] = running_under()
+        return 0
+
+    @probe.rpc
+    async def unary() -> int:
+        return record("handler")
+
+    @probe.rpc
+    async def stream(items: AsyncIterator[int]) -> AsyncIterator[int]:
+        async for _ in items:
+            yield record("stream handler")
+
+    @probe.on("ping")
+    async def subscriber(value: int) -> None:
+        record("subscriber")
+
+    @probe.on("ping", durable=True)
+    async def consumer(value: int) -> None:
+        record("consumer")
+
+    @probe.check
+    async def check() -> None:
+        record("check")
+
+    @probe.leader_task
+    async def leader_task() -> None:
+        record("leader task")
+
+    @microos.middleware("call")
+    async def middleware(call: Any, proceed: Any) -> Any:
+        record("middleware")
+        return await proceed(call)
+
+    async def items() -> AsyncIterator[int]:
+        yield record("request stream")
+
+    await app.open(probe)
+    node = await app.open(middleware=[middleware])
+    await app.gather(lambda: node.call(unary))
+    assert [item async for item in node.call(stream, items())] == [0]
+    await node.event.topic("ping", int).publish(1)
+    await node.kv.bucket("counts", int).update("a", lambda _: record("update"), initial=0)
+    await app.eventually(lambda: len(seen) == 10)
+
+    assert seen == dict.fromkeys(seen, app.front_end)
+    assert (node.statistics().role == "client") == (app.role == "client")
