@@ -61,7 +61,7 @@ def create(url: str) -> FastAPI:
         "shop",
         client_id="shop",
         client_secret=secret,
-        server_metadata_url=f"{url}/microos/.well-known/oauth-authorization-server",
+        server_metadata_url=f"{url}/microos/.well-known/openid-configuration",
         client_kwargs={"scope": "stock:write", "code_challenge_method": "S256"},
     )
 

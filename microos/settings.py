@@ -76,6 +76,7 @@ _Memory = Annotated[int, Meta(ge=limits.MIB, le=1 << 40)]
 _Weight = Annotated[int, Meta(ge=1, le=limits.RING_WEIGHT_MAX)]
 _EntrySize = Annotated[int, Meta(ge=limits.COMMAND_MAX, le=1024 * limits.MIB)]
 _Url = Annotated[str, Meta(pattern="^(https?://.+)?$")]
+_Issuer = Annotated[str, Meta(pattern="^(https?://[^?#]+)?$")]
 _Secret = Annotated[str | None, SECRET]
 _Password = Annotated[str, SECRET]
 _Backend = Annotated[str, SECRET, Meta(pattern="^(rediss?://.+)?$")]
@@ -301,9 +302,10 @@ class AuthSettings(Section, frozen=True, kw_only=True):
     lifetime: _Lifetime = 900.0
     """Lifetime of an access token [s]. At most one hour."""
 
-    issuer: str = ""
-    """The public URL of this cluster, such as `https://login.example.com`, if other programs check
-    its tokens. Set the same one on all nodes."""
+    issuer: _Issuer = ""
+    """The public URL of the OAuth server, such as `https://login.example.com`, including the path
+    it is mounted at. Required behind a proxy or load balancer; set the same one on all nodes and
+    clients. Empty: the URL at which each request arrives."""
 
 
 class RingSettings(Section, frozen=True, kw_only=True):

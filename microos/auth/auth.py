@@ -324,6 +324,7 @@ class Auth(Handle):
         audience: Collection[str] = (),
         lifetime: float | None = None,
         address: str | None = None,
+        issuer: str = "",
     ) -> Token:
         """Return a token for an account that proves itself with its secret.
 
@@ -332,6 +333,8 @@ class Auth(Handle):
             audience: The services that may get the token. Default: all.
             lifetime: From one second to one hour [s]. Default: `auth.lifetime`.
             address: As for `authenticate`.
+            issuer: The URL of the authorization server that returns the token, for its `iss`
+                claim. Default: `issuer()`. Every node accepts the token in either case.
 
         Raises:
             TypeError, ValueError: An argument is not valid.
@@ -346,7 +349,9 @@ class Auth(Handle):
         if lifetime is not None and not lifetime >= 1.0:
             raise ValueError(f"lifetime must be at least 1 s, found {lifetime!r}")
         account = await self.authenticate(name, secret, address=address)
-        return await self._issuer.issue(account, scopes, audience=audience, lifetime=lifetime)
+        return await self._issuer.issue(
+            account, scopes, audience=audience, lifetime=lifetime, issuer=issuer
+        )
 
     async def authenticate(self, name: str, secret: str, *, address: str | None = None) -> Account:
         """Return the account if the secret is right. A wrong name takes as long as a wrong secret.
@@ -599,9 +604,19 @@ class Auth(Handle):
         return code
 
     async def exchange(
-        self, client: str, code: str, *, redirect: str, verifier: str, timeout: float = TIMEOUT
+        self,
+        client: str,
+        code: str,
+        *,
+        redirect: str,
+        verifier: str,
+        issuer: str = "",
+        timeout: float = TIMEOUT,
     ) -> Token:
         """Return the tokens for a code. It works once; a second use ends the login.
+
+        Args:
+            issuer: As for `issue`.
 
         Raises:
             UnauthorizedError: The code is not valid for this program (`invalid_grant`).
@@ -620,10 +635,15 @@ class Auth(Handle):
             login,
             tokens.digest(refresh),
         )
-        return await self._granted(command, refresh, timeout)
+        return await self._granted(command, refresh, issuer, timeout)
 
-    async def refresh(self, client: str, token: str, *, timeout: float = TIMEOUT) -> Token:
+    async def refresh(
+        self, client: str, token: str, *, issuer: str = "", timeout: float = TIMEOUT
+    ) -> Token:
         """Return new tokens for a refresh token. It works once; a second use ends the login.
+
+        Args:
+            issuer: As for `issue`.
 
         Raises:
             UnauthorizedError: The token is not valid for this program (`invalid_grant`).
@@ -636,7 +656,7 @@ class Auth(Handle):
         command = Refresh(
             self._log.about(client), client, login, tokens.digest(token), tokens.digest(refresh)
         )
-        return await self._granted(command, refresh, timeout)
+        return await self._granted(command, refresh, issuer, timeout)
 
     async def _expect(self, is_known: Callable[[], bool], what: str) -> None:
         """Refuse an unknown code or refresh token without a command.
@@ -661,13 +681,17 @@ class Auth(Handle):
             f"the {what} is unknown or expired; log in again", reason="invalid_grant"
         )
 
-    async def _granted(self, command: Exchange | Refresh, refresh: str, timeout: float) -> Token:
+    async def _granted(
+        self, command: Exchange | Refresh, refresh: str, issuer: str, timeout: float
+    ) -> Token:
         answer = await self._log.submit(command, timeout)
         assert isinstance(answer, Granted)
         login = answer.login
         account = self.account(login.account)
         scopes = [scope for scope in login.scopes if scope in account.scopes]
-        token = await self._issuer.issue(account, scopes, client=login.client, login=login.id)
+        token = await self._issuer.issue(
+            account, scopes, client=login.client, login=login.id, issuer=issuer
+        )
         return msgspec.structs.replace(token, refresh_token=refresh)
 
     # Rules.

@@ -95,6 +95,7 @@ class Issuer:
         login: str = "",
         audience: Collection[str] = (),
         lifetime: float | None = None,
+        issuer: str = "",
     ) -> Token:
         """Return a token for an account that has been authenticated.
 
@@ -104,6 +105,7 @@ class Issuer:
             login: The id of this login.
             audience: The services that may get the token. Default: all.
             lifetime: [s]. Default: `auth.lifetime`.
+            issuer: The `iss` claim. Default: the cluster's name.
 
         Raises:
             UnauthorizedError: The account does not have a scope (`invalid_scope`), or was changed
@@ -141,6 +143,7 @@ class Issuer:
             login=login,
             audience=audience,
             lifetime=lifetime,
+            issuer=issuer,
         )
         return Token(text, int(lifetime), tuple(allowed))
 

@@ -1,10 +1,14 @@
 """Access tokens: signed texts that every node can check by itself (RFC 9068).
 
     header   {"alg": "Ed25519", "typ": "at+jwt", "kid": …}
-    claims   iss sub client_id scope aud iat exp jti, and of microos: sid rev meta
+    claims   iss sub client_id scope aud iat exp jti, and of microos: sid rev meta cluster
 
 `sid` is the login, `rev` the revision of the log at which the token was issued. An account knows
 the revision from which its tokens are valid, so a changed password ends them without a list.
+
+A token issued over HTTP has the authorization server's URL as `iss` (RFC 9068, §2.2). Unless
+`auth.issuer` is set, that URL differs from node to node, so the token also names its `cluster`, and
+nodes verify that claim instead.
 
 This is the only module that imports joserfc.
 """
@@ -45,6 +49,7 @@ class _Claims(msgspec.Struct, frozen=True):
     sid: str = ""
     rev: int = 0
     meta: dict[str, str] = {}
+    cluster: str = ""
 
 
 class UnknownKeyError(UnauthorizedError):
@@ -151,23 +156,26 @@ class Tokens:
         login: str = "",
         audience: Collection[str] = (),
         lifetime: float,
+        issuer: str = "",
     ) -> str:
-        """Return a new token."""
+        """Return a new token. Its `iss` claim is `issuer`, or by default the cluster's name."""
         if self._private[0] != key.id:
             jwk = _jwk(key.public, keyring.open_value(key.sealed))
             self._private = (key.id, jose().jwk.OKPKey.import_key(jwk))
-        now = int(self._wall())
+        now, cluster = int(self._wall()), self._issuer()
         claims: dict[str, Any] = {
-            "iss": self._issuer(),
+            "iss": issuer or cluster,
             "sub": account.name,
             "client_id": client,
             "scope": " ".join(scopes),
-            "aud": list(audience) or self._issuer(),
+            "aud": list(audience) or cluster,
             "iat": now,
             "exp": now + int(min(lifetime, ACCESS_LIFETIME)),
             "jti": id,
             "rev": self._machine.revision,
         }
+        if claims["iss"] != cluster:
+            claims["cluster"] = cluster
         if login:
             claims["sid"] = login
         if account.metadata:
@@ -243,8 +251,8 @@ class Tokens:
 
     def _identity(self, claims: _Claims, token: str) -> Identity:
         machine, now, issuer = self._machine, self._wall(), self._issuer()
-        if claims.iss != issuer:
-            raise _void(f"it was issued by {claims.iss!r}, and this cluster is {issuer!r}")
+        if (origin := claims.cluster or claims.iss) != issuer:
+            raise _void(f"it was issued by {origin!r}, and this cluster is {issuer!r}")
         if claims.exp + LEEWAY <= now:
             raise _void("it has expired")
         if max(claims.iat, claims.nbf) - LEEWAY > now:

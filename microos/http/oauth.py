@@ -11,6 +11,7 @@
 | `/oauth/revoke` | ends a token, and its login (RFC 7009) |
 | `/oauth/jwks` | the public keys, for programs that check tokens themselves (RFC 7517) |
 | `/.well-known/oauth-authorization-server` | all of these, for clients (RFC 8414) |
+| `/.well-known/openid-configuration` | the same document, for a server mounted below a path |
 
 Every node answers, also for logins that have begun at another one. `node.auth` does the work.
 
@@ -60,7 +61,8 @@ PARAMETERS_MAX = 50
 
 COOKIE = "microos_login"
 
-WELL_KNOWN = "/.well-known/oauth-authorization-server"
+ENDPOINT = re.compile(r"/(oauth|\.well-known)/[^/]+$")
+"""The part of a request's URL that follows the server's own URL."""
 
 KEY = re.compile(r"[A-Za-z0-9_-]{43}")
 """32 bytes in base64: a challenge of PKCE, or a cookie."""
@@ -147,13 +149,17 @@ class AuthorizationServer:
 
     def __init__(self, find: Callable[[], Any]) -> None:
         self._find = find
+        metadata = ("GET", partial(self._answer, self._metadata))
         self.paths: dict[str, tuple[str, Callable[[Request], Answer]]] = {
             "/oauth/authorize": ("GET POST", self._authorize),
             "/oauth/token": ("POST", partial(self._answer, self._token)),
             "/oauth/introspect": ("POST", partial(self._answer, self._introspect)),
             "/oauth/revoke": ("POST", partial(self._answer, self._revoke)),
             "/oauth/jwks": ("GET", partial(self._answer, self._keys)),
-            WELL_KNOWN: ("GET", partial(self._answer, self._metadata)),
+            "/.well-known/oauth-authorization-server": metadata,
+            # For an issuer with a path, RFC 8414 puts the document at the root of the host, which
+            # a mounted application cannot serve. Its §5 lets clients fall back to this location.
+            "/.well-known/openid-configuration": metadata,
         }
         """The allowed methods of each path, and the function that answers."""
 
@@ -166,23 +172,33 @@ class AuthorizationServer:
         except (MicroosError, RuntimeError, ImportError) as error:
             return _failure(error)
 
+    def _issuer(self, request: Request) -> str:
+        """Return the server's URL: `auth.issuer` if it is set, otherwise the one the client used.
+
+        Clients reject metadata whose issuer is not the URL they fetched it from (RFC 8414, §3.3).
+        """
+        name: str = self._find().auth.issuer()
+        return name if "://" in name else ENDPOINT.sub("", request.url)
+
     # For programs.
 
     def _token(self, request: Request, form: Mapping[str, str]) -> Any:
         auth, kind = self._find().auth, _required(form, "grant_type")
+        issuer = self._issuer(request)
         if kind == "client_credentials":
             scopes = form["scope"].split() if "scope" in form else None
-            token = self._prove(request, form, partial(auth.issue, scopes=scopes))
+            token = self._prove(request, form, partial(auth.issue, scopes=scopes, issuer=issuer))
         elif kind == "authorization_code":
             token = auth.exchange(
                 self._client(request, form).name,
                 _required(form, "code"),
                 redirect=_required(form, "redirect_uri"),
                 verifier=_required(form, "code_verifier"),
+                issuer=issuer,
             )
         elif kind == "refresh_token":
             client = self._client(request, form)
-            token = auth.refresh(client.name, _required(form, "refresh_token"))
+            token = auth.refresh(client.name, _required(form, "refresh_token"), issuer=issuer)
         else:
             raise _refused("unsupported_grant_type", f"there is no grant type {kind!r}")
         answer = {
@@ -213,8 +229,8 @@ class AuthorizationServer:
         return self._find().auth.keys()
 
     def _metadata(self, request: Request, form: Mapping[str, str]) -> Any:
-        issuer = self._find().auth.issuer()
-        base = (issuer if "://" in issuer else request.url.removesuffix(WELL_KNOWN)).rstrip("/")
+        issuer = self._issuer(request)
+        base = issuer.rstrip("/")
         ways = ["client_secret_basic", "client_secret_post"]
         return {
             "issuer": issuer,
@@ -287,7 +303,7 @@ class AuthorizationServer:
         def back(**answer: str) -> Answer:
             if "state" in query:
                 answer["state"] = query["state"]
-            answer["iss"] = auth.issuer()
+            answer["iss"] = self._issuer(request)
             url = f"{redirect}{'&' if '?' in redirect else '?'}{urlencode(answer)}"
             return Answer(303, {**PAGE_HEADERS, "Location": quote(url, safe=URL_SIGNS)})
 

@@ -104,6 +104,7 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
     "unknown kid": ("unknown or expired key", lambda issuer: Issuer(seed=7).token()),
     "ID token": ("not an access token", lambda issuer: issuer.signed({"typ": "JWT"})),
     "other issuer": ("this cluster is", lambda issuer: issuer.signed(iss="shop:02")),
+    "other cluster": ("this cluster is", lambda issuer: issuer.signed(cluster="shop:02")),
     "other audience": ("for billing only", lambda issuer: issuer.token(audience=["billing"])),
     "not valid yet": ("not valid yet", lambda issuer: issuer.signed(nbf=NOW + 31)),
     "issued in the future": ("not valid yet", lambda issuer: issuer.signed(iat=NOW + 31)),

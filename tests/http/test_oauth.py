@@ -14,15 +14,19 @@ from urllib.parse import parse_qs, urlencode
 import pytest
 import requests
 from authlib.integrations.requests_client import OAuth2Session as AuthlibSession
+from authlib.integrations.starlette_client import OAuth
 from joserfc import jwk, jwt
 from oauthlib.oauth2 import BackendApplicationClient, InvalidGrantError
 from requests_oauthlib import OAuth2Session
+from starlette.applications import Starlette
 from starlette.requests import Request
+from starlette.routing import Mount
+from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
 from microos.auth.secrets import WRONG_MAX, WRONG_PAUSE
-from microos.auth.tokens import challenge_of
+from microos.auth.tokens import challenge_of, claims_of
 from microos.control.messages import SCOPES
 from microos.errors import OverloadedError
 from microos.http import application, oauth
@@ -147,7 +151,7 @@ def test_authlib_completes_all_flows(server: Server) -> None:
         urls["authorization_endpoint"], code_verifier=VERIFIER
     )
     found = log_in(url).headers["location"]
-    assert f"iss={urls['issuer']}".replace(":", "%3A") in found
+    assert urlencode({"iss": urls["issuer"]}) in found
     token = session.fetch_token(
         urls["token_endpoint"], authorization_response=found, state=state, code_verifier=VERIFIER
     )
@@ -191,6 +195,39 @@ def test_requests_oauthlib_completes_all_flows(
         assert repeat(client_id="page")["refresh_token"] != second["refresh_token"]
         with pytest.raises(InvalidGrantError, match="used before"):
             repeat(client_id="page")
+
+
+def test_each_node_is_an_issuer_whose_tokens_all_nodes_accept(server: Server) -> None:
+    for url in server.urls:
+        location = f"{url}/.well-known/oauth-authorization-server"
+        client = OAuth().register("shop", client_id="shop", server_metadata_url=location)
+        assert asyncio.run(client.load_server_metadata())["issuer"] == url
+
+    login = server.tokens(server.code(), index=1).json()
+    refresh = {"grant_type": "refresh_token", "refresh_token": login["refresh_token"]}
+    refreshed = server.post("token", {**refresh, "client_id": "page"}, 2).json()
+    billing = {"client_id": "billing", "client_secret": server.secrets["billing"]}
+    own = server.post("token", {**billing, "grant_type": "client_credentials"}, 0).json()
+
+    tokens = [response["access_token"] for response in (own, login, refreshed)]
+    assert [claims_of(token)["iss"] for token in tokens] == server.urls
+    assert all(server.is_active(token, index) for token in tokens for index in range(3))
+
+
+@pytest.mark.parametrize("configured", ["", "https://login.example/auth"])
+def test_the_issuer_of_a_mounted_server_is_its_public_url(configured: str) -> None:
+    settings = microos.Settings.local(secret=key_text(bytes(KEY_SIZE)), auth={"issuer": configured})
+    with blocking.open(settings=settings) as node:
+        secret = node.auth.create("billing")
+        client = TestClient(Starlette(routes=[Mount("/oauth", application.create(node))]))
+        metadata = client.get("/oauth/.well-known/openid-configuration").json()
+        form = {"grant_type": "client_credentials", "client_id": "billing", "client_secret": secret}
+        token = client.post("/oauth/oauth/token", data=form).json()["access_token"]
+
+        assert node.auth.verify(token).name == "billing"
+    issuer = configured or "http://testserver/oauth"
+    assert (metadata["issuer"], claims_of(token)["iss"]) == (issuer, issuer)
+    assert metadata["token_endpoint"] == f"{issuer}/oauth/token"
 
 
 def refusal(response: requests.Response) -> tuple[int, str]:
