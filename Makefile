@@ -1,8 +1,8 @@
-# All development commands. Every target creates its own .venv from python3.
+# All development commands. Each installs what it needs into .venv, at the versions in constraints.txt.
 #
 #   make demo [KEEP=1]                a cluster and a shop on loopback while nodes fail and join
-#   make test [FAST=1] [SCALE=n]      all tests but those below; FAST leaves out slow ones, SCALE runs more seeds
-#   make test JAVA=1                  the tests on Cassandra and OpenSearch, whose servers start slowly
+#   make test [FAST=1] [SCALE=n]      the tests that need only Python; FAST leaves out slow ones, SCALE runs more seeds
+#   make test-all [SCALE=n]           fetches the servers and runs the remaining tests
 #   make lint                         checks format, ruff, types and the layers
 #   make fix                          formats the code and applies ruff's fixes
 #   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulated worlds; SEED repeats one
@@ -10,17 +10,20 @@
 #   make chaos [SECONDS=n SEED=n]     five real nodes under faults; checks their histories
 #   make fuzz [MINUTES=n SEED=n]      random data for all decoders, cores and readers of files
 #   make bench                        the benchmarks in benchmarks/, one table each
+#   make chart                        measures only the README's speed chart, and redraws it
 #   make scale                        thousands of simulated nodes: traffic, delays, and a picture of them
 #   make criteria                     the acceptance criteria that recorded runs have proved
 #   make docs                         writes docs/settings.md, docs/cli.md and microos/blocking.pyi from the code
 #   make site                         the documentation as a web site, in build/site
+#   make upgrade-pins                 rewrites constraints.txt with the newest versions
 
-.PHONY: demo test lint fix sim chaos fuzz bench scale criteria docs site
+.PHONY: demo test test-all lint fix upgrade-pins sim chaos fuzz bench chart scale criteria docs site
 .DEFAULT_GOAL := test
 .DELETE_ON_ERROR:
 
 PYTHON ?= python3
 BIN := .venv/bin
+BASE := .venv/base
 READY := .venv/ready
 
 SEEDS ?= 100
@@ -31,31 +34,59 @@ JOBS ?= 3
 # Tests start hundreds of processes. Without bytecode files, each would compile all modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Older versions of pip cannot read [dependency-groups].
-$(READY): pyproject.toml
-	$(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade "pip>=25.1"
-	$(BIN)/python -m pip install --quiet --editable ".[cli]" --group dev
-	touch $@
+# Each target installs only what it needs. A stamp file in .venv records each installed part.
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 
-demo: $(READY)
+$(BASE): pyproject.toml constraints.txt
+	$(PYTHON) -m venv .venv
+	$(INSTALL) pip
+	$(INSTALL) --build-constraint constraints.txt --editable ".[cli,http]"
+	@touch $@
+
+$(READY): $(BASE)
+	$(INSTALL) --group test
+	@touch $@
+
+.venv/group-%: $(BASE)
+	$(INSTALL) --group $*
+	@touch $@
+
+demo: $(BASE)
 	$(BIN)/python examples/cluster.py $(if $(KEEP),--keep)
 
-test: $(READY)
-	$(BIN)/python -m pytest -n $(JOBS) --dist loadgroup --durations=20 -rs \
-		-m "$(if $(JAVA),java,not java$(if $(FAST), and not slow and not proc and not srv))" \
-		$(if $(SCALE),--scale $(SCALE))
+# The tests that `make test` leaves to `make test-all`.
+REST := srv or browser or system or matrix
+PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadgroup --durations=20 -rsfE \
+	$(if $(SCALE),--scale $(SCALE))
 
-lint: $(READY)
+test: $(READY)
+	$(PYTEST) -m "not ($(REST)$(if $(FAST), or slow or proc))"
+	@echo "Skipped: $(if $(FAST),slow tests (FAST=1); )tests that need servers, Java, a browser or root, and front ends other than an asyncio client. Run them with 'make test-all'."
+
+# The Java servers run separately, because starting them would starve the other tests of CPU.
+test-all: export REQUIRE_SERVERS := 1
+test-all: $(READY) .venv/group-test-all
+	tests/servers/fetch
+	$(PYTEST) -m "($(REST)) and not java"
+	$(PYTEST) -m "($(REST)) and java"
+
+# mypy also checks the tests, so it needs everything that they import.
+lint: $(READY) .venv/group-test-all .venv/group-format .venv/group-types
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/pyright tests/service/typed_calls.py
 	$(BIN)/python -m pytest -q tests/test_layout.py
 
-fix: $(READY)
+fix: .venv/group-format
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
+
+# One resolution covers all supported versions of Python. The header would record index URLs.
+upgrade-pins: .venv/group-pins
+	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --system-certs \
+		--no-header --no-annotate --output-file constraints.txt pyproject.toml --all-extras \
+		$(addprefix --group ,test test-all format types install pins site bench)
 
 sim: $(READY)
 	$(BIN)/python -m microos.sim $(if $(LAYER),--layer $(LAYER)) \
@@ -68,8 +99,11 @@ chaos: $(READY)
 fuzz: $(READY)
 	$(BIN)/python -m tests.fuzz $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
-bench: $(READY)
-	$(BIN)/python -m pip install --quiet --group bench
+chart: .venv/group-bench
+	tests/servers/fetch redis-server nats-server
+	$(BIN)/python benchmarks/client_vs_peers.py --save
+
+bench: $(READY) .venv/group-bench
 	@for script in benchmarks/[a-z]*.py; do \
 		echo "== $$script"; $(BIN)/python "$$script" || exit 1; \
 	done
@@ -80,9 +114,8 @@ scale: $(READY)
 criteria: $(READY)
 	@$(BIN)/python tests/criteria.py
 
-docs: $(READY)
+docs: $(READY) .venv/group-format
 	$(BIN)/python docs/generate.py
 
-site: $(READY)
-	$(BIN)/python -m pip install --quiet --group site
+site: $(READY) .venv/group-site
 	PYTHONPATH=docs $(BIN)/zensical build --strict

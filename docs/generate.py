@@ -60,7 +60,7 @@ COMMANDS = """\
 Generated from `microos/cli` by `make docs`. Do not edit.
 
 `microos-node` runs a node. `microos` queries and controls a running node; install it with
-`pip install "microos[cli]"`.
+`pip install '.[cli]'` in a checkout of the repository.
 
 Values and arguments are JSON, so a text needs double quotes: `'"book"'`. With `--text` they are
 taken as texts. Errors are printed to standard error. With `--json` a command prints one JSON value

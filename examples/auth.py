@@ -1,4 +1,4 @@
-"""Accounts: a service that asks for a token, and a caller that has one. Needs `microos[auth]`."""
+"""Accounts: a service that asks for a token, and a caller that has one. Needs the `auth` extra."""
 
 import asyncio
 from secrets import token_bytes

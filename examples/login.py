@@ -1,6 +1,6 @@
 """A web application whose users log in with an account of the cluster.
 
-    pip install 'microos[auth,http]' authlib fastapi httpx itsdangerous
+    pip install '.[auth,http]' authlib fastapi httpx itsdangerous
     python examples/login.py
 
 Open http://localhost:8000 and log in as `ann` with the password `correct horse`. The application

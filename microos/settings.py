@@ -845,12 +845,14 @@ def _faults_of_backend(url: str) -> Iterator[str]:
     from importlib.util import find_spec
     from urllib.parse import urlsplit
 
+    from microos.extras import missing_extra
+
     try:
         _ = urlsplit(url).port
     except ValueError:  # Its text may contain a part of the password.
         yield "event.backend: expected a URL such as redis://HOST:PORT/0, found a wrong port"
     if find_spec("redis") is None:
-        yield "event.backend: Redis needs an extra package; run pip install 'microos[redis]'"
+        yield missing_extra("event.backend: Redis", "redis")
 
 
 def _faults_of_bind(settings: Settings) -> Iterator[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
+from importlib.util import find_spec
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -16,6 +17,9 @@ from tests.servers.databases import DATABASES, running
 from tests.servers.programs import extend_path
 
 extend_path()
+
+# Only `make test-all` installs Playwright, without which the browser tests cannot be imported.
+collect_ignore = [] if find_spec("playwright") else ["console"]
 
 # Every run uses the same examples; `--hypothesis-profile=explore` generates new ones. There are no
 # deadlines, so that no test fails on a slow machine.

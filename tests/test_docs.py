@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 import importlib
 import json
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from configparser import ConfigParser
 from pathlib import Path
 
-import kubernetes_validate
 import pytest
 import yaml
 
@@ -20,9 +19,25 @@ from microos._open import LEAVE_BOUND
 from microos.cli.node import parser
 from microos.metrics import process
 from microos.sim.cluster import Cluster, run_cluster
+from tests.servers.programs import program
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+
+
+def unformatted(path: Path) -> list[str]:
+    """Return a file's lines. For a stub, return its statements and its imports in sorted order."""
+    text = path.read_text(encoding="utf-8")
+    if path.suffix != ".pyi":
+        return text.splitlines()
+    imports: list[str] = []
+    statements: list[str] = []
+    for node in ast.parse(text).body:
+        if isinstance(node, ast.ImportFrom):
+            imports += (f"{node.module}.{alias.name}" for alias in node.names)
+        else:
+            statements += ast.unparse(node).splitlines()
+    return sorted(imports) + statements
 
 
 @pytest.mark.slow
@@ -30,6 +45,7 @@ def test_generated_docs_are_up_to_date(tmp_path: Path) -> None:
     code = (
         "import runpy, pathlib, sys\n"
         f"sys.path.insert(0, {str(ROOT / 'docs')!r})\n"
+        "import blocking_stub; blocking_stub._formatted = str\n"  # `make test` has no ruff.
         f"made = runpy.run_path({str(ROOT / 'docs' / 'generate.py')!r})\n"
         "for name, text in made['MADE'].items():\n"
         "    path = pathlib.Path(sys.argv[1], name)\n"
@@ -42,7 +58,7 @@ def test_generated_docs_are_up_to_date(tmp_path: Path) -> None:
     assert len(files) == 3
     for made in files:
         name = made.relative_to(tmp_path)
-        assert (ROOT / name).read_text() == made.read_text(), f"{name}: run `make docs`"
+        assert unformatted(ROOT / name) == unformatted(made), f"{name}: run `make docs`"
 
 
 def test_ratios_chart_matches_saved_results(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,7 +115,10 @@ def test_supervisors_start_nodes_with_valid_options_and_wait_until_they_stop() -
     assert pod["terminationGracePeriodSeconds"] > LEAVE_BOUND
 
 
+@pytest.mark.system
 def test_kubernetes_accepts_the_manifests() -> None:
+    import kubernetes_validate  # Only `make test-all` installs its 100 MB of schemas.
+
     manifests = [
         manifest
         for text in blocks("deployment.md", "yaml")
@@ -115,9 +134,7 @@ def test_kubernetes_accepts_the_manifests() -> None:
 
 @pytest.mark.srv
 def test_prometheus_accepts_the_alerts(tmp_path: Path) -> None:
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        pytest.skip("promtool is missing; run tests/servers/fetch")
+    promtool = program("promtool")
     (rules,) = [block for block in blocks("operations.md", "yaml") if "alert:" in block]
     (tmp_path / "rules.yaml").write_text(rules)
 

@@ -81,7 +81,7 @@ def test_a_new_node_accepts_calls_and_writes_at_once_and_a_stopped_one_refuses_t
 
 def test_a_node_that_could_not_open_is_not_the_current_one(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*arguments: object) -> None:
-        raise ImportError("install microos[otel]")
+        raise ImportError("install the otel extra")
 
     monkeypatch.setattr(export, "exporters_of", fail)
 

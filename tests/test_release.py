@@ -1,18 +1,24 @@
-"""The packages for PyPI contain all files, and can be installed."""
+"""The distributions are complete and installable, and the installation instructions work."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tarfile
+import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 import microos
+from microos.extras import REQUIREMENTS
 
 ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
 def run(*arguments: object, folder: Path) -> str:
@@ -53,3 +59,42 @@ def test_an_installed_package_has_all_files(tmp_path: Path) -> None:
     installed = tmp_path / "new" / "microos" / "__init__.py"
     assert run("-c", code, folder=tmp_path / "new") == f"{installed} {microos.__version__}\n"
     assert f"## {microos.__version__}\n" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+
+
+def test_nothing_tells_users_to_install_microos_by_name() -> None:
+    """microos is not on PyPI, so such a command would fail or install a stranger's package."""
+    by_name = re.compile(
+        r"\b(pipx?3? install|(uv|poetry|pdm) add|uv tool install)\s[^\n`#;]*?(?<![\w/.-])microos\b"
+        r"|(?<![\w/.-])microos\[[a-z{][\w,{}]*\]"
+    )
+    folders = ("benchmarks", "docs", "examples", "microos")
+    files = [*ROOT.glob("*.md"), *(path for name in folders for path in (ROOT / name).rglob("*"))]
+
+    found = [
+        f"{path.relative_to(ROOT)}: {match[0]}"
+        for path in files
+        if path.is_file() and path.suffix not in (".pyc", ".png")
+        for match in by_name.finditer(path.read_text(encoding="utf-8", errors="replace"))
+    ]
+
+    assert found == []
+
+
+def test_errors_recommend_the_requirements_that_each_extra_declares() -> None:
+    assert PROJECT["project"]["optional-dependencies"] == REQUIREMENTS
+
+
+def test_every_dependency_is_pinned_to_a_version_and_not_to_a_url() -> None:
+    lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
+    assert [line for line in lines if not re.fullmatch(r"[\w-]+==[\w.]+( ; [^/]+)?", line)] == []
+    pins = [line.partition(" ;")[0].split("==") for line in lines]
+    groups = [
+        PROJECT["project"]["dependencies"],
+        *PROJECT["project"]["optional-dependencies"].values(),
+        *PROJECT["dependency-groups"].values(),
+    ]
+
+    for wanted in (Requirement(line) for group in groups for line in group):
+        versions = [version for name, version in pins if name == canonicalize_name(wanted.name)]
+        assert versions, f"{wanted} is not pinned; run `make upgrade-pins`"
+        assert all(version in wanted.specifier for version in versions), wanted

@@ -28,6 +28,7 @@ from microos.auth.machine import ACCESS_LIFETIME, AuthMachine
 from microos.auth.messages import Account, SigningKey
 from microos.codec import DECODE_ERRORS
 from microos.errors import LimitError, UnauthorizedError
+from microos.extras import missing_extra
 from microos.keyring import Keyring
 
 ALGORITHM = "Ed25519"
@@ -66,7 +67,7 @@ def jose() -> Any:
         import joserfc.jwk
         import joserfc.jwt
     except ImportError as error:
-        raise ImportError("tokens need the extra: pip install 'microos[auth]'") from error
+        raise ImportError(missing_extra("token support", "auth")) from error
     return joserfc
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+from microos.extras import missing_extra
+
 OPTIONAL = ("click", "rich")
 
 
@@ -15,8 +17,6 @@ def main() -> None:
     except ImportError as error:
         if error.name not in OPTIONAL:
             raise
-        sys.stderr.write(
-            f'microos: the package {error.name} is not installed; run pip install "microos[cli]"\n'
-        )
+        sys.stderr.write(missing_extra("microos: this command", "cli") + "\n")
         sys.exit(2)
     sys.exit(commands.run(sys.argv[1:]))

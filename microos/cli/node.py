@@ -22,6 +22,7 @@ from microos.cli.exits import failed, unwritten
 from microos.cli.printer import LINES_MAX, LineWriter, Printer
 from microos.cli.secrets import read_secret
 from microos.errors import MicroosError, SettingsError
+from microos.extras import missing_extra
 from microos.log.output import node_file
 from microos.settings import PRESETS, Settings
 from microos.types import Address, parse_address
@@ -264,8 +265,8 @@ def _run(
             from microos.http.server import Server
 
             server = Server(http)
-        except ImportError as error:
-            fault = f'--http needs the package {error.name}; run pip install "microos[http]"'
+        except ImportError:
+            fault = missing_extra("--http", "http")
             return failed("microos-node", SettingsError([fault]))
         except MicroosError as error:
             return failed("microos-node", error)

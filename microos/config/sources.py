@@ -17,6 +17,7 @@ import trio
 
 from microos import limits
 from microos.config.layers import Reader, documents_of
+from microos.extras import missing_extra
 
 TIMEOUT = 10.0
 """Longest time to read a source [s]."""
@@ -116,7 +117,7 @@ def _decoded(suffix: str, data: bytes) -> Any:
         try:
             import yaml
         except ImportError:
-            raise ValueError("YAML needs an extra: pip install 'microos[yaml]'") from None
+            raise ValueError(missing_extra("YAML", "yaml")) from None
         try:
             return yaml.safe_load(data)
         except yaml.YAMLError as error:

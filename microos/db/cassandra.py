@@ -29,6 +29,7 @@ from typing import Any
 from microos.db.address import parse_address
 from microos.db.backend import NEVER, Condition, Fields, Kind, Query, Row, Value, Write
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.extras import missing_extra
 
 try:
     import cassandra as driver  # type: ignore[import-untyped]
@@ -51,9 +52,7 @@ try:
     from cassandra.protocol import ErrorMessage  # type: ignore[import-untyped]
     from cassandra.query import UNSET_VALUE, tuple_factory  # type: ignore[import-untyped]
 except ImportError as error:
-    raise ImportError(
-        "databases on Cassandra need the extra: pip install 'microos[cassandra]'"
-    ) from error
+    raise ImportError(missing_extra("the Cassandra backend", "cassandra")) from error
 
 READ_MAX = 10_000
 """Most rows that a search reads."""

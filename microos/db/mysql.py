@@ -22,13 +22,12 @@ from microos.db.sql import (
     SqlDatabase,
     check_url,
 )
+from microos.extras import missing_extra
 
 try:
     import pymysql
 except ImportError as error:
-    raise ImportError(
-        "databases on MySQL and MariaDB need the extra: pip install 'microos[mysql]'"
-    ) from error
+    raise ImportError(missing_extra("the MySQL and MariaDB backend", "mysql")) from error
 
 # Only MariaDB executes the comments `/*M! … */`, and only MySQL those with a version number.
 SESSION = (

@@ -20,15 +20,14 @@ from typing import Any
 from microos.db.address import parse_address
 from microos.db.backend import Fields, Kind, Query, Row, Value, Write
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.extras import missing_extra
 
 try:
     from opensearchpy import OpenSearch as Client
     from opensearchpy import Urllib3HttpConnection, exceptions
     from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
 except ImportError as error:
-    raise ImportError(
-        "databases on OpenSearch need the extra: pip install 'microos[opensearch]'"
-    ) from error
+    raise ImportError(missing_extra("the OpenSearch backend", "opensearch")) from error
 
 PURGED = 1000
 """Rows that `purge` deletes together."""

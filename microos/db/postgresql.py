@@ -21,14 +21,13 @@ from microos.db.sql import (
     SqlDatabase,
     check_url,
 )
+from microos.extras import missing_extra
 
 try:
     import psycopg
     from psycopg.conninfo import conninfo_to_dict
 except ImportError as error:
-    raise ImportError(
-        "databases on PostgreSQL need the extra: pip install 'microos[postgresql]'"
-    ) from error
+    raise ImportError(missing_extra("the PostgreSQL backend", "postgresql")) from error
 
 
 class PostgreSQL(SqlDatabase):

@@ -15,6 +15,7 @@ from typing import Any
 from urllib.parse import quote
 
 from microos.errors import RejectedError, UncertainError
+from microos.extras import missing_extra
 from microos.kv.server_bucket import Server, ServerBuckets, present_version
 from microos.ring.entry import ended
 
@@ -37,9 +38,7 @@ class _Memcached(Server):
                 MemcacheError,
             )
         except ImportError as error:
-            raise ImportError(
-                "buckets on memcached need the extra: pip install 'microos[memcached]'"
-            ) from error
+            raise ImportError(missing_extra("the memcached backend", "memcached")) from error
         self.timeout = timeout
         self.errors = (MemcacheError, OSError)
         self.refusals = (MemcacheClientError,)

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from microos.extras import missing_extra
 from microos.kv.server_bucket import Server, ServerBuckets
 
 WRITE_IF = """
@@ -31,9 +32,7 @@ class _Redis(Server):
         try:
             import redis  # Only programs that use it have installed it.
         except ImportError as error:
-            raise ImportError(
-                "buckets on Redis need the extra: pip install 'microos[redis]'"
-            ) from error
+            raise ImportError(missing_extra("the Redis backend", "redis")) from error
         self.timeout = timeout
         self.errors = (redis.RedisError,)
         self.refusals = (redis.ResponseError,)

@@ -16,6 +16,7 @@ import time
 from importlib.metadata import version
 from typing import Any
 
+from microos.extras import missing_extra
 from microos.identity import identity
 from microos.metrics.distribution import Distribution
 from microos.metrics.metric import BEGAN
@@ -28,9 +29,7 @@ try:
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
     from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 except ImportError as error:
-    raise ImportError(
-        f'microos.metrics.otlp needs the package {error.name}; run pip install "microos[otel]"'
-    ) from error
+    raise ImportError(missing_extra("microos.metrics.otlp", "otel")) from error
 
 RESOURCE = {
     "service.name": "service.name",

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextvars import Token
 from typing import Any
 
+from microos.extras import missing_extra
 from microos.trace import recorder
 from microos.trace.context import SAMPLED, Parent
 from microos.trace.recorder import OpenSpan
@@ -27,9 +28,7 @@ try:
     from opentelemetry.sdk.trace.export import SpanExportResult
     from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags
 except ImportError as error:
-    raise ImportError(
-        "OpenTelemetry is not installed; install it with `pip install microos[otel]`"
-    ) from error
+    raise ImportError(missing_extra("microos.trace.otel", "otel")) from error
 
 KINDS = {
     "call": SpanKind.CLIENT,

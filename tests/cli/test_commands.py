@@ -217,7 +217,7 @@ async def test_a_missing_optional_package_is_named() -> None:
 
     assert ended.returncode == 2
     assert ended.stderr == (
-        b'microos: the package click is not installed; run pip install "microos[cli]"\n'
+        b"microos: this command requires the `cli` extra; run pip install 'click>=8.1' 'rich>=14'\n"
     )
 
 

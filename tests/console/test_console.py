@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -29,13 +28,12 @@ from microos.limits import KEY_SIZE
 from microos.types import Address
 from tests.console import shop as shop_program
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, free_port
-
-CHROMIUM = shutil.which("chromium")
+from tests.servers.programs import program
 
 pytestmark = [
     pytest.mark.proc,
     pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="needs the program chromium"),
+    pytest.mark.browser,
     pytest.mark.xdist_group("console"),  # One process starts the cluster.
 ]
 
@@ -86,6 +84,7 @@ def console(
         data_dir=folder / "entry",
         secret=SECRET["MICROOS_SECRET"],
     )
+    chromium = program("chromium")
     expect.set_options(timeout=1000 * TIMEOUT)
     others = Processes(folder, **SECRET)
     count = 2 if request.config.getoption("scale") == 1 else 7
@@ -101,7 +100,7 @@ def console(
         playwright = stack.enter_context(sync_playwright())
         arguments = ["--no-sandbox"] if Path("/proc/self").owner() == "root" else []
         browser = stack.enter_context(
-            playwright.chromium.launch(executable_path=CHROMIUM, args=arguments)
+            playwright.chromium.launch(executable_path=chromium, args=arguments)
         )
         node.wait_ready()
         server = Server(Address("127.0.0.1", 0))

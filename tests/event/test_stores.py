@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -34,6 +33,7 @@ from microos.event.redis import READ_COUNT
 from microos.sim.cluster import Cluster, run_cluster
 from tests.acceptance.test_client import start_client
 from tests.proc.processes import eventually, free_port
+from tests.servers.programs import program
 
 MANY = 2 * READ_COUNT + 50
 """Events that need several requests."""
@@ -216,8 +216,7 @@ class Server:
     """A Redis server that keeps its data in a directory."""
 
     def __init__(self, directory: Path) -> None:
-        if shutil.which("redis-server") is None:
-            pytest.skip("redis-server is not installed (run tests/servers/fetch)")
+        program("redis-server")
         self._directory = directory
         self._port = free_port()
         self.url = f"redis://127.0.0.1:{self._port}/0"
@@ -415,5 +414,5 @@ def test_settings_of_the_backend_are_checked(monkeypatch: pytest.MonkeyPatch) ->
         settings.validate()
     port, extra = raised.value.faults
     assert "hunter2" not in port
-    assert "pip install 'microos[redis]'" in extra
+    assert "the `redis` extra; run pip install 'redis>=" in extra
     assert "hunter2" not in repr(settings) + settings.explain()

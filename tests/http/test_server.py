@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 import urllib.error
@@ -19,8 +18,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import microos
 from microos import blocking, metrics
+from microos.extras import missing_extra
 from microos.http import application
 from tests.proc.processes import Process, Processes, eventually, free_port
+from tests.servers.programs import program
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -114,8 +115,7 @@ def test_only_a_critical_check_makes_a_node_not_ready() -> None:
 @pytest.mark.srv
 @pytest.mark.criterion("MET-5", "NODE-3")
 def test_prometheus_scrapes_a_node(node: tuple[Process, str], tmp_path: Path) -> None:
-    if shutil.which("prometheus") is None:
-        pytest.skip("prometheus is not installed (run tests/servers/fetch)")
+    program("prometheus")
     process, url = node
     process.set("limits", 1)
     with urllib.request.urlopen(f"{url}/metrics", timeout=5.0) as answer:
@@ -212,7 +212,7 @@ def test_a_missing_package_and_a_used_port_are_named(node: tuple[Process, str]) 
 
     assert fault("-c", code) == (
         2,
-        'microos-node: --http needs the package uvicorn; run pip install "microos[http]"',
+        f"microos-node: {missing_extra('--http', 'http')}",
     )
     status, message = fault("-m", "microos.cli.node")
     assert status == 3

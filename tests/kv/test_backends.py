@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import getpass
-import shutil
 import socket
 import subprocess
 import threading
@@ -23,6 +22,7 @@ from microos.kv.server_bucket import ServerBuckets, _entry, _next_version
 from microos.sim.cluster import Cluster, run_cluster
 from tests.acceptance.test_kv import ready
 from tests.proc.processes import eventually, free_port
+from tests.servers.programs import program
 
 SERVERS = {
     "redis": ["redis-server", "--save", "", "--bind", "127.0.0.1", "--port"],
@@ -137,8 +137,7 @@ async def test_a_scan_reads_a_limited_number_of_values_at_a_time(
 @contextmanager
 def running(name: str) -> Iterator[int]:
     """Run a server; return its port."""
-    if shutil.which(SERVERS[name][0]) is None:
-        pytest.skip(f"{SERVERS[name][0]} is not installed (run tests/servers/fetch)")
+    program(SERVERS[name][0])
     port = free_port()
     command = [*SERVERS[name], str(port)]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)

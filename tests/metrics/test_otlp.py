@@ -117,4 +117,4 @@ def test_totals_have_a_new_start_after_a_reset(collector: Collector) -> None:
 def test_a_missing_package_is_named() -> None:
     code = "import sys; sys.modules['opentelemetry.sdk'] = None; import microos.metrics.otlp"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert 'run pip install "microos[otel]"' in ended.stderr
+    assert "the `otel` extra; run pip install 'opentelemetry-sdk" in ended.stderr

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -13,6 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families as read_plai
 
 from microos.metrics import Counter, Gauge, Histogram, Registry
 from microos.metrics.prometheus import OPENMETRICS, PLAIN, accepted_type, text_of
+from tests.servers.programs import program
 
 ODD = 'a "quoted" \\ text\nwith two lines, = {braces}'
 
@@ -61,8 +61,7 @@ def test_the_parser_of_prometheus_reads_all_values(
 @pytest.mark.srv
 @pytest.mark.criterion("MET-5")
 def test_promtool_finds_no_fault(registry: Registry) -> None:
-    if shutil.which("promtool") is None:
-        pytest.skip("promtool is not installed (run tests/servers/fetch)")
+    program("promtool")
     Gauge("unused", "Has no series.", ["room"], registry=registry).labels("kitchen").set(1)
 
     checked = subprocess.run(

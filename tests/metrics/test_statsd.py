@@ -6,7 +6,6 @@ import json
 import os
 import random
 import re
-import shutil
 import socket
 import subprocess
 from collections import Counter as Count
@@ -20,6 +19,7 @@ from microos.metrics import Counter, Gauge, Histogram, Registry, sender
 from microos.metrics.statsd import PACKET_MAX, Dialect, Encoder, Statsd, packets
 from microos.testing import eventually
 from tests.proc.processes import free_port
+from tests.servers.programs import program
 
 
 @pytest.fixture
@@ -222,8 +222,7 @@ def test_an_unknown_dialect_is_named() -> None:
 @pytest.mark.srv
 @pytest.mark.criterion("MET-1")
 def test_a_real_statsd_ends_with_the_same_totals(registry: Registry, tmp_path: Path) -> None:
-    if shutil.which("statsd") is None:
-        pytest.skip("statsd is not installed (run tests/servers/fetch)")
+    program("statsd")
     port, own = free_port(), free_port()
     settings = {"port": port, "mgmt_port": own, "address": "127.0.0.1", "mgmt_address": "127.0.0.1"}
     # The daemon clears its counters at each flush, so there is none during the test.

@@ -12,7 +12,6 @@ from __future__ import annotations
 import getpass
 import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -22,10 +21,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import pytest
-
 from tests.proc.processes import eventually, free_port
-from tests.servers.programs import SERVERS
+from tests.servers.programs import SERVERS, missing, program
 
 HERE = Path(__file__).parent
 
@@ -87,14 +84,6 @@ def running(name: str) -> Iterator[Server]:
             yield server
         finally:
             server.stop()
-
-
-def program(name: str) -> Path:
-    """Return the path of a program, or skip the test if it is missing."""
-    found = shutil.which(name)
-    if found is None:
-        pytest.skip(f"{name} is not installed (run tests/servers/fetch)")
-    return Path(found).resolve()
 
 
 UNPRIVILEGED = """
@@ -162,7 +151,7 @@ def mariadb(folder: Path, port: int) -> Server:
 def java(name: str, memory: int) -> list[str | Path]:
     """Return the start of a command that runs the libraries of a server."""
     if not (SERVERS / name).exists():
-        pytest.skip(f"{name} is not installed (run tests/servers/fetch)")
+        missing(name)
     options = ["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData"]
     return [program("java"), f"-Xmx{memory}m", *options, "-cp", f"{SERVERS}/{name}/*"]
 

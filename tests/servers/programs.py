@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sysconfig
 from pathlib import Path
+from typing import NoReturn
+
+import pytest
 
 SERVERS = Path(__file__).parents[2] / "build/servers"
 
@@ -24,6 +28,19 @@ def extend_path() -> None:
     _prepend(
         "LD_LIBRARY_PATH", [path for each in libraries for path in (each, each / "pulseaudio")]
     )
+
+
+def program(name: str) -> Path:
+    """Return the path of a server's executable, or end the test with `missing`."""
+    return Path(shutil.which(name) or missing(name)).resolve()
+
+
+def missing(name: str) -> NoReturn:
+    """Skip the test for lack of a server. Under `make test-all`, fail it instead."""
+    reason = f"{name} is not installed; run tests/servers/fetch"
+    if os.environ.get("REQUIRE_SERVERS"):
+        pytest.fail(reason)
+    pytest.skip(reason)
 
 
 def _prepend(variable: str, folders: list[Path]) -> None:
