@@ -40,7 +40,7 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --co
 $(BASE): pyproject.toml constraints.txt
 	$(PYTHON) -m venv .venv
 	$(INSTALL) pip
-	$(INSTALL) --build-constraint constraints.txt --editable ".[cli,http]"
+	$(INSTALL) --build-constraint constraints.txt --editable ".[auth,cli,http]"
 	@touch $@
 
 $(READY): $(BASE)
@@ -99,7 +99,7 @@ chaos: $(READY)
 fuzz: $(READY)
 	$(BIN)/python -m tests.fuzz $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
-chart: .venv/group-bench
+chart: $(READY) .venv/group-bench
 	tests/servers/fetch redis-server nats-server
 	$(BIN)/python benchmarks/client_vs_peers.py --save
 

@@ -210,6 +210,8 @@ class Connection:
                 return Answer(request.id, await verb(arguments, request.timeout))
         except MicroosError as error:
             return _failure(request, error)
+        except ImportError as error:  # The node lacks an extra, which the message names.
+            return _failure(request, RejectedError(f"node {self._node.name!r}: {error}"))
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             # The arguments are malformed, or the API refused them.
             return _failure(request, RejectedError(f"{request.verb}: {error}"))
