@@ -11,7 +11,7 @@
     │   ├── UnauthorizedError     the caller is unknown or not allowed
     │   ├── ConflictError         the value or document has changed since it was read
     │   └── LimitError            too large, too many or too long
-    ├── RemoteError           the handler raised an exception
+    ├── RemoteError           the handler started and failed; `__cause__` may say why
     ├── LeaseLostError        the lock was lost before its block ended
     ├── ProtocolError         the protocol was broken
     │   ├── RemoteProtocolError   by another node
@@ -28,8 +28,12 @@ A message names the subject, says what is wrong and what to do about it, on one 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterator, Sequence
 from numbers import Real
+from typing import Any, Literal, Self, TypeVar
+
+E = TypeVar("E", bound="MicroosError")
 
 
 class MicroosError(Exception):
@@ -38,13 +42,27 @@ class MicroosError(Exception):
     reason: str = ""
     """One of a fixed set of words. The docstring of each class lists them."""
 
-    def __init__(self, message: str, *, reason: str | None = None, **facts: object) -> None:
+    facts: dict[str, object]
+    """Further details, by name."""
+
+    load: object = None
+    """The load that the callee reported with the error (`rpc.messages.Load`), if any."""
+
+    _origin: Literal["application", "microos", "request"]
+    """Who created the error, which decides what a handler's caller sees (`service/serving.py`)."""
+
+    def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
+        # Not in `__init__`, which subclasses such as dataclasses replace without calling it.
+        error = super().__new__(cls, *args)
+        creator = sys._getframe(1).f_globals.get("__name__", "")
+        vars(error).update(facts={}, _origin="microos" if is_ours(creator) else "application")
+        return error
+
+    def __init__(self, message: str = "", *, reason: str | None = None, **facts: object) -> None:
         super().__init__(message)
         if reason is not None:
             self.reason = reason
         self.facts = facts
-        self.load: object = None
-        """The load that the callee reported with the error (`rpc.messages.Load`), if any."""
 
 
 class UnavailableError(MicroosError):
@@ -86,14 +104,18 @@ class CircuitOpenError(UnavailableError):
 class UncertainError(MicroosError):
     """The request was sent but not answered, so it may have happened.
 
-    `deadline`, `connection_lost`.
+    `deadline`, `connection_lost`, `interrupted`.
     """
 
     reason = "deadline"
 
 
 class RejectedError(MicroosError):
-    """The request was refused. `bad_request`, `unknown_endpoint`, `cluster`, `version`."""
+    """The request was rejected. `bad_request`, `unknown_endpoint`, `cluster`, `version`.
+
+    Raise it, or a subclass of your own, from a handler to reject a call. A subclass arrives with
+    its attributes if the caller has imported it, and otherwise as its nearest imported base class.
+    """
 
     reason = "bad_request"
 
@@ -121,7 +143,11 @@ class LimitError(RejectedError):
 
 
 class RemoteError(MicroosError):
-    """The handler raised an exception. `handler`."""
+    """The handler started and then failed, so it may have had side effects. `handler`.
+
+    If it failed with a microos error, such as that of a nested call or a lock, `__cause__` is a
+    copy of that error. The facts `type` and `id` name the exception and the callee's log record.
+    """
 
     reason = "handler"
 
@@ -169,12 +195,49 @@ def by_name(name: str, message: str, reason: str) -> MicroosError:
 
     A name that this version does not know becomes a plain `MicroosError`.
     """
-    kinds: list[type[MicroosError]] = [MicroosError]
-    for kind in kinds:
-        kinds.extend(kind.__subclasses__())
-        if kind.__name__ == name and not issubclass(kind, SettingsError):
-            return kind(message, reason=reason)
-    return MicroosError(message, reason=reason)
+    return _BY_NAME.get(name, MicroosError)(message, reason=reason)
+
+
+_BY_NAME = {
+    name: kind
+    for name, kind in dict(globals()).items()
+    if isinstance(kind, type) and issubclass(kind, MicroosError) and kind is not SettingsError
+}
+
+
+def name_of(error: MicroosError) -> str:
+    """Return the name of the error's nearest class in this module, which every peer has too."""
+    return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == __name__)
+
+
+def is_ours(module: str) -> bool:
+    """Return whether a module belongs to microos, as opposed to the application."""
+    return module.startswith("microos.")
+
+
+def about_request(error: E) -> E:
+    """Mark an error as a verdict on the incoming request, so that the caller gets it unchanged.
+
+    Any other error that microos raises while it serves a call counts as a failure of the handler.
+    """
+    vars(error)["_origin"] = "request"
+    return error
+
+
+def causes(error: MicroosError) -> Iterator[MicroosError]:
+    """Yield an error and, if it is the failure of a handler, the errors that led to it."""
+    seen = set()
+    while id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        if not (isinstance(error, RemoteError) and isinstance(error.__cause__, MicroosError)):
+            return
+        error = error.__cause__
+
+
+def root_cause(error: MicroosError) -> MicroosError:
+    """Return the error at the end of a chain of failed handlers; any other error is its own."""
+    return [*causes(error)][-1]
 
 
 def require_text(argument: str, value: object) -> None:

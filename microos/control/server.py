@@ -54,6 +54,7 @@ from microos.errors import (
     ProtocolError,
     RejectedError,
     UnauthorizedError,
+    name_of,
 )
 from microos.event.record import Event
 from microos.net import network
@@ -430,7 +431,7 @@ def _encoded(message: Answer | Failure | Item | End | Beat) -> bytes:
 
 
 def _failure(request: Request, error: MicroosError) -> Failure:
-    return Failure(request.id, type(error).__name__, error.reason, str(error))
+    return Failure(request.id, name_of(error), error.reason, str(error))
 
 
 def _too_many(request: Request, count: int) -> MicroosError:

@@ -5,9 +5,9 @@
 | kind | the request | status |
 |---|---|---|
 | `unavailable` | was not executed; try again | 503; 429: too many requests; 404: no such service |
-| `uncertain` | may have been executed | 504 |
+| `uncertain` | may have been executed | 504; 500: the node itself failed |
 | `rejected` | was refused; trying again does not help | 401, 403, 404, 409, 412, 413, 422 |
-| `remote` | was executed, and the handler raised an exception | 502 |
+| `remote` | started a handler, which failed | 502 |
 
 `details` names the fields that are not valid.
 """
@@ -59,6 +59,8 @@ KINDS: tuple[tuple[type[Exception], Kind, int], ...] = (
     (LeaseLostError, "remote", 502),
     (UncertainError, "uncertain", 504),
     (OverloadedError, "unavailable", 429),
+    (UnavailableError, "unavailable", 503),
+    (MicroosError, "uncertain", 500),
     (Exception, "unavailable", 503),
 )
 """Kind and status of the errors. The first class that fits counts."""
@@ -128,9 +130,10 @@ def failure(error: Exception) -> Answer:
     if not isinstance(error, MicroosError):
         shown = RejectedError if kind == "rejected" else UnavailableError
     headers, wait = {}, facts.get("retry_after")
-    if isinstance(wait, int | float):
+    if kind == "unavailable" and isinstance(wait, int | float):
         headers["Retry-After"] = str(ceil(wait))
     details: Any = facts.get("details", ())
-    status = STATUSES.get(getattr(error, "reason", ""), status)
+    if isinstance(error, RejectedError | UnavailableError):
+        status = STATUSES.get(str(error.reason), status)
     found = Error(kind, shown.__name__, str(error), details)
     return as_json({"error": found}, status, **headers)

@@ -19,8 +19,11 @@ from microos.router.choice import Choice
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
-FAILED = (502, 503, 504)
-"""Answers with this status count as failures of the instance."""
+UNAVAILABLE = 503
+"""The instance cannot serve requests, which counts against its circuit breaker."""
+
+UPSTREAM_FAILED = (502, 504)
+"""Something that the instance depends on has failed, which leaves its circuit closed."""
 
 
 class Attempt:
@@ -37,9 +40,9 @@ class Attempt:
 
     def answered(self, status: int) -> None:
         """Record the status of the answer."""
-        if status in FAILED:
+        if status == UNAVAILABLE or status in UPSTREAM_FAILED:
             self._has_failed = True
-            self._choice.fail(f"status {status}")
+            self._choice.fail(f"status {status}", upstream=status in UPSTREAM_FAILED)
 
     def __enter__(self) -> Instance:
         return self._choice.__enter__()

@@ -31,6 +31,7 @@ import msgspec
 from microos import limits
 from microos.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_value
 from microos.control.verbs import plain
+from microos.errors import UnavailableError, UncertainError
 from microos.event.record import Event, media_type
 from microos.event.topic import check_own_topic
 from microos.http.view import Source
@@ -77,16 +78,27 @@ def publish(node: Any, headers: Mapping[str, str], body: bytes) -> None:
     """
     received = [_received(event) for event in _events(headers, body)]
     # Events of one kind that follow each other are stored together.
+    published = 0
     for (topic, content_type, trace), group in groupby(received, lambda event: event[:3]):
         events = list(group)
-        with span("cloudevents", parent={"traceparent": trace} if trace else headers):
-            node.event.topic(topic).publish_many(
-                [event.value for event in events],
-                keys=[event.key for event in events],
-                ids=[event.id for event in events],
-                metadata=[event.metadata for event in events],
-                content_type=content_type,
-            )
+        try:
+            with span("cloudevents", parent={"traceparent": trace} if trace else headers):
+                node.event.topic(topic).publish_many(
+                    [event.value for event in events],
+                    keys=[event.key for event in events],
+                    ids=[event.id for event in events],
+                    metadata=[event.metadata for event in events],
+                    content_type=content_type,
+                )
+        except UnavailableError as error:
+            if not published:
+                raise
+            raise UncertainError(
+                f"only the first {published} of {len(received)} events were published: {error}; "
+                "repeat the request",
+                reason="interrupted",
+            ) from error
+        published += len(events)
 
 
 def _events(headers: Mapping[str, str], body: bytes) -> list[dict[str, Any]]:

@@ -627,7 +627,7 @@ class Calls:
             case Failed():
                 done = peer.waiting.pop(event.id, None)
                 if done is not None:
-                    event.error.load = event.load
+                    vars(event.error)["load"] = event.load  # It may be a frozen dataclass.
                     done(event.error)
             case Cancelled():
                 scope = peer.scopes.pop(event.id, None)

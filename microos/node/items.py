@@ -35,6 +35,7 @@ from microos.errors import (
     RejectedError,
     RemoteProtocolError,
     UncertainError,
+    about_request,
 )
 from microos.handle import Handle
 from microos.rpc.failure import error_of, failure_of
@@ -313,7 +314,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._items = iter(items)
         self._position += len(items) + is_last
         if is_last and not self._at_caller:
-            self.end(None if failure is None else error_of(failure))
+            self.end(None if failure is None else about_request(error_of(failure)))
         else:
             self._request()
 
@@ -335,12 +336,13 @@ class ItemReceiver(Handle, Generic[T]):
                 f"{self._endpoint}: this caller declares the items as {declared}, but item "
                 f"{number} is something else: {error}; declare the type that the handler yields"
             )
-        return RejectedError(
+        rejection = RejectedError(
             f"{self._endpoint}: the handler declares the items of its stream as {declared}, but "
             f"item {number} of the caller is something else: {error}; send what the handler "
             "declares",
             reason="bad_request",
         )
+        return about_request(rejection)
 
     def _fail(self, error: MicroosError) -> None:
         """Let the reader get an error after the items that have arrived."""

@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 import trio
 
-from microos.errors import OverloadedError, UnavailableError
+from microos.errors import OverloadedError, UnavailableError, about_request
 from microos.handle import Handle
 from microos.portal.portal import Portal, Request
 from microos.portal.proxy import (
@@ -243,11 +243,12 @@ class ThreadBridge:
         if self._is_stuck:
             if not was_stuck:
                 self._observe("node", ThreadsStuck(count))
-            raise OverloadedError(
+            overloaded = OverloadedError(
                 f"not started: all {count} threads of this instance run handlers that have not "
                 "returned by their deadline; give what they wait for a timeout",
                 reason="shed",
             )
+            raise about_request(overloaded)
 
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
         async def call(*arguments: Any) -> Any:

@@ -26,7 +26,7 @@ from microos.node.durations import Durations
 from microos.node.kernel import Kernel
 from microos.router.hedges import Hedgeable, Hedges
 from microos.router.middleware import Call, CallMiddleware, Contract, compose, of_kind
-from microos.router.retry import Tries, lacks_endpoint
+from microos.router.retry import Tries, lacks_endpoint, never_started
 from microos.router.selection import Selection
 from microos.router.view import Attempt, EndpointView
 from microos.rpc.messages import COMMAND, Answer
@@ -163,7 +163,12 @@ class Caller:
     async def _bounded(self, call: Call) -> Any:
         """Run the middleware, and cancel it if it exceeds the deadline."""
         with self._clock.timeout_at(call.deadline + MIDDLEWARE_GRACE):
-            return await self._chain(call)
+            try:
+                return await self._chain(call)
+            except UnavailableError as error:
+                if call.started:
+                    raise _interrupted(call, error) from error
+                raise
         message = (
             f"{call.endpoint!r} has no result: its middleware did not end by the deadline; "
             "use a longer timeout or faster middleware"
@@ -197,7 +202,9 @@ class Caller:
                     now, key=call.key, only=call.only, tried=tries.nodes, drained=tries.drained
                 )
             except MicroosError as error:
-                raise tries.ending(error) from tries.last
+                if tries.last is not None:
+                    error.__cause__ = tries.last
+                raise tries.ending(error)  # noqa: B904 - `from` would replace a handler's cause
             if candidate is None:
                 assert tries.last is not None
                 raise tries.ending(tries.last)
@@ -210,7 +217,7 @@ class Caller:
                 return await self._attempt(call, body, endpoint, tries, attempt)
             except MicroosError as error:
                 if call.streams is not None and call.streams.have_begun:
-                    raise
+                    raise tries.ending(error)  # noqa: B904
                 if not has_new_token and self._access.was_refused(call.endpoint, error):
                     token = await self._access.renewed(call.token, deadline)
                     if token:
@@ -218,15 +225,12 @@ class Caller:
                         continue
                 tries.failed(call.instance.node, error)
                 if lacks_endpoint(error) and endpoint.is_missing:
-                    raise tries.ending(endpoint.missing()) from error
+                    raise tries.ending(endpoint.missing())  # noqa: B904
                 now = self._clock.now()
                 has_others = any(c.node not in tries.nodes for c in endpoint.selected(call.only))
                 pause = tries.pause(now, budget, self._random, has_others=has_others)
                 if pause is None:
-                    ending = tries.ending(error)
-                    if ending is error:
-                        raise
-                    raise ending from error
+                    raise tries.ending(error)  # noqa: B904
             endpoint.retries += 1
             if pause > 0.0:
                 await self._clock.sleep_until(now + pause)
@@ -240,8 +244,13 @@ class Caller:
         async def innermost(call: Call) -> Any:
             return await self._attempt(call, body, endpoint, tries, attempt)
 
+        started = call.started
         try:
             return await compose(self._attempt_middleware, innermost)(call)
+        except MicroosError as error:
+            if call.started > started and never_started(error):
+                raise _interrupted(call, error) from error
+            raise
         finally:
             attempt.close()
 
@@ -256,6 +265,7 @@ class Caller:
         number, streams, span = call.attempt, call.streams, call.span
         if streams is not None:
             attempt.close()
+        call.started += 1
         try:
             if len(endpoint.candidates) > 1 and call.idempotent and streams is None:
                 answer = await self._hedged(call, body, endpoint, tries, attempt)
@@ -277,6 +287,7 @@ class Caller:
                 attempt.answered(answer.load, now)
         except BaseException as error:
             now = self._clock.now()
+            call.started -= never_started(error)
             found = _reported(call, attempt, error, now)
             span.attempted(number, attempt.instance.name, now - attempt.since, span.describe(found))
             if found is error:
@@ -356,6 +367,15 @@ def _reported(call: Call, attempt: Attempt, error: BaseException, now: float) ->
     elif now >= call.deadline and streams is None:
         attempt.timed_out(now)
     return error
+
+
+def _interrupted(call: Call, error: MicroosError) -> UncertainError:
+    """Return the error for middleware that reports "nothing happened" after a request was sent."""
+    return UncertainError(
+        f"{call.endpoint}: the handler may have run, so repeat the call only if it is idempotent; "
+        f"afterwards its middleware raised {type(error).__name__}: {error}",
+        reason="interrupted",
+    )
 
 
 def _unanswered(call: Call, timeout: float, error: UncertainError) -> UncertainError:

@@ -50,6 +50,7 @@ class Choice:
         self._clock = clock
         self._attempt: Attempt | None = None
         self._error = ""
+        self._is_upstream = False
         self._token = trio.lowlevel.current_trio_token()
 
     @cached_property
@@ -74,13 +75,15 @@ class Choice:
         self._run(self._begin)
         return self.instance
 
-    def fail(self, error: str) -> None:
+    def fail(self, error: str, *, upstream: bool = False) -> None:
         """Record that the instance has failed, although the block raises no exception.
 
         Args:
             error: The reason, such as `status 503`.
+            upstream: The instance responded that one of its dependencies failed. It is then avoided
+                for a moment, but its circuit stays closed.
         """
-        self._error = error
+        self._error, self._is_upstream = error, upstream
 
     def __exit__(
         self,
@@ -117,7 +120,9 @@ class Choice:
             endpoint.successes += 1
         if attempt is None:
             return
-        if self._error:
+        if self._is_upstream:
+            attempt.upstream_failed(now)
+        elif self._error:
             attempt.failed(UnavailableError(self._error), now)
         else:
             took = now - attempt.since

@@ -20,7 +20,7 @@ from microos.errors import MicroosError
 from microos.node.calls import Outcome, Waiter
 from microos.node.kernel import Kernel
 from microos.router.middleware import Call
-from microos.router.retry import Tries
+from microos.router.retry import Tries, never_started
 from microos.router.view import Attempt, EndpointView
 from microos.rpc.messages import Answer
 from microos.trace.recorder import CANCELLED
@@ -124,7 +124,9 @@ class Hedges:
         """Return whether to ignore this failure because another request may still succeed."""
         tries = self._request.tries
         others = self._is_request_in_flight or self._in_flight
-        if not others or not isinstance(outcome, MicroosError) or not tries.may_repeat(outcome):
+        if not others or not isinstance(outcome, MicroosError):
+            return False
+        if not (never_started(outcome) or tries.may_repeat(outcome)):
             return False
         tries.failed(attempt.node, outcome)
         return True

@@ -107,6 +107,8 @@ class Call(msgspec.Struct, eq=False):
     """Of the account for which the call is made."""
     flags: int = 0
     """Sent with each attempt (`rpc/messages.py`)."""
+    started: int = 0
+    """Number of attempts so far that may have started a handler."""
 
     @property
     def idempotent(self) -> bool:

@@ -4,7 +4,8 @@
 |---|---|---|
 | no | `UnavailableError` | yes |
 | unknown | `UncertainError` | only if the endpoint is idempotent |
-| yes, or refused | all others | never |
+| partly | `RemoteError` with a transient root cause | only if the endpoint is idempotent |
+| yes, or rejected | all others | never |
 
 An instance *declines* a call if it is draining or lacks the endpoint. The call then moves to
 another instance at once, without cost to the budget, and at most once per instance. All other
@@ -15,8 +16,8 @@ multiply.
 The first retry is immediate if there is another instance. Later pauses are random, from 0 to
 min(1 s, 25 ms·2ⁿ), but at least the callee's `retry_after`.
 
-If one attempt may have been executed, the whole call ends with an `UncertainError`. An
-`UnavailableError` states that nothing happened, and that must be true of all attempts.
+An `UnavailableError` states that no handler started, and that must be true of all attempts.
+Otherwise the call ends with an earlier attempt's `RemoteError`, or with an `UncertainError`.
 
 Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beyer et al.,
 "Site Reliability Engineering" (2016), ch. 22, retries.
@@ -24,7 +25,16 @@ Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beye
 
 from __future__ import annotations
 
-from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.errors import (
+    LeaseLostError,
+    MicroosError,
+    RejectedError,
+    RemoteError,
+    UnavailableError,
+    UncertainError,
+    causes,
+    root_cause,
+)
 from microos.router.budget import Budget
 from microos.router.policy import Retry
 from microos.types import Random
@@ -34,6 +44,9 @@ PAUSE_MAX = 1.0
 """[s]"""
 
 ONCE = Retry(attempts=1)
+
+TRANSIENT = (UnavailableError, UncertainError, LeaseLostError)
+"""A handler that fails with one of these may succeed the next time."""
 
 
 class Tries:
@@ -51,6 +64,7 @@ class Tries:
         self.last: MicroosError | None = None
         self.retries = 0
         self._uncertain: UncertainError | None = None
+        self._handler_failure: RemoteError | None = None
 
     def failed(self, node: str, error: MicroosError) -> None:
         """Record the error of an attempt on `node`."""
@@ -58,6 +72,8 @@ class Tries:
         self.nodes[node] = error.load is not None
         if isinstance(error, UncertainError):
             self._uncertain = error
+        elif isinstance(error, RemoteError):
+            self._handler_failure = error
         if has_declined(error):
             self.drained[node] = None
 
@@ -87,7 +103,7 @@ class Tries:
             return 0.0
         if 1 + self.retries >= self._retry.attempts:
             return None
-        least = _retry_after(error)
+        least = _retry_after(root_cause(error))
         if not least >= 0.0:
             return None
         at_once = self.retries == 0 and has_others
@@ -100,13 +116,15 @@ class Tries:
 
     def may_repeat(self, error: MicroosError) -> bool:
         """Return whether a retry after this error is safe and useful."""
-        if error.facts.get("retried"):
+        if any(cause.facts.get("retried") for cause in causes(error)):
             return False
-        if isinstance(error, UncertainError):
-            # If the callee had too little time, a later attempt has even less.
-            had_no_time = error.reason == "deadline" and error.load is not None
-            return self._idempotent and not had_no_time
-        return isinstance(error, UnavailableError) or lacks_endpoint(error)
+        if never_started(error):
+            return True
+        cause = root_cause(error)
+        # If the callee had too little time, a later attempt has even less.
+        timed_out = isinstance(cause, UncertainError) and cause.reason == "deadline"
+        had_no_time = timed_out and error.load is not None
+        return self._idempotent and isinstance(cause, TRANSIENT) and not had_no_time
 
     def ending(self, error: MicroosError) -> MicroosError:
         """Return the final error of the call.
@@ -115,12 +133,18 @@ class Tries:
             error: Of the last attempt, or of the search for another instance.
         """
         uncertain = self._uncertain
-        if uncertain is not None and (isinstance(error, UnavailableError) or lacks_endpoint(error)):
-            error = UncertainError(
-                f"an earlier attempt may have been executed ({uncertain}); the last one failed: "
-                f"{error}",
-                reason="deadline" if error.reason == "deadline" else uncertain.reason,
+        if uncertain is not None and never_started(error):
+            last, error = (
+                error,
+                UncertainError(
+                    f"an earlier attempt may have been executed ({uncertain}); the last one failed: "
+                    f"{error}",
+                    reason="deadline" if error.reason == "deadline" else uncertain.reason,
+                ),
             )
+            error.__cause__ = last
+        elif self._handler_failure is not None and never_started(error):
+            error = self._handler_failure
         if self.retries:
             error.facts["retried"] = True
         return error
@@ -130,6 +154,13 @@ class Tries:
         assert self.retries < self._retry.attempts
         assert all(node in self.nodes for node in self.drained)
         assert self._uncertain is None or self.last is not None
+
+
+def never_started(error: BaseException) -> bool:
+    """Return whether an error states that no handler started."""
+    return isinstance(error, UnavailableError) or (
+        isinstance(error, RejectedError) and lacks_endpoint(error)
+    )
 
 
 def has_declined(error: MicroosError) -> bool:
@@ -142,7 +173,7 @@ def has_declined(error: MicroosError) -> bool:
 def lacks_endpoint(error: MicroosError) -> bool:
     """Return whether the instance has refused the call because it lacks the endpoint.
 
-    A handler may raise the same error, from a call that it makes. Then the error has a load.
+    A handler may raise the same error itself, in which case the error has a load.
     """
     return (
         isinstance(error, RejectedError)

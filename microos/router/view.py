@@ -26,6 +26,7 @@ from microos.errors import (
     RejectedError,
     UnavailableError,
     UncertainError,
+    root_cause,
 )
 from microos.router.breaker import NO_PENALTIES, Circuits, Permit
 from microos.router.budget import Budget
@@ -534,16 +535,25 @@ class Attempt:
                 self._permit.succeeded(now)
         elif isinstance(error, OverloadedError):
             self._charge(OVERLOAD_WEIGHT, now, str(error))
-        elif isinstance(error, ELSEWHERE) and load is not None:
-            # Something that the handler needs has failed. Avoid the instance for a moment, because
-            # it may be cut off. Keep its circuit closed: other calls may work.
-            self._pool.failed(self._candidate, now, 1.0)
-            if self._permit is not None:
-                self._permit.succeeded(now)
+        elif isinstance(root_cause(error), ELSEWHERE) and load is not None:
+            self._avoid_briefly(now)
         elif isinstance(error, UnavailableError | UncertainError):
             self._charge(1.0, now, str(error))
         elif load is not None and self._permit is not None:
             # The caller or the handler is at fault, not the instance.
+            self._permit.succeeded(now)
+
+    def upstream_failed(self, now: float) -> None:
+        """Record that the instance responded with the failure of something that it depends on."""
+        self._is_settled = True
+        self._count_for_splits(now, failed=True)
+        self._avoid_briefly(now)
+
+    def _avoid_briefly(self, now: float) -> None:
+        # The instance may be cut off from its dependency. Its circuit stays closed, because other
+        # requests may work.
+        self._pool.failed(self._candidate, now, 1.0)
+        if self._permit is not None:
             self._permit.succeeded(now)
 
     def timed_out(self, now: float) -> None:

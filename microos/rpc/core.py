@@ -245,7 +245,7 @@ class Connection:
     ) -> None:
         """Answer an incoming call. Harmless if it was cancelled, has expired or is unknown.
 
-        If the body is too long or the metadata is invalid, the call fails with a `RejectedError`.
+        If the body is too long or the metadata is invalid, the call fails with a `RemoteError`.
 
         Args:
             bulk: Let frames of other calls overtake the answer.
@@ -268,7 +268,10 @@ class Connection:
             pairs = _checked(metadata) if metadata else None
             if len(body) > limits.RPC_BODY_MAX:
                 raise _result_too_large(len(body))
-        except MicroosError as error:
+        except RejectedError as error:
+            self.fail(id, RemoteError(f"the handler was executed, but {error}"), load)
+            return
+        except RemoteError as error:
             self.fail(id, error, load)
             return
         if self._running.pop(id, None) is not None:

@@ -1,22 +1,27 @@
 """Encode the errors of a callee for its caller, and decode them.
 
 An error of `microos.errors` arrives as the same class, with its reason, message and facts.
-A user's subclass arrives as its nearest base class in `microos.errors`. Facts of types that
-the protocol does not support arrive as text. Long texts are truncated, not refused, because
-the caller needs an error in any case.
+A `RemoteError` also brings its chain of causes, and `subclasses.py` handles the application's
+own classes. Facts of types that the protocol does not support arrive as strings. Long strings
+are truncated rather than rejected, because the caller needs an error in any case.
 """
 
 from __future__ import annotations
 
+from msgspec.structs import astuple
+
 from microos import errors
 from microos.codec import encode
 from microos.errors import MicroosError
+from microos.rpc import subclasses
 from microos.rpc.messages import (
+    CAUSES_MAX,
     ERROR_TEXT,
     FACT_BYTES,
     FACTS_BYTES,
     FACTS_MAX,
     MESSAGE_BYTES,
+    Cause,
     Fact,
     Failure,
     Load,
@@ -26,48 +31,59 @@ RETRY_AFTER = "retry_after"
 """The fact that `Failure` has a field for: how long to wait before a retry [s]."""
 
 RETRY_AFTER_MAX = 1e9
+CAUSE_MESSAGE_BYTES = MESSAGE_BYTES // 2
 INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
 """Range of integers in MessagePack."""
 
 
 def failure_of(id: int, error: MicroosError, load: Load | None) -> Failure:
     """Return the frame that fails call `id` at its caller."""
+    _, *chain = errors.causes(error)
+    del chain[CAUSES_MAX - 1 : -1]  # The root cause decides about retries, so it always stays.
+    room = FACTS_BYTES // (len(chain) + 1)
+    causes = [_pack(cause, room - CAUSE_MESSAGE_BYTES, CAUSE_MESSAGE_BYTES) for cause in chain]
+    return Failure(id, load, *astuple(_pack(error, room, MESSAGE_BYTES)), causes)
+
+
+def error_of(failure: Failure) -> MicroosError:
+    """Return the error in a frame, with its causes. An unknown class becomes a `MicroosError`."""
+    error = outer = _unpack(failure)
+    for cause in map(_unpack, failure.causes):
+        object.__setattr__(outer, "__cause__", cause)  # It may be a frozen dataclass.
+        outer = cause
+    return error
+
+
+def _pack(error: MicroosError, room: int, message_bytes: int) -> Cause:
+    """Return one error without its causes. Its facts and fields take at most `room` bytes."""
     facts = dict(error.facts)
     after = facts.pop(RETRY_AFTER, None)
     if not isinstance(after, int | float) or not 0.0 <= after <= RETRY_AFTER_MAX:
         after = -1.0
-    sendable = _sendable(facts)
-    return Failure(
-        id,
-        load,
-        _name(error),
+    sendable = _sendable(facts, room)
+    return Cause(
+        errors.name_of(error),
         _truncate(error.reason, ERROR_TEXT),
-        _truncate(error, MESSAGE_BYTES),
+        _truncate(error, message_bytes),
         after,
         {name: fact for name, fact in sendable.items() if not isinstance(fact, bytes)} or None,
         {name: fact for name, fact in sendable.items() if isinstance(fact, bytes)} or None,
+        subclasses.describe(error, room - len(encode(sendable))),
     )
 
 
-def error_of(failure: Failure) -> MicroosError:
-    """Return the error in a frame. An unknown class becomes a `MicroosError`."""
-    error = errors.by_name(failure.error, failure.message, failure.reason)
-    error.facts.update(failure.facts or {})
-    error.facts.update(failure.blobs or {})
-    if failure.retry_after >= 0.0:
-        error.facts[RETRY_AFTER] = failure.retry_after
-    return error
+def _unpack(packed: Failure | Cause) -> MicroosError:
+    error = errors.by_name(packed.error, packed.message, packed.reason)
+    error.facts.update(packed.facts or {})
+    error.facts.update(packed.blobs or {})
+    if packed.retry_after >= 0.0:
+        error.facts[RETRY_AFTER] = packed.retry_after
+    return error if packed.subclass is None else subclasses.restore(error, packed.subclass)
 
 
-def _name(error: MicroosError) -> str:
-    """Return the nearest class in `microos.errors`, which the caller has too."""
-    return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
-
-
-def _sendable(facts: dict[str, object]) -> dict[str, Fact | bytes]:
-    """Return the facts that fit into a frame, in their order."""
+def _sendable(facts: dict[str, object], room: int) -> dict[str, Fact | bytes]:
+    """Return the facts that fit into `room` bytes, in their order."""
     sendable: dict[str, Fact | bytes] = {}
-    room = FACTS_BYTES
     for name, value in facts.items():
         key, fact = _truncate(name, ERROR_TEXT), _fact(value)
         size = len(encode(key)) + len(encode(fact))

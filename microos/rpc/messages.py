@@ -42,7 +42,11 @@ FACT_BYTES = 16 * limits.KIB
 """Maximum length of one text or byte string among the facts. Sized for a traceback."""
 
 FACTS_BYTES = 48 * limits.KIB
+"""Shared by the facts, subclass fields and cause messages of one failure."""
 assert MESSAGE_BYTES + FACTS_BYTES + FACT_BYTES <= limits.RPC_FRAME_MAX
+
+CAUSES_MAX = 8
+CLASSES_MAX = 16
 
 Id = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -142,6 +146,27 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     metadata: Metadata | None = None
 
 
+class Subclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The application's own class of an error, and its attributes (`subclasses.py`)."""
+
+    names: Annotated[list[str], Meta(max_length=CLASSES_MAX)]
+    """`module:qualname` of the class and its bases outside microos, the most specific first."""
+    fields: dict[str, bytes]
+    """Encoded attributes by name. Empty bytes stand for a value that could not be sent."""
+
+
+class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An error that made a handler fail. The fields are those of `Failure`."""
+
+    error: ShortText
+    reason: ShortText
+    message: Annotated[str, Meta(max_length=MESSAGE_BYTES)]
+    retry_after: Annotated[float, Meta(ge=-1.0, le=1e9)] = -1.0
+    facts: Facts | None = None
+    blobs: Blobs | None = None
+    subclass: Subclass | None = None
+
+
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """The error of a call. `failure.py` converts errors to and from this frame."""
 
@@ -156,6 +181,9 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     facts: Facts | None = None
     blobs: Blobs | None = None
     """The facts that are bytes. msgspec cannot decode a union of text and bytes."""
+    subclass: Subclass | None = None
+    causes: Annotated[list[Cause], Meta(max_length=CAUSES_MAX)] = []
+    """The `__cause__` chain of a `RemoteError`, ending with the root cause."""
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):

@@ -20,7 +20,7 @@ import msgspec
 
 from microos import limits
 from microos.codec import DECODE_ERRORS, Decoder, decoder_of, from_plain, to_plain, type_name
-from microos.errors import RejectedError, RemoteProtocolError
+from microos.errors import RejectedError, RemoteProtocolError, about_request
 from microos.rpc.messages import JSON, RETURNS_ITEMS, TAKES_ITEMS
 from microos.service import types
 from microos.service.protection import Rate
@@ -222,9 +222,8 @@ class Endpoint(TypedContract):
                 else "none of its arguments can be an async iterator"
             )
         if fault:
-            raise RejectedError(
-                f"{self.name} was not called: {fault}", reason="bad_request", endpoint=self.name
-            )
+            message = f"{self.name} was not called: {fault}"
+            raise about_request(RejectedError(message, reason="bad_request", endpoint=self.name))
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
         """Return the arguments in the body of a call, without those left to their defaults.
@@ -243,14 +242,15 @@ class Endpoint(TypedContract):
             # From the right, because an argument may be quoted in the text.
             fault, has_path, path = str(error).rpartition(" - at `")
             path = path.removesuffix("`") if has_path else "$"
-            raise RejectedError(
+            rejection = RejectedError(
                 f"{self.name}: the handler declares {self._declared(path)}, but the caller sent "
                 f"something else: {error}; pass what the handler declares",
                 reason="bad_request",
                 endpoint=self.name,
                 path=path,
                 fault=fault or str(error),
-            ) from error
+            )
+            raise about_request(rejection) from error
         while given and given[-1] is msgspec.UNSET:
             given = given[:-1]
         return given

@@ -1,10 +1,16 @@
 """Answer incoming calls: decode the arguments, run the handler, encode the result.
 
     incoming ─▶ arguments ─▶ middleware ─▶ handler ─▶ result ─▶ bytes
-                    │             │           │          │
-                    ▼             ▼           ▼          ▼
-              bad_request    a `MicroosError` is sent as it is; any other exception becomes a
-                             `RemoteError` with an id, and a note with that id and the traceback
+
+An error must tell the caller the truth about *its* request, so only these are sent unchanged:
+
+- a verdict of microos on the request, such as invalid arguments (`errors.about_request`);
+- a `RejectedError` that the application has created, or whose class it has defined;
+- an `UnavailableError` that middleware creates before the handler has started.
+
+Everything else becomes a `RemoteError` with an id, which is also logged with the traceback. That
+includes the errors of nested calls, locks and the store: sent unchanged, they would claim that
+nothing had happened, or that the caller's own request was invalid. They travel as its cause.
 
 Exceptions of the user's code are caught here. Cancellation is not caught here. The
 middleware of an endpoint is composed once, when the node opens; an endpoint without
@@ -15,7 +21,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
@@ -23,7 +29,15 @@ from microos import limits
 from microos.access import LEEWAY, Access, Identity
 from microos.clock import Clock
 from microos.codec import encode
-from microos.errors import MicroosError, RemoteError, UnauthorizedError, without_groups
+from microos.errors import (
+    MicroosError,
+    RejectedError,
+    RemoteError,
+    UnauthorizedError,
+    UnavailableError,
+    about_request,
+    without_groups,
+)
 from microos.log_record import text_of
 from microos.node.calls import NO_METADATA, Handler, Incoming
 from microos.node.items import ItemReceiver, ItemSender
@@ -32,6 +46,7 @@ from microos.portal.proxy import Adapter, OwnLoop
 from microos.router.middleware import compose
 from microos.rpc.messages import JSON, Reply
 from microos.rpc.metadata import Metadata
+from microos.rpc.subclasses import is_application_error
 from microos.service.current import Call, call_context
 from microos.service.endpoint import Endpoint
 from microos.service.protection import LoadLimiter, RateLimiter
@@ -72,7 +87,7 @@ class HandlerCall(msgspec.Struct):
 
 
 class HandlerFailed(msgspec.Struct, frozen=True):
-    """A handler raised an exception that is not a `MicroosError`."""
+    """A handler failed with an exception that is not a rejection of its request."""
 
     endpoint: str
     id: str
@@ -120,13 +135,15 @@ def serve_endpoints(
     Raises:
         ValueError: Two services have the same name.
     """
-    boundary = _ErrorBoundary(observe, entropy, settings.remote_traceback)
     names: dict[str, None] = {}
     bound: dict[str, Handler] = {}
     for service in services:
         if service.name in names:
             raise ValueError(f"two services are named {service.name!r}; rename one of them")
         names[service.name] = None
+        boundary = _ErrorBoundary(
+            observe, entropy, settings.remote_traceback, service.has_exact_errors
+        )
         load = LoadLimiter(service.name, clock) if service.adaptive_limit else None
         for endpoint in service.endpoints:
             runner = program if is_async(endpoint.handler) else threads
@@ -189,7 +206,8 @@ def _bind(
         if chain is None:
             return function(*arguments)
         metadata = Metadata(call.metadata)
-        return chain(
+        return _through_middleware(
+            chain,
             HandlerCall(
                 name,
                 arguments,
@@ -200,7 +218,7 @@ def _bind(
                 call.reply_metadata,
                 function,
                 call.identity,
-            )
+            ),
         )
 
     async def run_with_flags(call: Call, incoming: Incoming) -> bytes:
@@ -238,10 +256,8 @@ def _bind(
                 return await run_with_flags(call, incoming)
             finally:
                 del access.streams[scope.cancel]
-        raise UnauthorizedError(
-            f"{name}: the token has expired or was revoked; call again with a new one",
-            reason="unauthenticated",
-        )
+        message = f"{name}: the token has expired or was revoked; call again with a new one"
+        raise about_request(UnauthorizedError(message, reason="unauthenticated"))
 
     async def answer(incoming: Incoming) -> bytes | Reply:
         identity = None
@@ -273,16 +289,29 @@ def _bind(
                 else:
                     arguments = endpoint.arguments(incoming.body)
                     body = endpoint.result(await run(call, arguments, handler))
-            except MicroosError:
-                raise
-            except (Exception, SystemExit) as error:  # A call must not end the program.
-                cause = without_groups(error)  # A nursery puts exceptions into groups.
-                if isinstance(cause, MicroosError):
-                    raise cause from error
-                raise boundary.remote_error(endpoint, error) from error
+            except (Exception, SystemExit) as error:  # A call must not end the process.
+                boundary.raise_for_caller(endpoint, error)
         return Reply(body, call.reply_metadata) if call.reply_metadata else body
 
     return answer
+
+
+async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
+    """Run a call through its middleware, which may decline it until the handler has started."""
+    handler, has_started = call.run, False
+
+    def start(*arguments: Any) -> Awaitable[Any]:
+        nonlocal has_started
+        has_started = True
+        return handler(*arguments)
+
+    call.run = start
+    try:
+        return await chain(call)
+    except UnavailableError as error:
+        if not has_started and error._origin == "application":
+            about_request(error)
+        raise
 
 
 def bind_checks(
@@ -379,6 +408,14 @@ class _ErrorBoundary(NamedTuple):
     observe: Callable[[str, object], None]
     entropy: Callable[[int], bytes]
     remote_traceback: bool
+    has_exact_errors: bool
+
+    def raise_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> NoReturn:
+        """Raise the error that tells the caller the truth about what a handler has raised."""
+        found = without_groups(error)  # A nursery puts exceptions into groups.
+        if isinstance(found, MicroosError) and (self.has_exact_errors or _is_for_caller(found)):
+            raise found
+        raise self.remote_error(called, error) from _microos_error_in(error) or error
 
     def remote_error(self, called: Endpoint, error: Exception | SystemExit) -> RemoteError:
         """Report that a handler raised `error`; return the error for its caller."""
@@ -401,6 +438,21 @@ class _ErrorBoundary(NamedTuple):
         if self.remote_traceback:
             facts["traceback"] = frames
         return RemoteError(f"{endpoint}: the handler raised {text}", reason="handler", **facts)
+
+
+def _is_for_caller(error: MicroosError) -> bool:
+    """Return whether an error is about the incoming request rather than the handler's own work."""
+    return error._origin == "request" or (
+        isinstance(error, RejectedError)
+        and (error._origin == "application" or is_application_error(error))
+    )
+
+
+def _microos_error_in(error: BaseException) -> MicroosError | None:
+    """Return the error if it is one of microos, or the first such error in an exception group."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, map(_microos_error_in, error.exceptions)), None)
+    return error if isinstance(error, MicroosError) else None
 
 
 def _sendable(text: str) -> str:

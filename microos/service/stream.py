@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from microos.errors import RemoteError, UncertainError
+from microos.errors import RemoteError, UnavailableError, UncertainError
 from microos.handle import Handle
 from microos.node.calls import CallerStreams
 from microos.node.items import ItemReceiver, ItemSender
@@ -137,7 +137,8 @@ async def call_with_arguments(
         results: The stream in the other direction, if there is one.
 
     Raises:
-        Exception: What `arguments` has raised, else the error of the call.
+        Exception: What `arguments` has raised, else the error of the call. An `UnavailableError`
+            of `arguments` becomes an `UncertainError` if the handler may have started.
     """
     sender = ItemSender(name)
     failure: Exception | None = None
@@ -173,6 +174,12 @@ async def call_with_arguments(
         except Exception as caught:
             error = caught
         nursery.cancel_scope.cancel()
+    if isinstance(failure, UnavailableError) and not isinstance(error, UnavailableError):
+        raise UncertainError(
+            f"{name}: the handler may have run, but the stream that was passed to it failed: "
+            f"{failure}",
+            reason="interrupted",
+        ) from failure
     if failure is not None:
         raise failure
     if error is not None:

@@ -25,6 +25,7 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
     UncertainError,
+    root_cause,
 )
 from microos.net.link import PROBE_WAIT, SILENCE
 from microos.net.notes import LinkLost
@@ -234,10 +235,11 @@ def test_nested_calls_share_the_deadline_of_the_first_call(seed: int) -> None:
         )
         begun = cluster.now
 
-        with pytest.raises(UncertainError) as raised:
+        with pytest.raises((UncertainError, RemoteError)) as raised:
             await cluster[0].call(first, timeout=0.5)
 
-        assert raised.value.reason == "deadline"
+        cause = root_cause(raised.value)
+        assert (type(cause), cause.reason) == (UncertainError, "deadline")
         assert cluster.now <= begun + 0.5 + TICK
         await cluster.sleep(5.0)  # No handler continues, and no call is retried.
         left = {name: left for name, left, _, _ in HOPS}

@@ -273,7 +273,7 @@ def test_item_above_the_limit_ends_only_its_stream() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
         sizes = []
-        with pytest.raises(LimitError, match=r"feed\.grow: an item of the stream has 168"):
+        with pytest.raises(RemoteError, match=r"feed\.grow: an item of the stream has 168"):
             async for body in node.call(feed.grow, [5, limits.STREAM_ITEM_MAX]):
                 sizes.append(len(body))
         assert sizes == [5]
@@ -424,7 +424,7 @@ def test_shielded_handler_learns_that_its_call_was_cancelled() -> None:
 
 def test_wrong_metadata_of_an_answer_fails_only_its_call() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
-        with pytest.raises(RejectedError, match="the metadata of a call must be texts"):
+        with pytest.raises(RemoteError, match="the metadata of a call must be texts"):
             await cluster[0].call(feed.annotate)
         assert await cluster[0].call(feed.total, 1, numbers(3)) == 4
 

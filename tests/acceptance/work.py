@@ -54,6 +54,8 @@ class Work:
         if machine not in self.machines:
             return ()
         service = Service("work", version="1")
+        # Like a database node, it can report that the instance itself is unavailable.
+        service.has_exact_errors = True
 
         @service.rpc
         async def once(id: int) -> tuple[int, int]:

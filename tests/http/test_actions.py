@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -56,6 +57,11 @@ def order() -> dict[str, Any]:
 def fail(reason: str) -> None:
     errors = {"sold": ConflictError, "busy": OverloadedError, "lost": UncertainError}
     raise errors[reason](reason, retry_after=0.01)
+
+
+@shop.rpc
+def slow() -> None:
+    time.sleep(1.0)
 
 
 @shop.rpc
@@ -156,8 +162,9 @@ def test_a_stream_without_end_is_cut_at_the_timeout(gateway: Gateway) -> None:
         (404, "unavailable", "", {"endpoint": "shpo.price"}),
         (403, "rejected", "", {"endpoint": "shop.order"}),
         (409, "rejected", "", {"endpoint": "shop.fail", "arguments": ["sold"]}),
-        (429, "unavailable", "", {"endpoint": "shop.fail", "arguments": ["busy"]}),
-        (504, "uncertain", "", {"endpoint": "shop.fail", "arguments": ["lost"]}),
+        (502, "remote", "", {"endpoint": "shop.fail", "arguments": ["busy"]}),
+        (502, "remote", "", {"endpoint": "shop.fail", "arguments": ["lost"]}),
+        (504, "uncertain", "", {"endpoint": "shop.slow", "timeout_s": 0.5}),
         (
             *(502, "remote", ""),
             {"endpoint": "shop.price", "arguments": [{"name": "pen", "cents": -1}]},

@@ -60,8 +60,9 @@ def test_an_error_whose_text_raises_is_sent_by_its_class_name() -> None:
 
     arrived = sent_and_decoded(Odd("", reason="quota", owner=Secret()))
 
-    assert type(arrived) is RejectedError
-    assert (str(arrived), arrived.reason, arrived.facts) == ("Odd", "quota", {"owner": "Secret"})
+    assert type(arrived) is Odd
+    assert (arrived.reason, arrived.facts) == ("quota", {"owner": "Secret"})
+    assert failure_of(1, arrived, None).message == "Odd"
 
 
 def test_retry_after_is_kept_as_a_fact() -> None:
@@ -77,8 +78,8 @@ class OutOfStock(RejectedError):
     """Defined by a user."""
 
 
-def test_a_users_subclass_arrives_as_its_nearest_microos_class() -> None:
-    assert type(sent_and_decoded(OutOfStock("none left", reason="stock"))) is RejectedError
+def test_a_users_subclass_arrives_as_itself() -> None:
+    assert type(sent_and_decoded(OutOfStock("none left", reason="stock"))) is OutOfStock
 
 
 def test_an_unknown_class_arrives_as_microos_error() -> None:

@@ -140,15 +140,25 @@ async def test_a_handler_is_not_called_with_wrong_arguments() -> None:
 # Errors of handlers.
 
 
-@pytest.mark.parametrize("how", ["conflict", "quorum", "remote"])
-async def test_a_microos_error_is_sent_unchanged(how: str) -> None:
+async def test_a_rejection_is_sent_unchanged() -> None:
     node = Node(shop)
 
-    with pytest.raises(type(ERRORS[how])) as caught:
+    with pytest.raises(ConflictError) as caught:
+        await node.send(sent("shop.fail", "conflict"))
+
+    assert caught.value is ERRORS["conflict"]
+    assert node.notes == []
+
+
+@pytest.mark.parametrize("how", ["quorum", "remote"])
+async def test_another_microos_error_is_logged_and_becomes_the_cause(how: str) -> None:
+    node = Node(shop)
+
+    with pytest.raises(RemoteError) as caught:
         await node.send(sent("shop.fail", how))
 
-    assert caught.value is ERRORS[how]
-    assert node.notes == []
+    assert caught.value.__cause__ is ERRORS[how]
+    assert len(node.notes) == 1
 
 
 @pytest.mark.parametrize(
