@@ -36,7 +36,7 @@ LAYERS = """
     gossip raft ring rpc
     log portal wire
     trace
-    settings
+    settings values
     clock codec deadlines fields hashing hlc join_token keyring log_record metrics
     access
     errors extras forks handle identity limits types

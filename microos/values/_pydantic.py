@@ -1,0 +1,180 @@
+"""The part of the codec that calls pydantic. Only types that involve pydantic import it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any
+
+import pydantic
+import pydantic_core
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
+
+from microos.values.errors import InvalidValueError
+from microos.values.shapes import Shape
+
+WHOLE_MODEL = "*"
+"""Stands for a model serializer among the names of fields."""
+
+ERRORS_SHOWN = 5
+
+_UNENCODABLE = {"is-instance", "is-subclass", "callable", "generator"}
+"""The core schemas of values that exist only within one process."""
+
+
+class Validator:
+    """Validates plain data with pydantic.
+
+    Raises:
+        TypeError: pydantic does not support the type, or could not read back what it writes.
+    """
+
+    def __init__(self, hint: Any, shape: Shape) -> None:
+        try:
+            self._adapter = pydantic.TypeAdapter[Any](hint)
+            self._adapter.rebuild(raise_errors=True)
+        except (pydantic.PydanticUserError, NameError, pydantic_core.SchemaError) as error:
+            raise TypeError(str(error).partition("\n")[0].rstrip(".")) from None
+        schemas = list(_nodes(self._adapter.core_schema))
+        self._is_strict = any(schema.get("strict") is True for schema in schemas)
+        self._names = {field.name for each in shape.walk() for field in each.fields.values()}
+        self._names |= {key for each in shape.walk() for key in each.fields}
+        # A field whose only alias is an AliasPath is written under its name.
+        has_paths = any(isinstance(schema.get("validation_alias"), list) for schema in schemas)
+        self._options: dict[str, Any] = {"by_name": True} if has_paths else {}
+        for record in shape.walk():
+            _check_fields(record)
+
+    def validate(self, plain: Any) -> Any:
+        """Return plain data as a value of the type. Validators may modify `plain`.
+
+        Raises:
+            InvalidValueError: The data is not valid.
+        """
+        adapter, options = self._adapter, self._options
+        try:
+            if not self._is_strict:
+                return adapter.validate_python(plain, **options)
+            # Strict Python mode demands UUID and Enum instances, which no wire format has. Strict
+            # JSON mode accepts their serialized forms, but JSON cannot carry arbitrary bytes.
+            try:
+                retry = partial(adapter.validate_json, pydantic_core.to_json(plain))
+            except pydantic_core.PydanticSerializationError:
+                retry = partial(adapter.validate_python, plain, strict=False)
+            with suppress(pydantic.ValidationError):
+                return adapter.validate_python(plain, **options)
+            return retry(**options)
+        except pydantic.ValidationError as error:
+            found = [self._redacted(each, plain) for each in error.errors()[:ERRORS_SHOWN]]
+        if len(found) == 1:
+            raise found[0]
+        others = "; ".join(dict.fromkeys(map(str, found[1:])))
+        raise InvalidValueError(f"{found[0].problem} (also: {others})", found[0].path)
+
+    def _redacted(self, error: pydantic_core.ErrorDetails, plain: Any) -> InvalidValueError:
+        problem, path = error["msg"], "$"
+        given = error["input"]
+        quoted = [*given.values()] if isinstance(given, dict) else [given]
+        if error["type"] in ("value_error", "assertion_error", "union_tag_invalid"):
+            for value in quoted:
+                if isinstance(value, str | int) and len(str(value)) > 2:
+                    problem = problem.replace(str(value), "...")
+        # The location also contains dict keys, which are data, and the labels of union members.
+        for index, step in enumerate(error["loc"], 1):
+            is_field = step in self._names or (
+                index == len(error["loc"]) and error["type"] in ("missing", "extra_forbidden")
+            )
+            if isinstance(plain, list | tuple) and isinstance(step, int):
+                path, plain = f"{path}[{step}]", plain[step] if step < len(plain) else None
+            elif isinstance(plain, dict) and (is_field or step in plain):
+                path, plain = path + (f".{step}" if is_field else "[...]"), plain.get(step)
+        return InvalidValueError(problem, path)
+
+    def render(self, value: Any) -> bytes:
+        """Return a value as JSON in the way that pydantic presents it to HTTP clients."""
+        try:
+            return self._adapter.dump_json(value, by_alias=True, warnings=False)
+        except pydantic_core.PydanticSerializationError:
+            dumped = self._adapter.dump_python(value, by_alias=True, warnings=False)
+            return pydantic_core.to_json(dumped, bytes_mode="base64", inf_nan_mode="null")
+
+    def json_schema(self, mode: JsonSchemaMode) -> dict[str, Any]:
+        """Return the JSON schema of the type, with its definitions under `$defs`."""
+        return self._adapter.json_schema(mode=mode, schema_generator=_LenientSchema)
+
+
+class _LenientSchema(GenerateJsonSchema):
+    """Describes a type with a custom serializer as any value, instead of failing."""
+
+    ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
+
+    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
+        return {}
+
+
+def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
+    """Yield every dict within a core schema."""
+    if isinstance(schema, dict):
+        yield schema
+        schema = [item for key, item in schema.items() if key not in ("default", "metadata")]
+    if isinstance(schema, list | tuple):
+        for item in schema:
+            yield from _nodes(item)
+
+
+def _check_fields(record: Shape) -> None:
+    """Raise TypeError if a record has a field that could never be read back."""
+    serialized = fields_with_serializers(record.cls) if record.is_pydantic else ()
+    for field in record.fields.values():
+        where = f"{record.cls.__name__}.{field.name}"
+        if field.info is not None and field.info.exclude:
+            if field.info.is_required():
+                raise TypeError(f"{where} is required but excluded from serialization")
+        elif field.name not in serialized and WHOLE_MODEL not in serialized:
+            for inner in field.shape.walk(into_models=False):
+                if inner.kind == "custom" and _is_unencodable(_adapter(inner).core_schema):
+                    raise TypeError(f"{where} has no serializer")
+
+
+def _is_unencodable(schema: Any) -> bool:
+    return schema["type"] == "generator" or (
+        schema["type"] in _UNENCODABLE and "serialization" not in schema
+    )
+
+
+@lru_cache(1024)
+def _adapter(shape: Shape) -> pydantic.TypeAdapter[Any]:
+    config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+    return pydantic.TypeAdapter(shape.hint, config=config)
+
+
+@lru_cache(1024)
+def fields_with_serializers(cls: Any) -> frozenset[str]:
+    """Return the fields of a model that have a `field_serializer`, or else `WHOLE_MODEL`."""
+    decorators = cls.__pydantic_decorators__
+    if decorators.model_serializers:
+        return frozenset([WHOLE_MODEL])
+    serializers = decorators.field_serializers.values()
+    return frozenset(name for serializer in serializers for name in serializer.info.fields)
+
+
+def dump(shape: Shape, value: Any, write: Callable[[Any], Any]) -> Any:
+    """Return a value of a custom shape as plain data, using `write` for pydantic's output."""
+    return _serialize(partial(_adapter(shape).dump_python, value), write)
+
+
+def dump_model(cls: Any, model: Any, fields: Collection[str], write: Callable[[Any], Any]) -> Any:
+    """Return some fields of a model as plain data by name, using `write` for pydantic's output."""
+    include = None if WHOLE_MODEL in fields or "root" in fields else set(fields)
+    serialize = partial(cls.__pydantic_serializer__.to_python, model, include=include)
+    return _serialize(serialize, write)
+
+
+def _serialize(serialize: Callable[..., Any], write: Callable[[Any], Any]) -> Any:
+    # Python mode comes first because JSON mode masks secrets and replaces NaN.
+    for mode in ("python", "json"):
+        # The message of a serialization error quotes the value.
+        with suppress(InvalidValueError, pydantic_core.PydanticSerializationError):
+            return write(serialize(mode=mode, by_alias=False, round_trip=True, warnings=False))
+    raise InvalidValueError("pydantic cannot serialize it; give its type a serializer")

@@ -1,0 +1,317 @@
+"""Shapes: type hints reduced to the structure that the writer follows.
+
+A shape says which fields and items a value has. It says nothing about constraints, which are the
+validator's concern, and it never rejects a type. Recursive types yield cyclic shapes.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from types import NoneType, UnionType
+from typing import (
+    Annotated,
+    Any,
+    ForwardRef,
+    Literal,
+    NamedTuple,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+from uuid import UUID
+
+import msgspec
+
+PRIMITIVES = (NoneType, bool, int, float, str, bytes)
+"""The types that MessagePack represents directly."""
+
+SCALARS = (*PRIMITIVES, bytearray, memoryview, Enum, date, datetime, time, timedelta, Decimal, UUID)
+
+Kind = Literal["any", "scalar", "list", "tuple", "dict", "record", "union", "custom"]
+
+
+class Field(NamedTuple):
+    """One field of a record."""
+
+    name: str
+    key: str
+    """The name under which the validator expects it."""
+    shape: Shape
+    info: Any = None
+    """pydantic's `FieldInfo`, if pydantic owns the record."""
+
+
+class Shape:
+    """The structure of a declared type.
+
+    | kind | declared as | `parts` |
+    |---|---|---|
+    | `list` | a list, a set or a variable-length tuple | the item |
+    | `tuple` | a fixed-length tuple or a NamedTuple | each item |
+    | `dict` | a mapping | the key and the value |
+    | `union` | a union | each member except None |
+    | `record` | a dataclass, TypedDict, Struct, attrs class or model | see `fields` |
+    | `custom` | a type that only pydantic can serialize | none |
+    """
+
+    def __init__(self, kind: Kind, cls: Any = object, parts: Iterable[Shape] = ()) -> None:
+        self.kind = kind
+        self.cls = cls
+        """The class of its values."""
+        self.parts = list(parts)
+        self.fields: dict[str, Field] = {}
+        """The fields of a record, by key."""
+        self.hint: Any = None
+        """The type hint of a custom shape."""
+        self.is_pydantic = False
+        """Whether this is a pydantic model or a pydantic dataclass."""
+        self.requires: set[str] = set()
+        """The libraries that alone can validate it: `pydantic`, `msgspec`, or neither."""
+
+    def walk(self, *, into_models: bool = True) -> Iterator[Shape]:
+        """Yield this shape and every shape within it, once each."""
+        seen, pending = {self}, [self]
+        for shape in pending:
+            yield shape
+            if into_models or not shape.is_pydantic:
+                for inner in (*shape.parts, *(field.shape for field in shape.fields.values())):
+                    if inner not in seen:
+                        seen.add(inner)
+                        pending.append(inner)
+
+
+ANY = Shape("any")
+
+
+def shape_of(hint: Any) -> Shape:
+    """Return the shape of a type hint."""
+    return _Builder().shape(hint)
+
+
+@lru_cache(1024)
+def shape_of_class(cls: type) -> Shape:
+    """Return the shape of the instances of a class, for values without a declared type."""
+    return shape_of(cls)
+
+
+def union_of(shapes: Iterable[Shape]) -> Shape:
+    """Return the shape of a value that has one of these shapes."""
+    return Shape("union", parts=(shape for shape in shapes if shape.cls is not NoneType))
+
+
+def members_of(shape: Shape) -> list[Shape]:
+    """Return the alternatives of a union with nested unions flattened, or the shape itself."""
+    if shape.kind != "union":
+        return [shape]
+    return [member for part in shape.parts for member in members_of(part)]
+
+
+def is_model(cls: Any) -> bool:
+    """Return whether a class is a pydantic `BaseModel`, without importing pydantic."""
+    return hasattr(cls, "__pydantic_validator__") and hasattr(cls, "model_validate")
+
+
+def _is_for_pydantic(annotation: Any) -> bool:
+    kind = annotation if isinstance(annotation, type) else type(annotation)
+    return hasattr(annotation, "__get_pydantic_core_schema__") or any(
+        base.__module__.partition(".")[0] in ("pydantic", "annotated_types")
+        for base in kind.__mro__
+    )
+
+
+def _changes_serialization(annotation: Any) -> bool:
+    """Return whether an annotation may give a value a serialized form of its own."""
+    name = type(annotation).__name__
+    is_neutral = name.endswith("Validator") or name in ("SerializeAsAny", "Discriminator", "Tag")
+    return hasattr(annotation, "__get_pydantic_core_schema__") and not is_neutral
+
+
+class _Builder:
+    def __init__(self) -> None:
+        self._named: list[tuple[Any, Shape]] = []
+        """Records and aliases, which may refer to themselves. Hints need not be hashable."""
+        self._open_aliases: list[Any] = []
+
+    def shape(self, hint: Any) -> Shape:
+        origin, arguments = get_origin(hint) or hint, get_args(hint)
+        if hint is None:
+            return Shape("scalar", NoneType)
+        if hint is Any or hint is object:
+            return ANY
+        if isinstance(hint, TypeVar):
+            return self.shape(hint.__bound__ or Any)
+        if isinstance(hint, str | ForwardRef):
+            return self._reference(hint if isinstance(hint, str) else hint.__forward_arg__)
+        if origin is Annotated:
+            return self._annotated(hint, arguments[0], arguments[1:])
+        if origin in (Union, UnionType):
+            return union_of(map(self.shape, arguments))
+        if origin is Literal:
+            kinds = dict.fromkeys(map(type, arguments))
+            return union_of(Shape("scalar", kind) for kind in kinds)
+        if hasattr(hint, "__supertype__"):  # A NewType.
+            return self.shape(hint.__supertype__)
+        if type(origin).__name__ == "_SpecialForm" or type(origin).__name__.endswith("SpecialForm"):
+            return self.shape(arguments[0] if arguments else Any)  # Final, NotRequired, ReadOnly.
+        for known, shape in self._named:
+            if known == hint:
+                if origin in self._open_aliases:
+                    shape.requires.add("pydantic")  # msgspec cannot validate recursive aliases.
+                return shape
+        if type(origin).__name__ == "TypeAliasType":
+            return self._alias(hint, origin, arguments)
+        if not isinstance(origin, type):
+            return self._custom(hint, object)
+        return self._class(hint, origin, arguments)
+
+    def _reference(self, name: str) -> Shape:
+        """Resolve a forward reference within a type alias."""
+        for alias in reversed(self._open_aliases):
+            module = sys.modules.get(alias.__module__)
+            names = {alias.__name__: alias, **{p.__name__: p for p in alias.__type_params__}}
+            try:
+                return self.shape(eval(name, vars(module) if module else {}, names))
+            except NameError:
+                continue
+        return ANY
+
+    def _alias(self, hint: Any, alias: Any, arguments: tuple[Any, ...]) -> Shape:
+        shape = Shape("union")
+        self._named.append((hint, shape))
+        self._open_aliases.append(alias)
+        variables = dict(zip(alias.__type_params__, arguments, strict=False))
+        shape.parts = [self.shape(_substituted(alias.__value__, variables))]
+        self._open_aliases.pop()
+        return shape
+
+    def _annotated(self, hint: Any, inner: Any, annotations: Collection[Any]) -> Shape:
+        nested = [each for outer in annotations for each in getattr(outer, "metadata", ())]
+        if any(map(_changes_serialization, (*annotations, *nested))):
+            shape = self._custom(hint, self.shape(inner).cls)
+        else:
+            shape = Shape("union", parts=[self.shape(inner)])
+        if any(map(_is_for_pydantic, annotations)):
+            shape.requires.add("pydantic")
+        if any(isinstance(annotation, msgspec.Meta) for annotation in annotations):
+            shape.requires.add("msgspec")
+        return shape
+
+    def _custom(self, hint: Any, cls: Any) -> Shape:
+        shape = Shape("custom", cls)
+        shape.hint = hint
+        if hasattr(cls, "__get_pydantic_core_schema__"):
+            shape.requires.add("pydantic")
+        return shape
+
+    def _class(self, hint: Any, cls: type, arguments: tuple[Any, ...]) -> Shape:
+        if hasattr(cls, "__pydantic_validator__"):
+            return self._model(hint, cls, arguments)
+        if hasattr(cls, "__get_pydantic_core_schema__"):
+            return self._custom(hint, cls)
+        if issubclass(cls, SCALARS):
+            return Shape("scalar", cls)
+        names = _field_names(cls)
+        if names is not None:
+            return self._record(hint, cls, arguments, names)
+        parts = [self.shape(argument) for argument in arguments if argument is not ...]
+        if issubclass(cls, tuple) and arguments and ... not in arguments:
+            return Shape("tuple", cls, parts)
+        if issubclass(cls, Mapping):
+            return Shape("dict", cls, [*parts, ANY, ANY][:2])
+        if issubclass(cls, Collection) and (
+            issubclass(cls, list | tuple | set | frozenset)
+            or cls.__module__.startswith("collections")
+        ):
+            return Shape("list", cls, parts[:1] or [ANY])
+        return self._custom(hint, cls)
+
+    def _record(
+        self, hint: Any, cls: Any, arguments: tuple[Any, ...], keys: Mapping[str, str]
+    ) -> Shape:
+        shape = Shape("record", dict if issubclass(cls, dict) else cls)
+        self._named.append((hint, shape))
+        try:
+            hints = get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
+        except (NameError, TypeError):
+            hints = {}  # The validator reports this if the class is a declared type.
+        variables = _type_variables(cls, arguments)
+        for name, key in keys.items():
+            inner = self.shape(_substituted(hints.get(name, Any), variables))
+            shape.fields[key] = Field(name, key, inner)
+        if issubclass(cls, tuple):
+            shape.kind, shape.parts = "tuple", [field.shape for field in shape.fields.values()]
+        elif issubclass(cls, msgspec.Struct) or hasattr(cls, "__attrs_attrs__"):
+            shape.requires.add("msgspec")
+        elif dataclasses.is_dataclass(cls) and any(
+            type(field.default).__name__ == "FieldInfo" for field in dataclasses.fields(cls)
+        ):
+            shape.requires.add("pydantic")
+        return shape
+
+    def _model(self, hint: Any, cls: Any, arguments: tuple[Any, ...]) -> Shape:
+        shape = Shape("record", cls)
+        shape.is_pydantic = True
+        self._named.append((hint, shape))
+        if is_model(cls):
+            cls.model_rebuild(raise_errors=False)  # It may refer to a class defined after it.
+        config = cls.model_config if is_model(cls) else cls.__pydantic_config__
+        variables = _type_variables(cls, arguments)
+        for name, info in cls.__pydantic_fields__.items():
+            annotation = _substituted(info.annotation, variables)
+            if info.metadata:
+                annotation = Annotated[annotation, *info.metadata]
+            key = _validation_key(name, info) if config.get("validate_by_alias", True) else name
+            shape.fields[key] = Field(name, key, self.shape(annotation), info)
+        return shape
+
+
+def _field_names(cls: Any) -> dict[str, str] | None:
+    """Return the keys of a record's fields by attribute name, or None for other classes."""
+    if issubclass(cls, msgspec.Struct):
+        return dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+    names: Iterable[str]
+    if dataclasses.is_dataclass(cls):
+        names = (field.name for field in dataclasses.fields(cls))
+    elif hasattr(cls, "__attrs_attrs__"):
+        names = (field.name for field in cls.__attrs_attrs__)
+    elif issubclass(cls, dict) and hasattr(cls, "__total__"):
+        names = cls.__annotations__
+    elif issubclass(cls, tuple) and hasattr(cls, "_fields"):
+        names = cls._fields
+    else:
+        return None
+    return {name: name for name in names}
+
+
+def _validation_key(name: str, info: Any) -> str:
+    """Return the first plain alias of a pydantic field, or else its name."""
+    aliases = getattr(info.validation_alias, "choices", [info.validation_alias or info.alias])
+    return next((alias for alias in aliases if isinstance(alias, str)), name)
+
+
+def _type_variables(cls: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]:
+    """Return what the type variables of a generic class and of its bases stand for."""
+    own = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))
+    inherited: dict[Any, Any] = {}
+    for base in vars(cls).get("__orig_bases__", ()):
+        if isinstance(get_origin(base), type):
+            given = tuple(_substituted(argument, own) for argument in get_args(base))
+            inherited |= _type_variables(get_origin(base), given)
+    return inherited | own
+
+
+def _substituted(hint: Any, variables: Mapping[Any, Any]) -> Any:
+    if isinstance(hint, TypeVar):
+        return variables.get(hint, hint)
+    parameters = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
+    if variables and parameters:
+        return hint[tuple(variables.get(parameter, parameter) for parameter in parameters)]
+    return hint

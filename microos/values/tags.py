@@ -1,0 +1,109 @@
+"""Tags record what plain data cannot express.
+
+    {"$microos.decimal": "9.95"}                       a type that the declaration leaves open
+    {"$microos.float": "nan"}                          a value that JSON lacks
+    {"$microos.dict": [[1, "a"]]}                      keys that the format lacks
+    {"city": null, "$microos.unset": {"city": true}}   the fields of a model that were not set
+
+Most values need no tag, so other languages can read them as ordinary MessagePack or JSON. The
+idea is that of MongoDB's Extended JSON.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections.abc import Callable, Collection
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+PREFIX = "$microos."
+MARKER = PREFIX.encode()
+"""Encoded data without these bytes contains no tags."""
+
+UNSET = PREFIX + "unset"
+"""Maps each unset field of a model to whether it still holds its default."""
+
+_PARSERS: dict[str, Callable[[Any], Any]] = {
+    PREFIX + name: parse
+    for name, parse in {
+        "bytes": b64decode,
+        "date": date.fromisoformat,
+        "datetime": datetime.fromisoformat,
+        "decimal": Decimal,
+        "dict": dict,
+        "float": float,
+        "frozenset": frozenset,
+        "set": set,
+        "time": time.fromisoformat,
+        "timedelta": partial(msgspec.convert, type=timedelta),
+        "tuple": tuple,
+        "uuid": UUID,
+    }.items()
+}
+
+_NESTED = (dict, list)
+
+FieldIds = Collection[tuple[int, str]]
+"""Fields within tagged data, each given as the `id` of its dict and its key."""
+
+
+def tag(name: str, content: Any) -> dict[str, Any]:
+    """Return a tag of the type `name`."""
+    return {PREFIX + name: content}
+
+
+def is_tag(plain: Any) -> bool:
+    """Return whether plain data is a tag, which represents a single value rather than a map."""
+    return type(plain) is dict and len(plain) == 1 and next(iter(plain)) in _PARSERS
+
+
+def untagged(plain: Any, omit: FieldIds = ()) -> Any:
+    """Return a copy of plain data in which values replace their tags.
+
+    Args:
+        omit: The fields to leave out.
+
+    Raises:
+        Exception: A tag is malformed.
+    """
+    if type(plain) is list:
+        return [untagged(item, omit) if type(item) in _NESTED else item for item in plain]
+    if type(plain) is not dict:
+        return plain
+    if len(plain) == 1:
+        ((key, content),) = plain.items()
+        if key in _PARSERS:
+            return _PARSERS[key](untagged(content, omit))
+    copy = {
+        key: untagged(item, omit) if type(item) in _NESTED else item for key, item in plain.items()
+    }
+    for key in copy.pop(UNSET, ()):
+        if (id(plain), key) in omit:
+            del copy[key]
+    return copy
+
+
+def with_unset_fields(plain: Any, found: list[dict[Any, Any]]) -> list[dict[Any, Any]]:
+    """Append the maps within plain data that list unset fields to `found`, and return it."""
+    if type(plain) is dict:
+        if UNSET in plain:
+            found.append(plain)
+        plain = plain.values()
+    elif type(plain) is not list:
+        return found
+    for item in plain:
+        if type(item) in _NESTED:
+            with_unset_fields(item, found)
+    return found
+
+
+def mark_as_set(fields: dict[str, Any], key: str) -> None:
+    """Record that a field in the plain data of a model has been assigned."""
+    unset = fields.get(UNSET)
+    if isinstance(unset, dict) and key in unset:
+        fields[UNSET] = {name: is_default for name, is_default in unset.items() if name != key}
