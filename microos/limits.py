@@ -54,8 +54,8 @@ LINK_OUTBOX_FRAMES = 4096
 LINK_OUTBOX_BYTES = 8 * MIB
 """Per link. Frames beyond this are dropped and reported: Raft resends, gossip repairs."""
 
-LINK_BULK_BYTES = 64 * MIB
-"""The same for the pieces of long bodies. Further bodies are refused."""
+LINK_BULK_BYTES = 4 * MIB
+"""The same for RPC frames. Flow control (`RPC_WINDOW`) keeps them well below it."""
 
 LINKS_MAX = 1024
 """Open connections, inbound and outbound. Further ones are refused."""
@@ -153,7 +153,16 @@ RPC_BODY_MAX = 16 * MIB + 64 * KIB
 """Encoded arguments or result of one call: 16 MiB of user data and its encoding overhead."""
 
 RPC_CALLS_MAX = 1024
-"""Calls in flight per link and direction. Further calls are refused."""
+"""Calls in flight per link, direction and lane (`rpc/lanes.py`). Further callers wait."""
+
+RPC_DEPTHS = 16
+"""Nesting depths of calls that have a lane of their own. Deeper calls share the last one."""
+
+RPC_WINDOW = 256 * KIB
+"""RPC frames that are handed to a link before waiting for it to drain."""
+
+RPC_BACKLOG = 16 * MIB
+"""Unsent responses per link and lane, in bytes. Above this, no further handler starts."""
 
 RPC_TOKENS = 64
 """Tokens of calls that each end of a link remembers per direction, so that they travel once."""
@@ -162,14 +171,13 @@ RPC_ARRIVING_MAX = 64 * MIB
 """Bytes of incomplete bodies per link and direction. The pieces of one body arrive in order."""
 
 RPC_ARRIVING_TOTAL = 256 * MIB
-"""Bytes of incomplete bodies on all links of a node."""
+"""Bytes of incomplete arguments on all links of a node."""
 
 RPC_ARRIVING_SECONDS = 60.0
 """Incomplete arguments are dropped if nothing more has arrived for this time, or half of it."""
 
-STREAMS_MAX = 400
-"""Calls with streams per link and direction. Each also needs a call for its next items, and other
-calls must find room beside them."""
+STREAMS_MAX = 4096
+"""Open streams or long polls per link, direction and lane. Further callers wait."""
 
 STREAM_ITEM_MAX = 16 * MIB + 32 * KIB
 """One encoded item of a stream: 16 MiB of user data and its encoding overhead."""
@@ -444,10 +452,8 @@ assert DOCUMENTS_BYTES_MAX + HISTORY_BYTES_MAX < SNAPSHOT_MAX
 assert COMMAND_MAX < WAL_BATCH_MAX <= SEGMENT_BYTES // 2
 assert SNAPSHOT_CHUNK <= FRAME_SMALL
 assert FRAME_MAX <= LINK_OUTBOX_BYTES
-assert RPC_BODY_MAX < LINK_BULK_BYTES
-assert LINK_BULK_BYTES // RPC_CHUNK <= LINK_OUTBOX_FRAMES // 2
+assert 4 * (RPC_WINDOW + 2 * RPC_FRAME_MAX) < LINK_BULK_BYTES
 assert STREAM_ITEM_MAX + KIB < RPC_BODY_MAX
-assert 2 * STREAMS_MAX < RPC_CALLS_MAX
 assert MESSAGE_MAX < MESSAGES_WAITING_BYTES
 assert EVENT_MAX + 4 * EVENT_TEXT * (2 * EVENT_METADATA_PAIRS + 5) + 2 * KIB < COMMAND_MAX
 assert TOPIC_TEXT <= EVENT_TEXT // 2
@@ -457,6 +463,5 @@ assert RING_SLOTS & RING_SLOTS - 1 == 0
 assert RING_SLOTS * RING_REPLICAS * 2 < 1 << 16
 assert KV_VALUE_MAX + KV_NAME_MAX + KIB < RPC_BODY_MAX
 assert KV_PAGE_BYTES + KV_PAGE_NAMES * (KV_NAME_MAX + 64) < RPC_BODY_MAX
-assert RPC_BODY_MAX < RPC_ARRIVING_MAX < RPC_ARRIVING_TOTAL
+assert 3 * RPC_BODY_MAX < RPC_ARRIVING_MAX < RPC_ARRIVING_TOTAL
 assert 4 * (HANDLER_ERROR_TEXT + TRACEBACK_TEXT) < RPC_FRAME_MAX
-assert RPC_CALLS_MAX <= LINK_OUTBOX_FRAMES // 4

@@ -231,6 +231,10 @@ class Link:
 
     def _gather(self) -> list[bytes]:
         """Return the data for the next write: link messages, then the outbox, then Bye."""
+        outbox = self.outbox
+        if outbox is not None and outbox.on_drained is not None and not outbox.bulk_bytes:
+            refill, outbox.on_drained = outbox.on_drained, None
+            refill()
         frames = list(self._control)
         self._control.clear()
         if self.outbox is not None:
@@ -245,7 +249,8 @@ class Link:
 
         The writer would need two turns of the event loop.
         """
-        if self._idle and self.stream.sends_at_once and not self._awake.is_set():
+        has_waiter = self.outbox is not None and self.outbox.on_drained is not None
+        if self._idle and self.stream.sends_at_once and not (self._awake.is_set() or has_waiter):
             self._write_early()
             if not (self._unsent or self._must_flush or self.outbox):
                 return

@@ -212,6 +212,19 @@ class Links:
             self.counters["links.drops"] += len(bodies) - taken
         return taken
 
+    def is_backlogged(self, node: NodeId, on_drained: Callable[[], None]) -> bool:
+        """Return whether bulk frames are queued for a node.
+
+        Args:
+            on_drained: If so, it is called once they have been written. It replaces an earlier
+                callback, and isn't called if the link is lost.
+        """
+        peer = self._peers.get(node)
+        if peer is None or not peer.outbox.bulk_bytes:
+            return False
+        peer.outbox.on_drained = on_drained
+        return True
+
     async def dial(self, address: Address, node: NodeId | None, timeout: float) -> DialResult:
         """Open a new connection to find out whether a node, and which one, has this address.
 

@@ -1,16 +1,19 @@
 """The bounded queue of frames for one node: most urgent first, in order within each class.
 
-    urgent (Raft)  ▶  normal  ▶  bulk (pieces of long bodies)
+    urgent (Raft)  ▶  normal  ▶  bulk (calls)
 
 The queue is bounded in frames and bytes, with a bound of its own for bulk. When it is full, the
 newest frame is refused, because the sender can react: Raft marks the node unreachable, and gossip
 repairs by digest. Dropping the oldest frame would silently break the order.
+
+Calls can't recover from a lost frame, so they never fill their part: their sender queues one window
+and then waits for `on_drained`.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from microos import limits
 
@@ -24,7 +27,9 @@ class Outbox:
         self._bulk: deque[bytes] = deque()
         self._count = 0
         self.size_bytes = 0
-        self._bulk_bytes = 0
+        self.bulk_bytes = 0
+        self.on_drained: Callable[[], None] | None = None
+        """The link's writer calls it once, when no bulk frame is left."""
         self.drops = 0
         """Frames that were refused or discarded."""
 
@@ -37,14 +42,16 @@ class Outbox:
         The first one that does not fit is dropped, and the rest is not read.
         """
         if bulk:
-            queue, free = self._bulk, limits.LINK_BULK_BYTES - self._bulk_bytes
+            queue, free = self._bulk, limits.LINK_BULK_BYTES - self.bulk_bytes
+            count_max = free
         else:
             queue = self._urgent if urgent else self._normal
-            free = limits.LINK_OUTBOX_BYTES - (self.size_bytes - self._bulk_bytes)
+            free = limits.LINK_OUTBOX_BYTES - (self.size_bytes - self.bulk_bytes)
+            count_max = limits.LINK_OUTBOX_FRAMES - (self._count - len(self._bulk))
         taken = size = 0
         for frame in frames:
             size += len(frame)
-            if size > free or self._count + taken >= limits.LINK_OUTBOX_FRAMES:
+            if size > free or taken >= count_max:
                 size -= len(frame)
                 self.drops += 1
                 break
@@ -53,7 +60,7 @@ class Outbox:
         self._count += taken
         self.size_bytes += size
         if bulk:
-            self._bulk_bytes += size
+            self.bulk_bytes += size
         return taken
 
     def take(self, size_max: int) -> list[bytes]:
@@ -70,7 +77,7 @@ class Outbox:
                 size += len(queue[0])
                 taken.append(queue.popleft())
             if queue is self._bulk:
-                self._bulk_bytes -= size - before
+                self.bulk_bytes -= size - before
             if queue:
                 break  # Less urgent frames must not overtake a frame that did not fit.
         self._count -= len(taken)
@@ -84,12 +91,12 @@ class Outbox:
         self._normal.clear()
         self._bulk.clear()
         self._count = 0
-        self.size_bytes = self._bulk_bytes = 0
+        self.size_bytes = self.bulk_bytes = 0
 
     def check(self) -> None:
         """Assert all invariants."""
         frames = (*self._urgent, *self._normal, *self._bulk)
         assert self.size_bytes == sum(len(frame) for frame in frames)
-        assert len(frames) == self._count <= limits.LINK_OUTBOX_FRAMES
-        assert self._bulk_bytes == sum(map(len, self._bulk)) <= limits.LINK_BULK_BYTES
-        assert self.size_bytes - self._bulk_bytes <= limits.LINK_OUTBOX_BYTES
+        assert len(frames) == self._count <= limits.LINK_OUTBOX_FRAMES + len(self._bulk)
+        assert self.bulk_bytes == sum(map(len, self._bulk)) <= limits.LINK_BULK_BYTES
+        assert self.size_bytes - self.bulk_bytes <= limits.LINK_OUTBOX_BYTES

@@ -18,6 +18,7 @@ The simulator's fast layer runs this class on its event heap (`sim/calls.py`).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from math import inf
@@ -33,7 +34,6 @@ from microos.clock import Clock
 from microos.codec import encode
 from microos.errors import (
     MicroosError,
-    OverloadedError,
     RejectedError,
     RemoteError,
     RemoteProtocolError,
@@ -47,8 +47,18 @@ from microos.node.statistics import QueueStatistics
 from microos.node.workers import Workers
 from microos.rpc.arrivals import ArrivingTotal
 from microos.rpc.core import Connection
-from microos.rpc.effects import NOTHING, CallArrived, Cancelled, Event, Failed
-from microos.rpc.messages import COMMAND, RETURNS_ITEMS, TAKES_ITEMS, Answer, Load, Reply
+from microos.rpc.effects import NOTHING, CallArrived, CallSent, Cancelled, Event, Failed
+from microos.rpc.messages import (
+    COMMAND,
+    DEPTH_SHIFT,
+    INTERNAL,
+    RETURNS_ITEMS,
+    STREAMS,
+    TAKES_ITEMS,
+    Answer,
+    Load,
+    Reply,
+)
 from microos.types import BootId, NodeId
 
 DRAINING = 1
@@ -56,8 +66,12 @@ DRAINING = 1
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
-Send = Callable[[NodeId, Sequence[bytes], bool], int]
-"""Hands frames to the links, bulk or not; returns how many of them were accepted."""
+Send = Callable[[NodeId, Sequence[bytes]], int]
+"""Hands frames to the links; returns how many of them were accepted."""
+
+call_depth: ContextVar[int] = ContextVar("call_depth", default=0)
+"""Number of handlers that wait for the current code. Each depth has its own budgets, so that nested
+calls never wait for capacity that their own callers hold (`rpc/lanes.py`)."""
 
 Outcome = Answer | MicroosError
 
@@ -119,16 +133,15 @@ Handler = Callable[[Incoming], Awaitable[bytes | Reply]]
 class Later:
     """Answers a request that an inline handler could not answer at once."""
 
-    __slots__ = ("_calls", "_id", "_is_bulk", "peer")
+    __slots__ = ("_calls", "_id", "peer")
 
-    def __init__(self, calls: Calls, peer: _Peer, id: int, is_bulk: bool) -> None:
+    def __init__(self, calls: Calls, peer: _Peer, id: int) -> None:
         self._calls = calls
         self.peer = peer
         self._id = id
-        self._is_bulk = is_bulk
 
     def __call__(self, body: bytes) -> None:
-        self.peer.connection.answer(self._id, body, None, bulk=self._is_bulk)
+        self.peer.connection.answer(self._id, body, None)
         self._calls._pump(self.peer)
 
 
@@ -204,8 +217,10 @@ class _Peer:
         """The sending ends of streams, by (whether this node is the caller, id of the call)."""
         self.readers: dict[int, ItemReceiver[Any]] = {}
         """The streams that handlers of this node read, by the id of the call."""
-        self.open_streams = 0
-        """Number of calls with streams that this node makes."""
+        self.on_sent: dict[int, Callable[[], None]] = {}
+        """By queued streaming call: starts reading its results."""
+        self.deferred: dict[int, CallArrived] = {}
+        """Incoming calls that start once the caller has read enough earlier responses."""
         self.other: _Peer | None = None
         """The other end, if it is in this process."""
         self.pumping = False
@@ -218,6 +233,8 @@ class Calls:
 
     Args:
         send: Hands frames to the links.
+        is_backlogged: Returns whether earlier frames for a node are still unwritten. If so, it
+            calls its second argument once they have been written.
         on_error: Receives exceptions of the node's own code; each has cost one message.
         name_of: Returns the readable name of a node.
     """
@@ -229,9 +246,11 @@ class Calls:
         send: Send,
         on_error: Callable[[str, Exception], None],
         name_of: Callable[[NodeId], str] = str,
+        is_backlogged: Callable[[NodeId, Callable[[], None]], bool] = lambda node, resume: False,
     ) -> None:
         self._clock = clock
         self._send = send
+        self._is_backlogged = is_backlogged
         self._on_error = on_error
         self._name_of = name_of
         self._ids = count(1)
@@ -254,6 +273,7 @@ class Calls:
         self.draining = False
         self.refused = 0
         self.serve_inline(items.ENDPOINT, self._send_items)
+        self.serve_inline(items.INTERNAL_ENDPOINT, self._send_items)
 
     def open(self, me: NodeId, service: str = "") -> None:
         """Set the id and the first service of this node: calls to it need no link."""
@@ -322,7 +342,7 @@ class Calls:
                 now=self._clock.now(),
                 attempt=attempt,
                 metadata=metadata,
-                flags=flags,
+                flags=flags | call_depth.get() << DEPTH_SHIFT,
                 span=span,
                 token=token,
             )
@@ -382,7 +402,7 @@ class Calls:
                 token=token,
                 gather=True,
             )
-            return self._attempt_with_streams(node, endpoint, streams, post)
+            return self._attempt_with_streams(endpoint, streams, post)
         waiter = Waiter()
         cancel = self.post(
             node,
@@ -403,7 +423,6 @@ class Calls:
 
     async def _attempt_with_streams(
         self,
-        node: NodeId,
         endpoint: str,
         streams: CallerStreams,
         post: Callable[..., Callable[[], None]],
@@ -416,22 +435,14 @@ class Calls:
         waiter = Waiter()
         disconnect: Callable[[], None] = _nothing
         cancel: Callable[[], None] = _nothing
-        known = self._peers.get(node)
-        if known is not None and known.open_streams >= limits.STREAMS_MAX:
-            raise OverloadedError(
-                f"cannot call {endpoint}: {known.open_streams} streams to the node are open, which "
-                "is the limit; close some, or put their items into one stream",
-                reason="queue_full",
-            )
 
         def begun(peer: _Peer, id: int) -> None:
             nonlocal disconnect
-            peer.open_streams += 1
 
             def end() -> None:
                 nonlocal disconnect
                 disconnect = _nothing
-                peer.open_streams -= 1
+                peer.on_sent.pop(id, None)
                 peer.streams.pop((True, id), None)
                 if streams.results is not None:
                     streams.results.disconnect()
@@ -440,7 +451,13 @@ class Calls:
             if streams.arguments is not None:
                 peer.streams[True, id] = streams.arguments
             if streams.results is not None:
-                streams.results.connect(partial(self._ask_items, peer, id, False), end_call)
+                source = (
+                    items.INTERNAL_ENDPOINT if endpoint.startswith(INTERNAL) else items.ENDPOINT
+                )
+                ask = partial(self._ask_items, source, peer, id, False)
+                peer.on_sent[id] = partial(streams.results.connect, ask, end_call)
+                if not peer.connection.is_queued(id):
+                    peer.on_sent.pop(id)()
 
         def end_call(error: MicroosError) -> None:
             if not waiter.is_settled:
@@ -461,6 +478,7 @@ class Calls:
 
     def _ask_items(
         self,
+        endpoint: str,
         peer: _Peer,
         call: int,
         from_caller: bool,
@@ -471,16 +489,13 @@ class Calls:
         """Ask the other end of a call for the next items of a stream."""
         body = encode(ItemsWanted(call, from_caller, position))
         deadline = self._clock.now() + timeout
-        return self.post(peer.node, items.ENDPOINT, body, deadline, done, peer=peer)
+        return self.post(peer.node, endpoint, body, deadline, done, peer=peer)
 
     def _send_items(self, body: bytes, node: NodeId, later: Later) -> bytes | None:
         """Answer a request for the next items of a stream that this node sends."""
         wanted = items.decode_wanted(body)
         sender = later.peer.streams.get((wanted.from_caller, wanted.call))
         if sender is None:
-            if not wanted.from_caller and later.peer.connection.is_arriving(wanted.call):
-                # The request has overtaken the chunks of a long call. The consumer asks again.
-                raise UnavailableError(f"call {wanted.call} has not arrived yet; ask again")
             raise RejectedError(f"call {wanted.call} has ended, or is no stream", reason="ended")
         return sender.ask(wanted.position, later)
 
@@ -519,6 +534,8 @@ class Calls:
         peer.linked = False
         peer.connection.end()
         self._pump(peer)
+        if self.draining:
+            self._idle.set()
 
     def died(self, node: NodeId) -> None:
         """Fail calls to a node that is declared dead, as if its link were lost.
@@ -586,12 +603,12 @@ class Calls:
             while True:
                 effects = connection.take()
                 if effects is NOTHING:
+                    if (connection.is_blocked or peer.deferred) and self._resume(peer):
+                        continue
                     break
                 try:
                     if effects.frames:
-                        self._forward(peer, effects.frames, False)
-                    if effects.chunks:
-                        self._forward(peer, effects.chunks, True)
+                        self._forward(peer, effects.frames)
                 except Exception as error:
                     self._on_error("calls", error)
                     connection.end()  # It is unknown which frames were sent.
@@ -607,6 +624,21 @@ class Calls:
             self._alarm.moved()
         if not (peer.linked or peer.waiting or peer.scopes) and self._peers.get(peer.node) is peer:
             del self._peers[peer.node]
+
+    def _resume(self, peer: _Peer) -> bool:
+        """Continue with what waits for the link to drain; return whether anything did."""
+        connection = peer.connection
+        if peer.other is None and self._is_backlogged(peer.node, partial(self._pump, peer)):
+            return False
+        was_blocked = connection.is_blocked
+        connection.resume(self._clock.now())
+        if self.draining:
+            self._idle.set()
+        count = len(peer.deferred)
+        for id in list(peer.deferred):
+            if not connection.is_congested(id):
+                self._tell(peer, peer.deferred.pop(id))
+        return was_blocked or len(peer.deferred) < count
 
     def _tell(self, peer: _Peer, event: Event) -> None:
         """Hand one event to the task that waits for it."""
@@ -629,7 +661,10 @@ class Calls:
                 if done is not None:
                     vars(event.error)["load"] = event.load  # It may be a frozen dataclass.
                     done(event.error)
+            case CallSent():
+                peer.on_sent.pop(event.id, _nothing)()
             case Cancelled():
+                peer.deferred.pop(event.id, None)
                 scope = peer.scopes.pop(event.id, None)
                 if scope is not None:
                     scope.cancel()
@@ -656,7 +691,7 @@ class Calls:
             for peer in gathered:
                 self._pump(peer)
 
-    def _forward(self, peer: _Peer, frames: Sequence[bytes], bulk: bool) -> None:
+    def _forward(self, peer: _Peer, frames: Sequence[bytes]) -> None:
         other = peer.other
         if other is not None:
             now = self._clock.now()
@@ -664,11 +699,11 @@ class Calls:
                 other.connection.receive(frame, now)
             self._pump(other)
             return
-        taken = self._send(peer.node, frames, bulk)
+        taken = self._send(peer.node, frames)
         if not peer.linked:
             peer.early += frames[:taken]
         for frame in frames[taken:]:
-            why = "its queue is full, or a dial has just failed"
+            why = "its address is unknown, or a dial has just failed"
             peer.connection.unsent(frame, self._unreachable(peer.node, why))
 
     def _wake(self) -> None:
@@ -686,10 +721,11 @@ class Calls:
     def _arrived(self, peer: _Peer, call: CallArrived) -> None:
         inline = self._inline.get(call.endpoint)
         if inline is not None:
-            # Other calls may overtake items, so that many streams do not delay them.
-            is_bulk = call.endpoint == items.ENDPOINT
+            if peer.connection.is_blocked and peer.connection.is_congested(call.id):
+                peer.deferred[call.id] = call
+                return
             try:
-                body = inline(call.body, peer.node, Later(self, peer, call.id, is_bulk))
+                body = inline(call.body, peer.node, Later(self, peer, call.id))
             except RemoteProtocolError as error:
                 peer.connection.fail(call.id, RejectedError(str(error)), None)
             except MicroosError as error:
@@ -698,7 +734,7 @@ class Calls:
                 peer.connection.fail(call.id, self._raised(call.endpoint, error), None)
             else:
                 if body is not None:
-                    peer.connection.answer(call.id, body, None, bulk=is_bulk)
+                    peer.connection.answer(call.id, body, None)
             return
         handler = self._handlers.get(call.endpoint)
         if handler is None:
@@ -711,7 +747,7 @@ class Calls:
             peer.connection.fail(call.id, self._draining(call.endpoint), load)
         else:
             peer.scopes[call.id] = None
-            if call.flags & (RETURNS_ITEMS | TAKES_ITEMS):
+            if call.flags & STREAMS:
                 # Before the handler starts, because the caller's first request follows at once.
                 peer.streams[False, call.id] = ItemSender(call.endpoint)
             self._workers.start(self._handle, peer, call, handler)
@@ -721,7 +757,12 @@ class Calls:
     ) -> None:
         """Run one handler; send its result or its exception to the caller."""
         if call.id in peer.scopes:
+            if peer.connection.is_congested(call.id) and not call.flags & STREAMS:
+                del peer.scopes[call.id]
+                peer.deferred[call.id] = call
+                return
             peer.scopes[call.id] = scope
+            call_depth.set(min((call.flags >> DEPTH_SHIFT) + 1, limits.RPC_DEPTHS - 1))
         elif call.id:
             peer.streams.pop((False, call.id), None)
             return  # Cancelled or expired before it started.
@@ -739,9 +780,9 @@ class Calls:
                     call.deadline,
                     call.attempt,
                     call.metadata or NO_METADATA,
-                    call.flags,
+                    call.flags & (1 << DEPTH_SHIFT) - 1,
                     call.span,
-                    self._handler_streams(peer, call.id) if call.flags else None,
+                    self._handler_streams(peer, call.id) if call.flags & STREAMS else None,
                     "" if call.flags & COMMAND else peer.service,
                     call.token,
                 )
@@ -807,7 +848,7 @@ class Calls:
 
         def connect(receiver: ItemReceiver[Any]) -> None:
             peer.readers[id] = receiver
-            receiver.connect(partial(self._ask_items, peer, id, True), end_call)
+            receiver.connect(partial(self._ask_items, items.ENDPOINT, peer, id, True), end_call)
 
         return HandlerStreams(results, connect)
 
@@ -832,13 +873,13 @@ class Calls:
                     self._pump(peer)
 
     async def drain(self, until: float) -> None:
-        """Start no more handlers; wait for the running ones, and cancel those of calls at `until`.
+        """Start no more handlers; wait for the running ones and for their responses to be sent.
 
-        Handlers that belong to no call may continue until the node ends.
+        Handlers of calls are cancelled at `until`. The others may continue until the node ends.
         """
         self.draining = True
         with self._clock.timeout_at(until):
-            while self._running:
+            while self._running or any(p.connection.has_queued_responses for p in self._ends()):
                 self._idle = trio.Event()
                 await self._idle.wait()
         for peer in self._ends():
@@ -867,7 +908,7 @@ class Calls:
         pending = max((len(peer.waiting) for peer in self._peers.values()), default=0)
         bound = limits.RPC_CALLS_MAX
         return (
-            QueueStatistics("calls.pending", pending, bound, "refuse", 0),
+            QueueStatistics("calls.pending", pending, bound, "wait", 0),
             QueueStatistics("calls.running", self.running, bound, "refuse", self.refused),
         )
 

@@ -39,12 +39,15 @@ from microos.errors import (
 )
 from microos.handle import Handle
 from microos.rpc.failure import error_of, failure_of
-from microos.rpc.messages import Answer, Count, Failure, Id
+from microos.rpc.messages import ITEMS, Answer, Count, Failure, Id
 
 T = TypeVar("T")
 
-ENDPOINT = "microos.items"
+ENDPOINT = ITEMS
 """Answers `ItemsWanted` with `Items`, on every node."""
+
+INTERNAL_ENDPOINT = f"{ITEMS}.internal"
+"""The same for the cluster's own streams, so that their items have a lane of their own."""
 
 ASK_TIMEOUT = 10.0
 ASK_TIMEOUT_MAX = 320.0

@@ -195,6 +195,7 @@ class Lifecycle(Kernel):
             Calls(
                 clock=runtime.clock,
                 send=self._send_calls,
+                is_backlogged=lambda node, resume: self._links.is_backlogged(node, resume),
                 on_error=self.internal_error,
                 name_of=lambda node: self._membership.name_of(node),
             ),
@@ -851,8 +852,8 @@ class Lifecycle(Kernel):
         # none is long.
         return self._links.send(node, channel, body, urgent=True)
 
-    def _send_calls(self, node: NodeId, frames: Sequence[bytes], bulk: bool) -> int:
-        return self._links.send_each(node, Channel.RPC, frames, bulk=bulk)
+    def _send_calls(self, node: NodeId, frames: Sequence[bytes]) -> int:
+        return self._links.send_each(node, Channel.RPC, frames, bulk=True)
 
     async def _submit_for_another(self, call: Incoming) -> bytes:
         """Commit a command for a node whose own disk is full or hangs."""

@@ -23,9 +23,9 @@ class QueueStatistics(msgspec.Struct, frozen=True):
     name: str
     size: int
     bound: int
-    policy: Literal["refuse", "drop_newest", "drop_oldest", "latest"]
-    """The effect of a full queue: the caller is refused, one end is dropped, or only the newest
-    state is kept."""
+    policy: Literal["wait", "refuse", "drop_newest", "drop_oldest", "latest"]
+    """The effect of a full queue: the caller waits or is rejected, one end is dropped, or only
+    the newest state is kept."""
     drops: int
 
 

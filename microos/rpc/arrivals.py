@@ -4,9 +4,9 @@
     Chunk, offset  64                  64 .. 128
     Chunk, offset 128                 128 .. 150: complete
 
-A link keeps the order of its frames. But a node may change to another link, or a full link
-may refuse a frame. A chunk is then missing, and only its body is dropped. A repeated chunk,
-or more bytes than announced, cannot be caused that way and breaks the protocol.
+A link keeps the order of its frames. But a node may change to another link. A chunk is then
+missing, and only its body is dropped. A repeated chunk, or more bytes than announced, cannot be
+caused that way and breaks the protocol.
 """
 
 from __future__ import annotations
@@ -113,7 +113,6 @@ class Arrivals(Generic[First]):
         """Assert all invariants."""
         assert self.size_bytes == sum(len(body) for _, body in self.bodies.values())
         assert self.size_bytes <= self._total.size_bytes
-        assert len(self.bodies) <= limits.RPC_CALLS_MAX
         assert self.deadlines.keys() <= self.bodies.keys()
         for id, (first, body) in self.bodies.items():
             assert first.id == id

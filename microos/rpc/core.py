@@ -12,11 +12,16 @@ for it and enforces it alone: the caller fails the call and sends Cancel, and th
 the handler and sends nothing. So lost, late and crossing frames need no reply. A frame about
 an unknown call is dropped.
 
-The error of a failed call depends on whether `take` has returned its frame. Before that,
+The error of a failed call depends on whether `take` has returned its last frame. Before that,
 nothing can have happened (`UnavailableError`). Afterwards the call may have been executed
 (`UncertainError`).
 
-This is a hot path. Therefore a call costs one dictionary entry, without a timer or an object, and
+Nothing is dropped or rejected for lack of room. A call waits for a slot in its lane (`lanes.py`),
+and at most one window of frames is handed to the link at a time. The rest stays queued here until
+the driver reports with `resume` that the link has drained. A caller keeps its slot until the
+response arrives, which bounds the responses queued at the callee.
+
+This is a hot path. Therefore a call costs a few dictionary entries but no timer, and
 nothing is logged. Most calls end long before their deadlines. So no table is sorted by deadline:
 `wake` compares the deadlines of all calls, and is rarely due.
 `limits` bounds the calls in flight in each direction, the size of each body, and the bytes
@@ -32,6 +37,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from math import inf
+
+from msgspec.structs import replace
 
 from microos import limits
 from microos.codec import encode
@@ -49,21 +56,25 @@ from microos.rpc.arrivals import Arrivals, ArrivingTotal, Progress
 from microos.rpc.effects import (
     NOTHING,
     CallArrived,
+    CallSent,
     Cancelled,
     Effects,
     Event,
     Failed,
 )
 from microos.rpc.failure import error_of, failure_of
+from microos.rpc.lanes import Lane, Lanes, Outgoing, SendQueue
 from microos.rpc.messages import (
     FOREVER_MS,
     METADATA_KEY_TEXT,
+    STREAMS,
     Answer,
     Call,
     Cancel,
     CancelReason,
     Chunk,
     Failure,
+    Frame,
     Load,
     decode_frame,
 )
@@ -87,29 +98,33 @@ class Connection:
     Args:
         ids: Strictly increasing, from 1. All connections of this process share them, so an id
             never means two calls, even after a reconnect.
-        arriving: Counts the incomplete bodies of all connections.
+        arriving: Counts the incomplete arguments of all connections.
     """
 
     def __init__(self, ids: Iterator[int], arriving: ArrivingTotal | None = None) -> None:
         self._ids = ids
-        arriving = arriving or ArrivingTotal()
+        self._lanes = Lanes()
 
         # Outgoing calls.
         self._pending: dict[int, float] = {}
         """Deadlines by id [s]."""
-        self._partial_answers: Arrivals[Answer] = Arrivals(arriving)
+        self._pending_lanes: dict[int, Lane] = {}
+        self._queued_calls: dict[int, Outgoing] = {}
+        """Pending calls that wait for a slot or for the link."""
+        self._untaken: dict[int, None] = {}
+        """Calls whose last frame the next `take` returns."""
+        # Not counted towards the node's total: a response that this node asked for is never shed.
+        self._partial_answers: Arrivals[Answer] = Arrivals(ArrivingTotal())
         """Invariant: the call of each is pending."""
-        self._newest_id = 0
-        """The id of the newest call."""
-        self._newest_sent_id = 0
-        """The newest id that `take` has returned. Later calls are not sent yet."""
         self._token_names: dict[str, str] = {}
         """By token that the peer knows: the id of the call that has carried it."""
 
         # Incoming calls.
         self._running: dict[int, float] = {}
         """Deadlines by id [s]."""
-        self._partial_calls: Arrivals[Call] = Arrivals(arriving)
+        self._running_lanes: dict[int, Lane] = {}
+        self._queued_responses: dict[int, Outgoing] = {}
+        self._partial_calls: Arrivals[Call] = Arrivals(arriving or ArrivingTotal())
         """Invariant: each is running, and its handler has not started."""
         self._tokens: dict[str, str] = {}
         """Tokens of the peer's calls, by the id of the call that has carried them."""
@@ -118,8 +133,12 @@ class Connection:
         """When `wake` is next due [s]; `inf`: never. At most `TICK` after the first deadline of a
         call. Read-only.
         """
+        self.is_blocked = False
+        """Whether the driver must call `resume` once the link has drained. Read-only."""
+        self._window = limits.RPC_WINDOW
+        """Bytes that may still be handed to the link."""
+        self._send_queue = SendQueue()
         self._frames: list[bytes] = []
-        self._chunks: list[bytes] = []
         self._events: list[Event] = []
 
     # Outgoing calls.
@@ -139,6 +158,9 @@ class Connection:
     ) -> int:
         """Call an endpoint of the peer; return the id of the call, which its outcome will name.
 
+        If its lane or the link is full, the call waits. It fails with `OverloadedError` if it is
+        still waiting at its deadline.
+
         Args:
             endpoint: Up to `limits.ENDPOINT_TEXT` characters.
             body: Up to `limits.RPC_BODY_MAX` bytes.
@@ -151,19 +173,8 @@ class Connection:
 
         Raises:
             UnavailableError: Less than a millisecond is left.
-            OverloadedError: Too many calls are pending.
             LimitError: The body, the name or the metadata is too long.
-
-        Effects:
-            One frame, and one chunk for each further 64 KiB. None if it raises.
         """
-        pending = self._pending
-        if len(pending) >= limits.RPC_CALLS_MAX:
-            raise OverloadedError(
-                f"cannot call {endpoint}: {len(pending)} calls to the node are pending, which is "
-                "the limit; make fewer calls at once",
-                reason="pending",
-            )
         left = deadline - now
         budget_ms = int(left * 1000.0) if left < FOREVER else FOREVER_MS
         if budget_ms <= 0:
@@ -181,25 +192,17 @@ class Connection:
             raise _too_large(f"arguments of {endpoint}", len(body))
         pairs = _checked(metadata) if metadata else None
         id = next(self._ids)
-        if len(body) <= CHUNK:
-            if token:
-                name = self._token_names.get(token)
-                if name is None:
-                    _remember(self._token_names, token, str(id))
-                else:
-                    token = name
-            self._frames.append(
-                encode(Call(id, endpoint, budget_ms, attempt, pairs, 0, body, flags, span, token))
-            )
+        self._pending[id] = deadline
+        lane = self._pending_lanes[id] = self._lanes.select(endpoint, flags)
+        if lane.used < lane.slots and len(body) <= CHUNK and not self.is_blocked:
+            lane.used += 1
+            token = token and self._abbreviate(token, id)
+            self._untaken[id] = None
+            self._emit(Call(id, endpoint, budget_ms, attempt, pairs, 0, body, flags, span, token))
         else:
-            start = body[:CHUNK]
-            first = Call(
-                id, endpoint, budget_ms, attempt, pairs, len(body), start, flags, span, token
-            )
-            self._frames.append(encode(first))
-            self._queue_chunks(id, True, body)
-        self._newest_id = id
-        pending[id] = deadline
+            first = Call(id, endpoint, 0, attempt, pairs, 0, b"", flags, span, token)
+            lane.waiting[id] = self._queued_calls[id] = Outgoing(first, body, lane)
+            self._admit(lane)
         if deadline < self.deadline:
             self.deadline = deadline
         return id
@@ -209,15 +212,20 @@ class Connection:
 
         Harmless if the call is over. Its outcome may then still be among the next events.
         """
-        if self._remove_pending(id):
-            self._frames.append(encode(Cancel(id, reason)))
+        queued = self._queued_calls.get(id)
+        if self._remove_pending(id) and (queued is None or queued.offset):
+            # A Cancel never queues: it must precede the call that takes over the slot.
+            self._emit(Cancel(id, reason))
+
+    def is_queued(self, id: int) -> bool:
+        """Return whether an outgoing call still waits for a slot or for the link."""
+        return id in self._queued_calls
 
     def unsent(self, frame: bytes, error: MicroosError) -> None:
-        """Fail the call of a frame or chunk that the driver could not send.
+        """Fail the call of a frame or chunk that the driver could not send, for lack of a link.
 
-        The link may be full or missing. A handler starts only when all frames of its call have
-        arrived, so `error` may state that nothing happened. If the frame belongs to an answer,
-        its caller waits until the deadline.
+        A handler starts only when all frames of its call have arrived, so `error` may state that
+        nothing happened.
         """
         lost = decode_frame(frame)
         if isinstance(lost, Call):
@@ -226,44 +234,26 @@ class Connection:
                 self._events.append(Failed(lost.id, error))
         elif isinstance(lost, Chunk) and lost.of_call and self._remove_pending(lost.id):
             self._events.append(Failed(lost.id, error))
-            self._frames.append(encode(Cancel(lost.id, CancelReason.CALLER)))
+            self._emit(Cancel(lost.id, CancelReason.CALLER))
 
     # Incoming calls.
 
-    def is_arriving(self, id: int) -> bool:
-        """Return whether the beginning of an incoming call has arrived, but not all its chunks."""
-        return id in self._partial_calls.bodies
+    def is_congested(self, id: int) -> bool:
+        """Return whether an incoming call should not start yet, because responses are piling up."""
+        lane = self._running_lanes.get(id)
+        return lane is not None and lane.backlog >= limits.RPC_BACKLOG
+
+    @property
+    def has_queued_responses(self) -> bool:
+        return bool(self._queued_responses)
 
     def answer(
-        self,
-        id: int,
-        body: bytes,
-        load: Load | None,
-        metadata: Mapping[str, str] | None = None,
-        *,
-        bulk: bool = False,
+        self, id: int, body: bytes, load: Load | None, metadata: Mapping[str, str] | None = None
     ) -> None:
         """Answer an incoming call. Harmless if it was cancelled, has expired or is unknown.
 
         If the body is too long or the metadata is invalid, the call fails with a `RemoteError`.
-
-        Args:
-            bulk: Let frames of other calls overtake the answer.
         """
-        if metadata or bulk or len(body) > CHUNK:
-            self._answer_long(id, body, load, metadata, bulk)
-            return
-        if self._running.pop(id, None) is not None:
-            self._frames.append(encode(Answer(id, load, 0, body)))
-
-    def _answer_long(
-        self,
-        id: int,
-        body: bytes,
-        load: Load | None,
-        metadata: Mapping[str, str] | None,
-        bulk: bool,
-    ) -> None:
         try:
             pairs = _checked(metadata) if metadata else None
             if len(body) > limits.RPC_BODY_MAX:
@@ -274,26 +264,103 @@ class Connection:
         except RemoteError as error:
             self.fail(id, error, load)
             return
-        if self._running.pop(id, None) is not None:
-            size = len(body) if len(body) > CHUNK else 0
-            frames = self._chunks if bulk else self._frames
-            frames.append(encode(Answer(id, load, size, body[:CHUNK], pairs)))
-            self._queue_chunks(id, False, body)
+        lane = self._remove_running(id)
+        if lane is None:
+            return
+        if len(body) > CHUNK or self.is_blocked:
+            self._queue_response(Outgoing(Answer(id, load, 0, b"", pairs), body, lane))
+        else:
+            self._emit(Answer(id, load, 0, body, pairs))
 
     def fail(self, id: int, error: MicroosError, load: Load | None) -> None:
         """Fail an incoming call. Harmless if it was cancelled, has expired or is unknown."""
-        if self._running.pop(id, None) is not None:
-            self._frames.append(encode(failure_of(id, error, load)))
+        lane = self._remove_running(id)
+        if lane is not None:
+            self._send_failure(failure_of(id, error, load), lane)
+
+    # Flow control.
+
+    def resume(self, now: float) -> None:
+        """Send the next window of queued frames. Call it when the link has drained."""
+        self._window = limits.RPC_WINDOW
+        queue = self._send_queue
+        while queue.queues and self._window > 0:
+            queue.take_turn(lambda message: self._send_next_frame(message, now))
+        self.is_blocked = self._window <= 0
+
+    def _emit(self, frame: Frame) -> int:
+        """Hand a frame to the link; return its size."""
+        data = encode(frame)
+        self._frames.append(data)
+        self._window -= len(data)
+        if self._window <= 0:
+            self.is_blocked = True
+        return len(data)
+
+    def _admit(self, lane: Lane) -> None:
+        """Give a free slot to the call that has waited longest."""
+        if lane.waiting and lane.used < lane.slots:
+            lane.used += 1
+            self._send_queue.add(lane.waiting.popitem(last=False)[1])
+            self.is_blocked = True
+
+    def _send_failure(self, failure: Failure, lane: Lane) -> None:
+        if self.is_blocked:
+            self._queue_response(Outgoing(failure, b"", lane))
+        else:
+            self._emit(failure)
+
+    def _queue_response(self, response: Outgoing) -> None:
+        self._queued_responses[response.first.id] = response
+        response.lane.responses += 1
+        response.lane.backlog += len(response.body)
+        self._send_queue.add(response)
+        self.is_blocked = True
+
+    def _unqueue_response(self, id: int) -> None:
+        response = self._queued_responses.pop(id)
+        response.lane.responses -= 1
+        response.lane.backlog -= len(response.body)
+        self._send_queue.remove(response)
+
+    def _send_next_frame(self, message: Outgoing, now: float) -> int:
+        """Send the next frame of a queued message; return its size."""
+        first, body, offset = message.first, message.body, message.offset
+        id, piece, size = first.id, body[offset : offset + CHUNK], len(body) * (len(body) > CHUNK)
+        frame: Frame = first
+        if offset:
+            frame = Chunk(id, isinstance(first, Call), offset, piece)
+        elif isinstance(first, Answer):
+            frame = replace(first, size=size, body=piece)
+        elif isinstance(first, Call):
+            left = self._pending[id] - now
+            budget_ms = int(left * 1000.0) if left < FOREVER else FOREVER_MS
+            if budget_ms <= 0:
+                self._events.append(Failed(id, _overloaded(message)))
+                self._remove_pending(id)
+                return 0
+            token = first.token if size else first.token and self._abbreviate(first.token, id)
+            frame = replace(first, budget_ms=budget_ms, size=size, body=piece, token=token)
+        message.offset += len(piece)
+        if message.offset < len(body):
+            pass
+        elif isinstance(first, Call):
+            self._send_queue.remove(self._queued_calls.pop(id))
+            self._untaken[id] = None
+            if first.flags & STREAMS:
+                self._events.append(CallSent(id))
+        else:
+            self._unqueue_response(id)
+        return self._emit(frame)
 
     # Losing the link.
 
     def end(self) -> None:
         """Fail all outgoing calls and cancel all incoming ones, because the link is lost."""
         self._frames.clear()
-        self._chunks.clear()
         self._token_names.clear()
         for id in self._pending:
-            if id > self._newest_sent_id:
+            if id in self._untaken or id in self._queued_calls:
                 error: MicroosError = UnavailableError(
                     "the connection was lost before the call was sent; call again",
                     reason="connection_lost",
@@ -308,9 +375,11 @@ class Connection:
         for id in self._running:
             if id not in self._partial_calls.bodies:
                 self._events.append(Cancelled(id, CancelReason.CONNECTION_LOST))
-        self._pending = {}
+        self._pending, self._pending_lanes, self._queued_calls, self._untaken = {}, {}, {}, {}
         self._partial_answers.clear()
-        self._running = {}
+        self._running, self._running_lanes, self._queued_responses = {}, {}, {}
+        self._lanes, self._send_queue = Lanes(), SendQueue()
+        self._window, self.is_blocked = limits.RPC_WINDOW, False
         self._partial_calls.clear()
         self.deadline = inf
 
@@ -343,19 +412,23 @@ class Connection:
     def wake(self, now: float) -> None:
         """Fail the outgoing calls and stop the handlers whose deadline has passed."""
         overdue = _due(self._pending, now)
-        not_sent = {id for id in overdue if id > self._newest_sent_id}
+        not_sent = {id for id in overdue if id in self._untaken}
         if not_sent:
             self._withdraw(not_sent)
         for id in overdue:
-            self._remove_pending(id)
-            if id in not_sent:
-                error: MicroosError = UnavailableError(
+            queued = self._queued_calls.get(id)
+            if queued is not None:
+                self.cancel(id, CancelReason.DEADLINE)
+                error: MicroosError = _overloaded(queued)
+            elif id in not_sent:
+                self._remove_pending(id)
+                error = UnavailableError(
                     "the deadline passed before the call was sent; call again with a longer "
                     "timeout",
                     reason="deadline",
                 )
             else:
-                self._frames.append(encode(Cancel(id, CancelReason.DEADLINE)))
+                self.cancel(id, CancelReason.DEADLINE)
                 # The router adds the endpoint, the node and the timeout, which are unknown here.
                 error = UncertainError(
                     "no answer arrived before the deadline; the call may have been executed, so "
@@ -371,12 +444,11 @@ class Connection:
     def take(self) -> Effects:
         """Return everything to do since the last call."""
         frames, events = self._frames, self._events
-        chunks = self._chunks
-        if not (frames or events or chunks):
+        if not (frames or events):
             return NOTHING
-        self._frames, self._chunks, self._events = [], [], []
-        self._newest_sent_id = self._newest_id
-        return Effects(frames, chunks, events)
+        self._frames, self._events = [], []
+        self._untaken.clear()
+        return Effects(frames, events)
 
     # Frames about outgoing calls.
 
@@ -389,7 +461,7 @@ class Connection:
         if frame.size:
             self._on_long_answer(frame)
             return
-        del self._pending[id]
+        self._remove_pending(id)
         self._events.append(frame)
 
     def _on_long_answer(self, frame: Answer) -> None:
@@ -431,9 +503,14 @@ class Connection:
 
     def _on_call(self, frame: Call, now: float) -> None:
         id = frame.id
-        running = self._running
-        if id in running:
+        if id in self._running or id in self._queued_responses:
             raise RemoteProtocolError(f"expected a new call, found call {id}, which is running")
+        lane = self._lanes.select(frame.endpoint, frame.flags)
+        if lane.responses >= 2 * lane.slots:
+            raise RemoteProtocolError(
+                f"expected at most {lane.slots} calls in flight, found {lane.responses} responses "
+                "that the caller has not read"
+            )
         token = frame.token
         if token and not frame.size:
             if not token.isdecimal():
@@ -441,14 +518,14 @@ class Connection:
             elif token in self._tokens:
                 token = self._tokens[token]
             else:
-                self._refuse(id, _unknown_token(frame.endpoint))
+                self._refuse(id, lane, _unknown_token(frame.endpoint))
                 return
-        if frame.budget_ms == 0 or len(running) >= limits.RPC_CALLS_MAX:
-            self._refuse(id, self._refusal(frame))
+        if frame.budget_ms == 0 or lane.running >= lane.slots:
+            self._refuse(id, lane, self._refusal(frame, lane))
             return
         if frame.size:
             if frame.size > limits.RPC_BODY_MAX:
-                self._refuse(id, _too_large(f"arguments of {frame.endpoint}", frame.size))
+                self._refuse(id, lane, _too_large(f"arguments of {frame.endpoint}", frame.size))
                 return
             self._partial_calls.begin(frame)
         # Later than the caller's deadline by the network latency, minus the rounding.
@@ -457,6 +534,8 @@ class Connection:
             self._partial_calls.deadlines[id] = deadline
             deadline = min(deadline, now + limits.RPC_ARRIVING_SECONDS)
         self._set_running(id, deadline)
+        self._running_lanes[id] = lane
+        lane.running += 1
         if not frame.size:
             # Hot path: `_arrived` without the function call.
             self._events.append(
@@ -473,7 +552,7 @@ class Connection:
                 )
             )
 
-    def _refusal(self, frame: Call) -> MicroosError:
+    def _refusal(self, frame: Call, lane: Lane) -> MicroosError:
         if frame.budget_ms == 0:
             return UnavailableError(
                 f"cannot start {frame.endpoint}: its deadline has passed; call again with a "
@@ -481,7 +560,7 @@ class Connection:
                 reason="deadline",
             )
         return OverloadedError(
-            f"cannot start {frame.endpoint}: {len(self._running)} calls of the caller are "
+            f"cannot start {frame.endpoint}: {lane.running} calls of the caller are "
             "running, which is the limit; make fewer calls at once",
             reason="queue_full",
         )
@@ -505,7 +584,6 @@ class Connection:
             deadline = callers
             self._events.append(_arrived(first, body, deadline))
             return
-        del self._running[first.id]
         if progress is Progress.WHOLE:
             error: MicroosError = _incomplete(first)
         else:
@@ -515,7 +593,7 @@ class Connection:
                 f"{_cause(progress)}; call again",
                 reason="queue_full" if progress is Progress.FULL else "connection_lost",
             )
-        self._refuse(first.id, error)
+        self.fail(first.id, error, None)
 
     def _set_running(self, id: int, deadline: float) -> None:
         """Add an incoming call, or change its deadline."""
@@ -526,33 +604,55 @@ class Connection:
     def _on_cancel(self, frame: Cancel) -> None:
         if frame.id in self._running:
             self._stop(frame.id, frame.reason)
+        elif frame.id in self._queued_responses:
+            self._unqueue_response(frame.id)
 
-    def _refuse(self, id: int, error: MicroosError) -> None:
+    def _refuse(self, id: int, lane: Lane, error: MicroosError) -> None:
         """Fail a call whose handler has not started."""
-        self._frames.append(encode(failure_of(id, error, None)))
+        self._send_failure(failure_of(id, error, None), lane)
 
     def _stop(self, id: int, reason: CancelReason) -> None:
         """End a running call without an answer."""
-        del self._running[id]
         partial = self._partial_calls.pop(id)
         if partial is None:
             self._events.append(Cancelled(id, reason))
         elif reason is CancelReason.DEADLINE:
-            self._refuse(id, _incomplete(partial[0]))
+            self.fail(id, _incomplete(partial[0]), None)
+        self._remove_running(id)
 
     # Helpers.
 
     def _remove_pending(self, id: int) -> bool:
-        """Remove an outgoing call; return whether it was pending."""
+        """Remove an outgoing call and pass its slot on; return whether it was pending."""
         if self._pending.pop(id, None) is None:
             return False
-        self._partial_answers.pop(id)
+        lane = self._pending_lanes.pop(id)
+        if id in self._queued_calls:
+            queued = self._queued_calls.pop(id)
+            if lane.waiting.pop(id, None) is not None:
+                return True
+            self._send_queue.remove(queued)
+        lane.used -= 1
+        if lane.waiting:
+            self._admit(lane)
+        if self._partial_answers.bodies:
+            self._partial_answers.pop(id)
         return True
 
-    def _queue_chunks(self, id: int, of_call: bool, body: bytes) -> None:
-        """Queue the part of a body that does not fit into its first frame."""
-        for offset in range(CHUNK, len(body), CHUNK):
-            self._chunks.append(encode(Chunk(id, of_call, offset, body[offset : offset + CHUNK])))
+    def _remove_running(self, id: int) -> Lane | None:
+        """Remove an incoming call; return its lane, or None if it was not running."""
+        lane = self._running_lanes.pop(id, None)
+        if lane is not None:
+            del self._running[id]
+            lane.running -= 1
+        return lane
+
+    def _abbreviate(self, token: str, id: int) -> str:
+        """Return what call `id` carries for a token: the token at first, and later its name."""
+        name = self._token_names.get(token)
+        if name is None:
+            _remember(self._token_names, token, str(id))
+        return name or token
 
     def _withdraw(self, ids: set[int]) -> None:
         """Remove the queued frames of these outgoing calls. Slow, because it decodes them all."""
@@ -565,18 +665,27 @@ class Connection:
 
         self._token_names.clear()  # One of the calls may have carried a token.
         self._frames = list(filter(stays, self._frames))
-        self._chunks = list(filter(stays, self._chunks))
 
     def check(self) -> None:
         """Assert all invariants."""
         for calls in (self._pending, self._running):
-            assert len(calls) <= limits.RPC_CALLS_MAX
             assert self.deadline <= min(calls.values(), default=inf) + TICK
         self._partial_answers.check()
         self._partial_calls.check()
         assert self._partial_answers.bodies.keys() <= self._pending.keys()
         assert self._partial_calls.bodies.keys() <= self._running.keys()
-        assert self._newest_sent_id <= self._newest_id
+        lanes, queues = self._lanes.values(), self._send_queue.queues
+        assert self._queued_calls.keys() <= self._pending.keys() == self._pending_lanes.keys()
+        assert self._running.keys() == self._running_lanes.keys()
+        assert sum(lane.used + len(lane.waiting) for lane in lanes) == len(self._pending)
+        assert sum(lane.running for lane in lanes) == len(self._running)
+        assert sum(lane.responses for lane in lanes) == len(self._queued_responses)
+        for lane in lanes:
+            assert max(lane.used, lane.running) <= lane.slots
+            assert lane.used == lane.slots or not lane.waiting
+        queued = sum(map(len, queues.values())) + sum(len(lane.waiting) for lane in lanes)
+        assert queued == len(self._queued_calls) + len(self._queued_responses)
+        assert self.is_blocked or not queues
         assert max(len(self._token_names), len(self._tokens)) <= limits.RPC_TOKENS
 
 
@@ -590,6 +699,16 @@ def _remember(table: dict[str, str], key: str, value: str) -> None:
     if len(table) >= limits.RPC_TOKENS:
         del table[next(iter(table))]
     table[key] = value
+
+
+def _overloaded(call: Outgoing) -> OverloadedError:
+    assert isinstance(call.first, Call)
+    return OverloadedError(
+        f"{call.first.endpoint} was not started: the call waited until its deadline behind earlier "
+        f"calls to the node, of which {call.lane.slots} can be in flight; make fewer concurrent "
+        "calls or use a longer timeout",
+        reason="pending",
+    )
 
 
 def _unknown_token(endpoint: str) -> UnavailableError:

@@ -38,6 +38,12 @@ class CallArrived(msgspec.Struct, frozen=True, gc=False):
     token: str = ""
 
 
+class CallSent(msgspec.Struct, frozen=True, gc=False):
+    """A streaming call has left the queue, so the callee can now be asked for its items."""
+
+    id: int
+
+
 class Cancelled(msgspec.Struct, frozen=True, gc=False):
     """Stop the handler of this incoming call: its answer would not be sent."""
 
@@ -45,19 +51,16 @@ class Cancelled(msgspec.Struct, frozen=True, gc=False):
     reason: CancelReason
 
 
-Event: TypeAlias = Answer | Failed | CallArrived | Cancelled
+Event: TypeAlias = Answer | Failed | CallSent | CallArrived | Cancelled
 
 
 class Effects(msgspec.Struct, frozen=True):
     """Everything to do since the previous `take`."""
 
     frames: Sequence[bytes]
-    """Send these in order, before `chunks`."""
-
-    chunks: Sequence[bytes]
-    """Bulk. Send these in order; frames of later effects may overtake them."""
+    """Send these in order."""
 
     events: Sequence[Event]
 
 
-NOTHING = Effects((), (), ())
+NOTHING = Effects((), ())

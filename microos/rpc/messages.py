@@ -93,6 +93,20 @@ COMMAND = 8
 """Flags of a call: its caller reads a stream of results; it sends a stream of arguments; its
 arguments and its result are JSON; it is made for a command and not by the caller's service."""
 
+LONG_POLL = 16
+"""Flag of a call that mostly waits for something to happen, so it is budgeted like a stream."""
+
+STREAMS = RETURNS_ITEMS | TAKES_ITEMS
+
+DEPTH_SHIFT = 8
+"""The higher bits of the flags count the handlers that wait for the call (`lanes.py`)."""
+
+INTERNAL = "microos."
+"""Prefix of the endpoints that microos itself serves."""
+
+ITEMS = "microos.items"
+"""Prefix of the endpoints from which the reader of a stream requests its next items."""
+
 
 class Load(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The load of a callee, reported with each answer."""

@@ -177,7 +177,7 @@ class HeapCalls(Calls):
     def is_alive(self) -> bool:
         return self.host.is_running(self._number)
 
-    def _send_frames(self, node: NodeId, frames: Sequence[bytes], bulk: bool) -> int:
+    def _send_frames(self, node: NodeId, frames: Sequence[bytes]) -> int:
         stream = self._linked.get(node)
         if stream is not None:
             for frame in frames:

@@ -390,19 +390,27 @@ def test_stream_that_times_out_after_its_first_items_is_no_failure_of_the_instan
     run(scenario)
 
 
-def test_open_streams_leave_room_for_calls_and_do_not_make_their_instance_slow() -> None:
+def test_open_streams_leave_room_for_calls_and_do_not_make_their_instance_slow(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "STREAMS_MAX", 40)
+    monkeypatch.setattr(limits, "RPC_CALLS_MAX", 20)
+
     async def scenario(cluster: Cluster, feed: Feed) -> None:
-        node, calls = cluster[0], cluster[0]._lifecycle.calls
+        node = cluster[0]
         async with AsyncExitStack() as stack:
             for _ in range(limits.STREAMS_MAX):
                 stream = await stack.enter_async_context(node.call(feed.tick))
                 assert await anext(stream) == 0
             assert not any(instance.suspect for instance in node.router.statistics().instances)
-            with pytest.raises(OverloadedError, match="400 streams to the node are open"):
-                await anext(node.call(feed.tick))
+            with pytest.raises(OverloadedError, match="waited until its deadline"):
+                await anext(node.call(feed.tick, timeout=0.5))
             health = microos.remote("microos.health", returns=str)
             assert [await node.call(health, node="n1") for _ in range(20)] == [""] * 20
-        assert all(peer.open_streams == 0 for peer in calls._ends())
+            async with node.call(feed.tick) as waiting:
+                await cluster.sleep(0.5)
+                await stack.aclose()
+                assert await anext(waiting) == 0
 
     run(scenario)
 

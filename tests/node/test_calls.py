@@ -55,7 +55,7 @@ class Side:
             self.raised += 1
             raise Bug
 
-    def _send(self, node: NodeId, frames: Sequence[bytes], bulk: bool) -> int:
+    def _send(self, node: NodeId, frames: Sequence[bytes]) -> int:
         self.trip()
         bodies = list(frames)
         receive = self.other.calls.receive
@@ -148,7 +148,7 @@ async def test_arguments_that_stop_arriving_are_dropped_in_time(autojump_clock: 
     a, b = (Side(name, random.Random(0), 0.0) for name in ("a", "b"))
     a.other, b.other = b, a
     send = a.calls._send
-    a.calls._send = lambda node, frames, bulk: len(frames) if bulk else send(node, frames, bulk)
+    a.calls._send = lambda node, frames: send(node, frames[:1]) and len(frames)
 
     async with trio.open_nursery() as nursery:
         for side in (a, b):
@@ -193,7 +193,7 @@ async def test_a_node_that_leaves_answers_calls_that_have_just_arrived(
     a, b = (Side(name, random.Random(0), 0.0) for name in ("a", "b"))
     a.other, b.other = b, a
 
-    def deliver(node: NodeId, frames: Sequence[bytes], bulk: bool) -> int:
+    def deliver(node: NodeId, frames: Sequence[bytes]) -> int:
         b.calls.receive(a.node, BootId(1), list(frames))
         return len(frames)
 

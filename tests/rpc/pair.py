@@ -1,4 +1,4 @@
-"""Two connections and a reliable link between them, on which frames may overtake chunks."""
+"""Two connections and a reliable link between them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from itertools import count
 from typing import NamedTuple
 
 from microos.rpc.core import Connection
-from microos.rpc.effects import Event
+from microos.rpc.effects import Effects, Event
 
 
 class InFlight(NamedTuple):
@@ -25,45 +25,29 @@ def in_flight(core: Connection) -> InFlight:
     return InFlight(len(core._pending), len(core._running), arriving)
 
 
+def drain(core: Connection, now: float = 100.0) -> Effects:
+    """Return the effects of a connection whose link takes everything."""
+    while core.is_blocked:
+        core.resume(now)
+    return core.take()
+
+
 class Side:
     """One end of the link: its core, and the frames it has sent that have not arrived."""
 
     def __init__(self, first_id: int) -> None:
         self.core = Connection(count(first_id))
         self.frames: deque[bytes] = deque()
-        self.chunks: deque[tuple[int, bytes]] = deque()
-        """Each with the number of frames that must arrive before it."""
-        self.sent = 0
-        self.arrived = 0
 
     def take(self) -> list[Event]:
-        """Send the frames and chunks of the core; return its events."""
+        """Send the frames of the core; return its events."""
         effects = self.core.take()
         self.frames.extend(effects.frames)
-        self.sent += len(effects.frames)
-        self.chunks.extend((self.sent, chunk) for chunk in effects.chunks)
         return list(effects.events)
-
-    def next(self, *, bulk: bool) -> bytes | None:
-        """Return the next frame or chunk to arrive at the other end, or None."""
-        if self.chunks and self.chunks[0][0] <= self.arrived and (bulk or not self.frames):
-            return self.chunks.popleft()[1]
-        if not self.frames:
-            return None
-        self.arrived += 1
-        return self.frames.popleft()
-
-    def pop(self) -> bytes:
-        """Remove the last frame sent and return it."""
-        self.sent -= 1
-        self.chunks = deque((min(after, self.sent), chunk) for after, chunk in self.chunks)
-        return self.frames.pop()
 
     def lose_link(self) -> None:
         """Lose the link, and all frames that have not arrived."""
         self.frames.clear()
-        self.chunks.clear()
-        self.arrived = self.sent
         self.core.end()
 
 
@@ -76,10 +60,11 @@ class Pair:
 
     def move(self, source: Side, target: Side) -> list[Event]:
         """Deliver everything from `source`; return the events of `target`."""
-        unexpected = source.take()
-        assert not unexpected, unexpected
-        while (frame := source.next(bulk=False)) is not None:
-            target.core.receive(frame, self.now)
+        effects = drain(source.core, self.now)
+        assert not effects.events, effects.events
+        source.frames.extend(effects.frames)
+        while source.frames:
+            target.core.receive(source.frames.popleft(), self.now)
             target.core.check()
         return target.take()
 

@@ -20,7 +20,9 @@ from microos.errors import (
 from microos.rpc.core import Connection
 from microos.rpc.effects import NOTHING, CallArrived, Cancelled, Event, Failed
 from microos.rpc.messages import (
+    DEPTH_SHIFT,
     FOREVER_MS,
+    LONG_POLL,
     Answer,
     Call,
     Cancel,
@@ -31,7 +33,7 @@ from microos.rpc.messages import (
     Load,
     decode_frame,
 )
-from tests.rpc.pair import Pair, in_flight
+from tests.rpc.pair import Pair, drain, in_flight
 
 LOAD = Load(3, 250)
 LONG = bytes(range(256)) * 700  # 175 KiB: three chunks.
@@ -50,8 +52,7 @@ def failed(events: list[Event]) -> Failed:
 
 
 def sent(core: Connection) -> list[Frame]:
-    effects = core.take()
-    return [decode_frame(frame) for frame in (*effects.frames, *effects.chunks)]
+    return [decode_frame(frame) for frame in drain(core).frames]
 
 
 # Calls and answers.
@@ -150,16 +151,61 @@ def test_an_invalid_call_raises_and_sends_nothing() -> None:
     core.check()
 
 
-def test_the_number_of_pending_calls_is_limited() -> None:
+def test_calls_above_the_limit_wait_for_a_slot_until_their_deadline() -> None:
     pair = Pair()
-    ids = [pair.call() for _ in range(limits.RPC_CALLS_MAX)]
+    ids = [pair.call(timeout=9.0) for _ in range(limits.RPC_CALLS_MAX)]
+    impatient, cancelled, patient = pair.call(), pair.call(timeout=5.0), pair.call(timeout=5.0)
+    assert len(pair.deliver_to_b()) == limits.RPC_CALLS_MAX
 
-    with pytest.raises(OverloadedError, match="pending") as full:
+    failure = failed(pair.wake(pair.a, 102.0))
+    pair.a.core.cancel(cancelled)
+    assert pair.deliver_to_b() == []
+    pair.b.core.answer(ids[0], b"", None)
+    pair.deliver_to_a()
+
+    assert (failure.id, type(failure.error)) == (impatient, OverloadedError)
+    call = incoming(pair.deliver_to_b())
+    assert (call.id, call.deadline) == (patient, 105.0)
+
+
+def test_a_full_lane_delays_no_other_lane() -> None:
+    pair = Pair()
+    for _ in range(limits.RPC_CALLS_MAX + 1):
         pair.call()
-    pair.a.core.cancel(ids[0])
+    pair.deliver_to_b()
+    ok: dict[str, Any] = {"deadline": 101.0, "now": 100.0}
 
-    assert full.value.reason == "pending"
-    assert pair.call() > ids[-1]
+    pair.a.core.call("microos.commit", b"", **ok)
+    pair.a.core.call("s.f", b"", **ok, flags=1 << DEPTH_SHIFT)
+    pair.a.core.call("s.f", b"", **ok, flags=LONG_POLL)
+
+    assert [type(event) for event in pair.deliver_to_b()] == [CallArrived] * 3
+
+
+def test_a_backlog_leaves_in_windows_and_shares_them_with_other_lanes() -> None:
+    pair = Pair()
+    for body in [LONG, LONG[:30_000]] * 100:
+        pair.call(body)
+    pair.a.core.take()
+    own = pair.a.core.call("microos.commit", b"", deadline=101.0, now=100.0)
+
+    pair.a.core.resume(100.0)
+
+    frames = pair.a.core.take().frames
+    assert own in [decode_frame(frame).id for frame in frames]
+    assert sum(map(len, frames)) < limits.RPC_WINDOW + 2 * limits.RPC_FRAME_MAX
+
+
+def test_a_peer_that_calls_without_reading_its_responses_is_cut_off() -> None:
+    core = Connection(count(1))
+
+    def flood() -> None:
+        for id in range(1, 3 * limits.RPC_CALLS_MAX):
+            core.receive(encode(Call(id, "s.f", 1000, 1, None, 0, b"")), 100.0)
+            core.answer(id, LONG, None)
+
+    with pytest.raises(RemoteProtocolError, match="has not read"):
+        flood()
 
 
 def test_the_callee_limits_the_number_of_running_calls() -> None:
@@ -214,6 +260,7 @@ def test_a_call_that_expires_before_it_was_sent_is_not_sent() -> None:
     pair = Pair()
     pair.call(b"stays", timeout=9.0)
     pair.call(LONG, timeout=1.0)
+    pair.a.core.resume(100.0)
 
     pair.a.core.wake(102.0)
 
@@ -224,7 +271,6 @@ def test_a_call_that_expires_before_it_was_sent_is_not_sent() -> None:
     (frame,) = map(decode_frame, effects.frames)
     assert isinstance(frame, Call)
     assert frame.body == b"stays"
-    assert effects.chunks == []
 
 
 def test_a_callee_stops_the_handler_at_the_deadline_and_sends_nothing() -> None:
@@ -324,10 +370,10 @@ def test_a_long_body_is_sent_as_one_frame_and_chunks() -> None:
     pair = Pair()
     pair.call(LONG)
 
-    effects = pair.a.core.take()
+    frames = drain(pair.a.core).frames
 
-    assert (len(effects.frames), len(effects.chunks)) == (1, 2)
-    assert max(map(len, (*effects.frames, *effects.chunks))) <= limits.RPC_FRAME_MAX
+    assert [type(decode_frame(frame)) for frame in frames] == [Call, Chunk, Chunk]
+    assert max(map(len, frames)) <= limits.RPC_FRAME_MAX
 
 
 def test_a_call_that_is_too_large_is_refused_and_the_connection_continues() -> None:
@@ -372,7 +418,7 @@ def test_an_answer_that_announces_too_many_bytes_fails_its_call() -> None:
 def test_a_call_cancelled_before_its_body_is_complete_does_not_start() -> None:
     pair = Pair()
     id = pair.call(LONG)
-    pair.b.core.receive(pair.a.core.take().frames[0], 100.0)
+    pair.b.core.receive(drain(pair.a.core).frames[0], 100.0)
 
     pair.a.core.cancel(id)
 
@@ -384,11 +430,11 @@ def test_a_call_cancelled_before_its_body_is_complete_does_not_start() -> None:
 def test_a_call_that_expires_before_its_body_is_complete_does_not_start() -> None:
     pair = Pair()
     pair.call(LONG, timeout=1.0)
-    effects = pair.a.core.take()
+    effects = drain(pair.a.core)
     pair.b.core.receive(effects.frames[0], 100.0)
 
     assert pair.wake(pair.b, 102.0) == []
-    for chunk in effects.chunks:
+    for chunk in effects.frames[1:]:
         pair.b.core.receive(chunk, 102.0)
 
     assert pair.b.core.take() is NOTHING
@@ -397,10 +443,10 @@ def test_a_call_that_expires_before_its_body_is_complete_does_not_start() -> Non
 def test_a_call_whose_body_is_complete_after_the_deadline_is_refused() -> None:
     pair = Pair()
     id = pair.call(LONG, timeout=1.0)
-    effects = pair.a.core.take()
+    effects = drain(pair.a.core)
 
-    for frame in (*effects.frames, *effects.chunks):
-        pair.b.core.receive(frame, 100.0 if frame in effects.frames else 101.005)
+    for frame in effects.frames:
+        pair.b.core.receive(frame, 100.0 if frame is effects.frames[0] else 101.005)
 
     [failure] = sent(pair.b.core)
     assert isinstance(failure, Failure)
@@ -411,11 +457,11 @@ def test_a_call_whose_body_is_complete_after_the_deadline_is_refused() -> None:
 def test_a_call_that_lost_a_chunk_fails_as_not_executed() -> None:
     pair = Pair()
     id = pair.call(LONG)
-    effects = pair.a.core.take()
+    effects = drain(pair.a.core)
 
     pair.b.core.receive(effects.frames[0], 100.0)
-    pair.b.core.receive(effects.chunks[1], 100.0)
-    pair.b.core.receive(effects.chunks[0], 100.0)
+    pair.b.core.receive(effects.frames[2], 100.0)
+    pair.b.core.receive(effects.frames[1], 100.0)
 
     failure = failed(pair.deliver_to_a())
     assert failure.id == id
@@ -428,10 +474,10 @@ def test_a_call_whose_answer_lost_a_chunk_is_uncertain() -> None:
     id = pair.call()
     pair.deliver_to_b()
     pair.b.core.answer(id, LONG, LOAD)
-    effects = pair.b.core.take()
+    effects = drain(pair.b.core)
 
     pair.a.core.receive(effects.frames[0], 100.0)
-    pair.a.core.receive(effects.chunks[1], 100.0)
+    pair.a.core.receive(effects.frames[2], 100.0)
 
     failure = failed(pair.a.take())
     assert type(failure.error) is UncertainError
@@ -440,24 +486,18 @@ def test_a_call_whose_answer_lost_a_chunk_is_uncertain() -> None:
 
 
 def test_incomplete_calls_beyond_the_memory_limit_are_refused() -> None:
-    pair = Pair()
-    body = b"x" * limits.RPC_BODY_MAX
-    ids = [pair.call(body) for _ in range(10)]
-    effects = pair.a.core.take()
-    chunks_per_call = len(effects.chunks) // len(ids)
-    last = effects.chunks[chunks_per_call - 1 :: chunks_per_call]
+    core, piece = Connection(count(1)), b"x" * limits.RPC_CHUNK
+    size = 256 * len(piece) + 1
 
-    for frame in (*effects.frames, *(chunk for chunk in effects.chunks if chunk not in last)):
-        pair.b.core.receive(frame, 100.0)
-        pair.b.core.check()
-    for chunk in last:
-        pair.b.core.receive(chunk, 100.0)
+    for id in range(1, 6):
+        core.receive(encode(Call(id, "s.f", 1000, 1, None, size, piece)), 100.0)
+        for offset in range(len(piece), size - 1, len(piece)):
+            core.receive(encode(Chunk(id, True, offset, piece)), 100.0)
+    core.check()
 
-    started = [event.id for event in pair.b.take() if isinstance(event, CallArrived)]
-    refused = [event for event in pair.deliver_to_a() if isinstance(event, Failed)]
-    assert len(started) >= limits.RPC_ARRIVING_MAX // limits.RPC_BODY_MAX
-    assert sorted([*started, *(event.id for event in refused)]) == ids
-    assert {type(event.error) for event in refused} == {OverloadedError}
+    [failure] = sent(core)
+    assert isinstance(failure, Failure)
+    assert (failure.id, failure.error) == (5, "OverloadedError")
 
 
 # Frames that could not be sent.
@@ -466,7 +506,7 @@ def test_incomplete_calls_beyond_the_memory_limit_are_refused() -> None:
 def test_a_call_that_could_not_be_sent_fails_with_the_error_of_the_driver() -> None:
     pair = Pair()
     id = pair.call()
-    [frame] = pair.a.core.take().frames
+    [frame] = drain(pair.a.core).frames
     error = OverloadedError("the link is full")
 
     pair.a.core.unsent(frame, error)
@@ -478,10 +518,10 @@ def test_a_call_that_could_not_be_sent_fails_with_the_error_of_the_driver() -> N
 def test_a_call_of_which_a_chunk_could_not_be_sent_is_cancelled() -> None:
     pair = Pair()
     id = pair.call(LONG)
-    effects = pair.a.core.take()
+    effects = drain(pair.a.core)
     pair.b.core.receive(effects.frames[0], 100.0)
 
-    for chunk in effects.chunks:
+    for chunk in effects.frames[1:]:
         pair.a.core.unsent(chunk, OverloadedError("the link is full"))
 
     [failure] = pair.a.take()
@@ -498,9 +538,9 @@ def test_an_answer_that_could_not_be_sent_is_dropped() -> None:
     pair.call()
     pair.deliver_to_b()
     pair.b.core.answer(1, LONG, None)
-    effects = pair.b.core.take()
+    effects = drain(pair.b.core)
 
-    for frame in (*effects.frames, *effects.chunks):
+    for frame in effects.frames:
         pair.b.core.unsent(frame, OverloadedError("the link is full"))
 
     assert pair.b.core.take() is NOTHING
@@ -514,7 +554,7 @@ def test_a_lost_link_ends_the_calls_of_both_directions() -> None:
     ours = pair.call()
     theirs = pair.b.core.call("s.g", b"", deadline=101.0, now=100.0)
     half = pair.b.core.call("s.g", LONG, deadline=101.0, now=100.0)
-    frames = pair.b.core.take().frames
+    frames = drain(pair.b.core).frames[:2]
     pair.a.take()
     for frame in frames:
         pair.a.core.receive(frame, 100.0)

@@ -11,9 +11,9 @@ from zlib import crc32
 import pytest
 
 from microos import limits
-from microos.errors import OverloadedError, RemoteError, UnavailableError, UncertainError
+from microos.errors import RemoteError, UnavailableError, UncertainError
 from microos.rpc.effects import CallArrived, Cancelled, Event, Failed
-from microos.rpc.messages import Answer, Load
+from microos.rpc.messages import DEPTH_SHIFT, Answer, Load
 from tests.rpc.pair import Side, in_flight
 
 pytestmark = pytest.mark.prop
@@ -59,12 +59,13 @@ class Walk:
         self.now = self.random.choice([0.0, 100.0, 1e6 / 3])
         self.calls = 0
         self.refused = 0
-        """Number of frames that the full link refused."""
+        """Number of frames that could not be sent."""
         self.seen: Counter[str] = Counter()
         """Number of events by kind."""
         steps: dict[Callable[[End, End], None], float] = {
             self.call: 10,
             self.take: self.random.choice([3, 10]),
+            self.link_drains: self.random.choice([3, 20]),
             self.deliver: self.random.choice([5, 20]),
             self.answer: self.random.choice([3, 10]),
             self.fail: 1,
@@ -87,10 +88,15 @@ class Walk:
         self.calls += 1
         tag = b"%b%d" % (end.name, self.calls)
         body = padded(tag, self.random.choice(SIZES))
-        timeout = self.random.choice(TIMEOUTS)
+        timeout, depth = self.random.choice(TIMEOUTS), self.random.randrange(2)
         try:
             id = end.side.core.call(
-                "s.f", body, deadline=self.now + timeout, now=self.now, token=token_of(tag)
+                "s.f",
+                body,
+                deadline=self.now + timeout,
+                now=self.now,
+                token=token_of(tag),
+                flags=depth << DEPTH_SHIFT,
             )
         except UnavailableError:
             end.not_executed.append(tag)
@@ -108,9 +114,12 @@ class Walk:
     def deliver(self, end: End, other: End) -> None:
         """Deliver some of the frames that this end has sent."""
         for _ in range(self.random.choice([1, 3, 30])):
-            frame = end.side.next(bulk=self.random.random() < 0.5)
-            if frame is not None:
-                other.side.core.receive(frame, self.now)
+            if end.side.frames:
+                other.side.core.receive(end.side.frames.popleft(), self.now)
+
+    def link_drains(self, end: End, other: End) -> None:
+        for _ in range(self.random.choice([1, 1, 70])):
+            end.side.core.resume(self.now)
 
     def answer(self, end: End, other: End) -> None:
         self.take(end, other)
@@ -138,17 +147,11 @@ class Walk:
         end.side.core.wake(self.now)
 
     def link_refuses(self, end: End, other: End) -> None:
-        """Refuse the last frame, or a random chunk, because the link is full."""
+        """Reject the last frame, because there is no link."""
         self.take(end, other)
         self.refused += 1
-        error = OverloadedError("no room")
-        if end.side.chunks and self.random.random() < 0.5:
-            place = self.random.randrange(len(end.side.chunks))
-            lost = end.side.chunks[place][1]
-            del end.side.chunks[place]
-            end.side.core.unsent(lost, error)
-        elif end.side.frames:
-            end.side.core.unsent(end.side.pop(), error)
+        if end.side.frames:
+            end.side.core.unsent(end.side.frames.pop(), UnavailableError("", reason="no_link"))
 
     def lose_the_link(self, end: End, other: End) -> None:
         for this, peer in ((end, other), (other, end)):
@@ -194,11 +197,13 @@ class Walk:
     def finish(self) -> None:
         """Deliver all frames, answer all calls, and let the others expire."""
         a, b = self.ends
-        for _ in range(4):
+        for _ in range(self.calls):
             for end, other in ((a, b), (b, a)):
+                while end.side.core.is_blocked:
+                    end.side.core.resume(self.now)
                 self.take(end, other)
-                while (frame := end.side.next(bulk=False)) is not None:
-                    other.side.core.receive(frame, self.now)
+                while end.side.frames:
+                    other.side.core.receive(end.side.frames.popleft(), self.now)
                 self.take(other, end)
                 while other.handlers:
                     self.answer(other, end)
@@ -216,10 +221,12 @@ CallArrived
 Cancelled CALLER
 Cancelled CONNECTION_LOST
 Cancelled DEADLINE
+OverloadedError pending
 OverloadedError queue_full
 RemoteError handler
 UnavailableError connection_lost
 UnavailableError deadline
+UnavailableError no_link
 UncertainError connection_lost
 UncertainError deadline
 """
@@ -230,6 +237,7 @@ def test_each_call_ends_once_with_its_answer_or_a_true_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "RPC_TOKENS", 5)
+    monkeypatch.setattr(limits, "RPC_CALLS_MAX", 4)
     seen: Counter[str] = Counter()
 
     for seed in range(10):
@@ -240,6 +248,8 @@ def test_each_call_ends_once_with_its_answer_or_a_true_error(
         # If the link refused the answer, a call without a deadline never ends.
         for end in walk.ends:
             assert end.open.keys() <= (end.endless if walk.refused else set())
+        # Only a lost Cancel lets the callee count more calls than the caller does.
+        assert walk.refused or not walk.seen["OverloadedError queue_full"]
         walk.lose_the_link(*walk.ends)
         for end in walk.ends:
             statistics = in_flight(end.side.core)

@@ -1,0 +1,129 @@
+"""Flow control for one connection: separate call budgets, and a fair share of the link for each.
+
+    call ─▶ Lane.waiting ─▶ (a slot is free) ─▶ SendQueue ─▶ (the link has drained) ─▶ frames
+                                   response ───────┘
+
+Every call belongs to a *lane*, which limits how many calls are in flight. Lanes share no slots, so
+traffic in one lane can't exhaust another:
+
+| calls | lane | slots |
+|---|---|---|
+| to an internal endpoint (`microos.*`) | one per endpoint | `limits.RPC_CALLS_MAX` |
+| to an application endpoint | one per nesting depth | `limits.RPC_CALLS_MAX` |
+| streams and long polls | as above, apart from unary calls | `limits.STREAMS_MAX` |
+| requests for stream items | one per endpoint | one for every possible stream |
+
+A call made by a handler is one level deeper than the call being handled. If both shared a lane,
+the outer calls could take every slot and then wait for nested calls that can't get one.
+
+Source: Dally, "Virtual-Channel Flow Control" (1992), for lanes; Gopal, "Prevention of
+Store-and-Forward Deadlock in Computer Networks" (1985), for one buffer class per hop.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+
+from microos import limits
+from microos.rpc.messages import (
+    DEPTH_SHIFT,
+    INTERNAL,
+    ITEMS,
+    LONG_POLL,
+    STREAMS,
+    Answer,
+    Call,
+    Failure,
+)
+
+LANES_MAX = 256
+"""A peer that invents endpoint names can't create more lanes than this."""
+
+
+class Lane:
+    """The calls of one kind on one connection, in both directions."""
+
+    __slots__ = ("backlog", "endpoint", "responses", "running", "slots", "used", "waiting")
+
+    def __init__(self, endpoint: str, slots: int) -> None:
+        self.endpoint = endpoint
+        """Empty for application calls."""
+        self.slots = slots
+        self.used = 0
+        """Outgoing calls that hold a slot."""
+        self.waiting: OrderedDict[int, Outgoing] = OrderedDict()
+        """Outgoing calls that wait for a slot, oldest first. Empty unless all slots are used."""
+        self.running = 0
+        """Incoming calls that have no response yet."""
+        self.responses = 0
+        """Responses in the send queue."""
+        self.backlog = 0
+        """Total size of those responses in bytes."""
+
+
+class Lanes(dict[tuple[str, int, int], Lane]):
+    """The lanes of one connection, created on first use."""
+
+    def select(self, endpoint: str, flags: int) -> Lane:
+        """Return the lane of a call. Both ends derive the same one from the `Call` frame."""
+        slots = limits.STREAMS_MAX if flags & (STREAMS | LONG_POLL) else limits.RPC_CALLS_MAX
+        if not endpoint.startswith(INTERNAL):
+            return self["", min(flags >> DEPTH_SHIFT, limits.RPC_DEPTHS - 1), slots]
+        if endpoint.startswith(ITEMS):
+            slots = 2 * limits.STREAMS_MAX * limits.RPC_DEPTHS
+        return self[endpoint, 0, slots]
+
+    def __missing__(self, key: tuple[str, int, int]) -> Lane:
+        endpoint, _, slots = key
+        if endpoint and len(self) >= LANES_MAX:
+            return self["", 0, limits.RPC_CALLS_MAX]
+        lane = self[key] = Lane(endpoint, slots)
+        return lane
+
+
+class Outgoing:
+    """A call or a response that has not been sent completely."""
+
+    __slots__ = ("body", "first", "lane", "offset", "queue")
+
+    def __init__(self, first: Call | Answer | Failure, body: bytes, lane: Lane) -> None:
+        self.first = first
+        """Its first frame, without the body."""
+        self.body = body
+        self.lane = lane
+        self.offset = 0
+        """Bytes of the body that have been sent."""
+        # Long bodies queue apart from short ones, so that they don't delay them. All application
+        # lanes share that queue, which bounds the incomplete bodies that the peer has to hold.
+        self.queue: Lane | str = lane.endpoint if len(body) > limits.RPC_CHUNK else lane
+
+
+class SendQueue:
+    """Messages that wait for the link: first in, first out per lane, and round robin among them."""
+
+    def __init__(self) -> None:
+        self.queues: OrderedDict[Lane | str, OrderedDict[Outgoing, None]] = OrderedDict()
+        """The queues that are not empty, in the order of their turns. Read-only."""
+
+    def add(self, message: Outgoing) -> None:
+        self.queues.setdefault(message.queue, OrderedDict())[message] = None
+
+    def remove(self, message: Outgoing) -> None:
+        queue = self.queues[message.queue]
+        del queue[message]
+        if not queue:
+            del self.queues[message.queue]
+
+    def take_turn(self, send_frame: Callable[[Outgoing], int]) -> None:
+        """Let the next queue send about one chunk's worth of frames.
+
+        Args:
+            send_frame: Sends the next frame of a message and returns its size. It removes the
+                message after its last frame.
+        """
+        key, queue = next(iter(self.queues.items()))
+        self.queues.move_to_end(key)
+        size = 0
+        while queue and size < limits.RPC_CHUNK:
+            size += send_frame(next(iter(queue)))
