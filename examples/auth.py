@@ -4,7 +4,7 @@ import asyncio
 from secrets import token_bytes
 
 import microos.aio
-from microos.access import user
+from microos.access import acting_as
 from microos.keyring import key_text
 
 stock = microos.Service("stock")
@@ -32,8 +32,8 @@ async def main() -> None:
             print("without a token:", error)
 
         token = await b.auth.issue("ann", secret)  # Any node issues and checks tokens.
-        user.set(await b.auth.verify(token.access_token))
-        print("with a token:", await b.call(take, "book"))
+        with acting_as(await b.auth.verify(token.access_token)):
+            print("with a token:", await b.call(take, "book"))
 
 
 if __name__ == "__main__":

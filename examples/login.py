@@ -22,7 +22,7 @@ from fastapi import FastAPI, Request, Response
 from starlette.middleware.sessions import SessionMiddleware
 
 import microos.aio
-from microos.access import user
+from microos.access import acting_as
 from microos.http import application
 from microos.keyring import key_text
 
@@ -74,8 +74,8 @@ def create(url: str) -> FastAPI:
     async def end(request: Request) -> str:
         token = await login.authorize_access_token(request)
         node = microos.current_node()
-        user.set(await node.auth.verify(token["access_token"]))
-        return await node.call(take, "book")
+        with acting_as(await node.auth.verify(token["access_token"])):
+            return await node.call(take, "book")
 
     return app
 

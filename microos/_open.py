@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -24,6 +25,7 @@ from typing import Any, cast
 
 import trio
 
+from microos import forks
 from microos._node import MakeAdapter, Node, in_own_loop
 from microos.clock import SystemClock
 from microos.errors import (
@@ -209,9 +211,12 @@ async def _open_system(  # det: closed by its own `async with`
             registry.add_source(metrics)
             recorders.append(node._lifecycle.recorder)
             node._lifecycle.spawn(node.logs._levels.run)
+            process = forks.process
             try:
                 yield node
             finally:
+                if process != forks.process and node._for_program is node:
+                    forks.exit_child(sys.exception())
                 registry.remove_source(metrics)
                 recorders.remove(node._lifecycle.recorder)
                 current.closed(node._for_program)

@@ -30,8 +30,10 @@ do not concern them.
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from contextvars import ContextVar
+from contextlib import suppress
+from contextvars import ContextVar, Token
 from typing import Annotated, Literal
 
 import msgspec
@@ -305,8 +307,75 @@ class Actor(msgspec.Struct, frozen=True):
     """None: it has sent no valid token."""
 
 
-user: ContextVar[Identity | None] = ContextVar("user", default=None)
-"""The account that the running handler works for. Its calls carry the same token."""
+class acting_as:
+    """Act for an account while a block runs: calls made in the block carry the account's token.
+
+        with acting_as(await node.auth.verify(token)):
+            await node.call(latest)
+
+    The identity ends with the block, even in tasks and threads that were started in the block and
+    outlive it. Their later calls carry no token at all, so that work which a user has triggered
+    never gains the rights of this service. Such a task can enter a block of its own.
+
+    Args:
+        identity: From `node.auth.verify`. With None, calls carry this service's own token.
+    """
+
+    __slots__ = ("_token", "identity")
+
+    def __init__(self, identity: Identity | None) -> None:
+        self.identity = identity
+
+    def __enter__(self) -> None:
+        # The context holds this object rather than the identity, so that `end` reaches every copy.
+        self._token = _acting.set(None if self.identity is None else self)
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+        with suppress(ValueError):  # The block may end in another context, as in FastAPI's threads.
+            _acting.reset(self._token)
+
+    def end(self, *_: object) -> None:
+        """End the identity in every context that has inherited it."""
+        self.identity = None
+
+
+_acting: ContextVar[acting_as | None] = ContextVar("microos_user", default=None)
+
+
+class _User:
+    """The account that the running code works for, with the interface of a `ContextVar`."""
+
+    def get(self) -> Identity | None:
+        """Return the account, or None if there is none or its request has ended."""
+        acting = _acting.get()
+        return None if acting is None else acting.identity
+
+    def was_set(self) -> bool:
+        """Return whether the running code works for an account, or was started by code that did."""
+        return _acting.get() is not None
+
+    def set(self, identity: Identity | None) -> Token[acting_as | None]:
+        """Act for an account until `reset`, or until the current asyncio task ends.
+
+        Prefer `acting_as`: in a thread pool, an identity that isn't reset reaches the next job.
+        """
+        if identity is None:
+            return _acting.set(None)
+        acting, asyncio = acting_as(identity), sys.modules.get("asyncio")
+        if asyncio and asyncio._get_running_loop() and (task := asyncio.current_task()):
+            task.add_done_callback(acting.end)
+        return _acting.set(acting)
+
+    def reset(self, token: Token[acting_as | None]) -> None:
+        """End the identity that `set` began, and restore the previous one."""
+        acting = _acting.get()
+        _acting.reset(token)
+        if acting is not None and acting is not token.old_value:
+            acting.end()
+
+
+user = _User()
 
 actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
 """Set while a command of `microos` or of the HTTP API runs. Otherwise the program itself acts."""
@@ -551,8 +620,8 @@ class Access:
         """Return the token to send with a call; empty if there is none."""
         identity = user.get()
         if identity is None:
-            # A command must not get the rights of the node that runs it.
-            identity = self.own if actor.get() is None else None
+            # Neither a command nor a task that outlives its user's request gets this node's rights.
+            identity = self.own if actor.get() is None and not user.was_set() else None
         elif identity.audience and service not in identity.audience:
             # Users choose the audience of their tokens. They must not get other rights by it.
             return ""

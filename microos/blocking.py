@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from importlib import import_module
 from operator import attrgetter
 from typing import Any
-from weakref import WeakSet
 
 from microos import _node
 from microos._node import Node
@@ -25,6 +24,7 @@ from microos.handle import HANDLES
 from microos.portal.node_thread import NodeThread
 from microos.portal.proxy import OnEntered, RunningBlock, handle_of
 from microos.portal.threads import Block
+from microos.service.current import lazy_nodes
 from microos.service.service import Service
 from microos.settings import Settings
 
@@ -85,7 +85,7 @@ def current_node() -> Any:
 
     It blocks the calling thread, also if the node was opened with `microos.open` or
     `microos.aio.open`. So use it in functions that run in threads, such as `def` endpoints of
-    FastAPI.
+    FastAPI. If no node is open, it opens the one of `lazy`, provided that there is exactly one.
 
     Raises:
         RuntimeError: No node is open, or more than one.
@@ -107,7 +107,7 @@ class LazyNode:
     def __init__(self, open_now: Callable[[], Block]) -> None:
         self._open_now = open_now
         self._forget()
-        _lazy_nodes.add(self)
+        lazy_nodes[self] = LazyNode._opened
 
     def _forget(self) -> None:
         self._lock = threading.Lock()
@@ -155,12 +155,9 @@ class LazyNode:
         return repr(self._node) if self._node is not None else "<Node, not open yet>"
 
 
-_lazy_nodes: WeakSet[LazyNode] = WeakSet()
-
-
 def _forget_all() -> None:
     """Forget the nodes of the parent process: their threads do not exist in this one."""
-    for node in _lazy_nodes:
+    for node in lazy_nodes:
         node._forget()
 
 

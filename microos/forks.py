@@ -6,13 +6,18 @@ of a node would stay in use after its process has ended, for as long as a child 
 
 from __future__ import annotations
 
+import atexit
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 T = TypeVar("T")
+
+process = os.getpid()
+"""The id of this process. Reading a variable is faster than calling `os.getpid`."""
 
 _open: WeakKeyDictionary[object, Callable[[object], object]] = WeakKeyDictionary()
 
@@ -22,7 +27,30 @@ def close_in_children(owner: T, close: Callable[[T], object]) -> None:
     _open[owner] = close  # type: ignore[assignment]
 
 
+def exit_child(error: BaseException | None) -> NoReturn:
+    """End a forked process as the interpreter would after `error`, but without unwinding further.
+
+    Unwinding would run the inherited trio event loop, and with it a second copy of the node.
+    """
+    status = 0 if error is None else 1
+    try:
+        if isinstance(error, SystemExit):
+            if error.code is None or isinstance(error.code, int):
+                status = error.code or 0
+            else:
+                sys.stderr.write(f"{error.code}\n")
+        elif error is not None:
+            sys.excepthook(type(error), error, error.__traceback__)
+        atexit._run_exitfuncs()
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(status)
+
+
 def _close_all() -> None:
+    global process
+    process = os.getpid()
     for owner, close in list(_open.items()):
         with suppress(Exception):  # The others must be closed as well.
             close(owner)

@@ -39,7 +39,7 @@ LAYERS = """
     settings values
     clock codec deadlines fields hashing hlc join_token keyring log_record metrics
     access
-    errors extras forks handle identity limits types
+    contexts errors extras forks handle identity limits types
 """
 LEVELS = [set(line.split()) for line in reversed(LAYERS.strip().splitlines())]
 LEVEL_OF = {unit: level for level, units in enumerate(LEVELS) for unit in units}

@@ -96,7 +96,7 @@ class OwnToken:
 
     async def renewed(self, refused: str, deadline: float) -> str:
         """Return the token that replaces a refused one; empty if there is none in time."""
-        if user.get() is not None or actor.get() is not None:
+        if user.was_set() or actor.get() is not None:
             return ""  # Neither users nor commands must get the rights of this service.
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
             if self._access.own is not None and self._access.own.token == refused:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from contextvars import Context
 from math import inf
 
 import msgspec
@@ -290,7 +291,8 @@ class GroupMember:
         """Start the handlers of all events that may begin now."""
         # A process that was suspended may get here before it is cancelled.
         for item in [] if session.lost else core.take(self._clock.now()):
-            nursery.start_soon(self._process, core, session, nursery, item)
+            # An empty context, because the task of the previous handler may be starting this one.
+            Context().run(nursery.start_soon, self._process, core, session, nursery, item)
         if core.waits_for_read:
             self._reading.cancel()
             self._has_room.set()

@@ -8,7 +8,8 @@
     application = WsgiIdentity(application)                                   Django, in wsgi.py
 
 The node checks the token by itself. Calls that the request makes carry the token, so the handlers
-of other services see the same account.
+of other services see the same account. The identity ends with the request, which includes a
+streamed response and Starlette's background tasks (see `acting_as`).
 
 Source: RFC 6750, bearer tokens.
 """
@@ -16,16 +17,17 @@ Source: RFC 6750, bearer tokens.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import nullcontext
+from contextvars import Context, copy_context
 from typing import Any
 
 import msgspec
 
 from microos import blocking
-from microos.access import Identity, user
+from microos.access import Identity, _acting, acting_as, user
 from microos.errors import UnauthorizedError
-from microos.trace.web import AsgiApp, Message, WsgiApp
+from microos.trace.web import AsgiApp, Message, Receive, Send, WsgiApp, hide_from_server
 
 CHALLENGES = {
     "no_token": (401, ""),
@@ -97,6 +99,7 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
     """
     assert isinstance(scope, str)
     from fastapi import Depends, HTTPException, Security
+    from fastapi.requests import HTTPConnection
     from fastapi.security import HTTPBearer
 
     # FastAPI describes it in the OpenAPI document.
@@ -113,11 +116,39 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
 
     account = Depends(checked)
 
-    async def identity(found: Any = account) -> Any:  # In the task of the request.
-        user.set(found)
-        return found
+    async def identity(request: Any, found: Any = account) -> AsyncIterator[Any]:
+        for name in ("app", "router"):  # In a mounted application, the router is the outer one's.
+            _RequestBoundary.install(request.scope[name])
+        with _RouteIdentity(found):  # In the task of the request.
+            yield found
 
+    identity.__annotations__["request"] = HTTPConnection  # FastAPI can't resolve a local import.
     return identity
+
+
+class _RequestBoundary:
+    """Keeps an identity from `requires` out of the next request on the same connection.
+
+    That request may inherit the context and begin while its predecessor still runs background
+    tasks. A dependency cannot wrap `receive` and `send` as `AsgiIdentity` does, so it puts this
+    middleware in front of the application instead.
+    """
+
+    def __init__(self, app: AsgiApp) -> None:
+        self.app = app
+
+    @classmethod
+    def install(cls, owner: Any) -> None:
+        if not isinstance(owner.middleware_stack, cls):
+            owner.middleware_stack = cls(owner.middleware_stack)
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        with acting_as(None) if isinstance(_acting.get(), _RouteIdentity) else nullcontext():
+            await self.app(scope, receive, send)
+
+
+class _RouteIdentity(acting_as):
+    """An identity from `requires`, as opposed to one that outer middleware has set."""
 
 
 class AsgiIdentity:
@@ -134,12 +165,7 @@ class AsgiIdentity:
         self._scope = scope
         self._node = node
 
-    async def __call__(
-        self,
-        scope: Message,
-        receive: Callable[[], Awaitable[Any]],
-        send: Callable[[Any], Awaitable[None]],
-    ) -> None:
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Answer a request."""
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
@@ -157,11 +183,8 @@ class AsgiIdentity:
             await send({"type": "http.response.start", "status": status, "headers": headers})
             await send({"type": "http.response.body", "body": _body(error)})
             return
-        before = user.set(identity)
-        try:
-            await self._app(scope, receive, send)
-        finally:
-            user.reset(before)
+        with acting_as(identity):
+            await self._app(scope, *hide_from_server(_acting, receive, send))
 
 
 class WsgiIdentity:
@@ -185,31 +208,35 @@ class WsgiIdentity:
             headers = [("WWW-Authenticate", value), ("Content-Type", JSON.decode())]
             start_response(f"{status} {reason}", headers)
             return [_body(error)]
-        end = partial(user.set, user.get())
-        user.set(identity)
+        # The request gets a context of its own, so nothing stays behind in the server's thread.
+        context, acting = copy_context(), acting_as(identity)
+        context.run(acting.__enter__)
         try:
-            return _Answer(self._app(environment, start_response), end)
+            return _Response(context.run(self._app, environment, start_response), context, acting)
         except BaseException:
-            end()
+            acting.end()
             raise
 
 
-class _Answer:
-    """The parts of an answer. The application may still work while the server reads them."""
+class _Response:
+    """A response body. The application may still be running while the server iterates over it."""
 
-    def __init__(self, parts: Iterable[bytes], end: Callable[[], object]) -> None:
+    def __init__(self, parts: Iterable[bytes], context: Context, acting: acting_as) -> None:
         self._parts = parts
-        self._end = end
+        self._context = context
+        self._acting = acting
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._parts)
+        parts = self._context.run(iter, self._parts)
+        while (part := self._context.run(next, parts, None)) is not None:
+            yield part
 
     def close(self) -> None:
         """End the request. The server calls this."""
         try:
-            getattr(self._parts, "close", tuple)()
+            self._context.run(getattr(self._parts, "close", tuple))
         finally:
-            self._end()
+            self._acting.end()
 
 
 def _body(error: UnauthorizedError) -> bytes:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from math import inf
@@ -45,7 +45,8 @@ PLACES_MAX = 10_000
 EXIT_TIMEOUT = 3.0
 """Longest wait for the outputs when `fatal` ends the process [s]."""
 
-_context: ContextVar[Mapping[str, Any]] = ContextVar("microos_log_fields", default={})  # noqa: B039
+_context: ContextVar[tuple[dict[str, Any], ...]] = ContextVar("microos_log_fields", default=())
+"""The fields of the enclosing `context` blocks, outermost first. A block's end empties its own."""
 
 
 class Event:
@@ -245,7 +246,10 @@ class Logger:
             text = inserted(text, arguments)
         elif type(text) is not str:  # Such as an exception.
             text = text_of(text)
-        event = Event(text, {**_context.get(), **self._fields, **fields})
+        inherited: dict[str, Any] = {}
+        for block in _context.get():
+            inherited |= block
+        event = Event(text, {**inherited, **self._fields, **fields})
         name, make = self._logger.name, logging.getLogRecordFactory()
         record: logging.LogRecord
         if make is logging.LogRecord:
@@ -270,10 +274,15 @@ def get(name: str) -> Logger:
 
 @contextmanager
 def context(**fields: Any) -> Iterator[None]:
-    """Add these fields to all lines that are written in the block, also by its tasks."""
-    token = _context.set({**_context.get(), **fields})
+    """Add these fields to all lines that are written in the block, also by its tasks.
+
+    The fields end with the block, even in tasks that outlive it, because ASGI servers can start a
+    connection's next request in a copy of the previous request's context.
+    """
+    token = _context.set((*filter(None, _context.get()), fields))
     try:
         yield
     finally:
+        fields.clear()
         with suppress(ValueError):  # The block ends in another context, as in FastAPI's threads.
             _context.reset(token)

@@ -3,15 +3,15 @@
     start ─▶ jobs ─▶ worker: job, job, job …      no job waits: one worker runs them all
                        └ a job waits: the jobs behind it get workers of their own
 
-Each job runs in a copy of the context in which it was started, as a new task would. So the context
-variables that it sets end with it.
+Each job runs in a new, empty context. A handler therefore sees no context variables of a local
+caller, just as it sees none of a remote one, and those that it sets end with it.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
-from contextvars import Context, copy_context
+from contextvars import Context
 from types import coroutine
 from typing import Any
 
@@ -34,14 +34,14 @@ class Workers:
     def __init__(self, nursery: trio.Nursery, on_error: Callable[[Exception], None]) -> None:
         self._nursery = nursery
         self._on_error = on_error
-        self._jobs: deque[tuple[Context, Job, tuple[Any, ...]]] = deque()
+        self._jobs: deque[tuple[Job, tuple[Any, ...]]] = deque()
         self._idle: list[trio.lowlevel.Task] = []
         self._coming = 0
         """Workers that were started or woken, and have not looked for a job yet."""
 
     def start(self, job: Job, *arguments: Any) -> None:
         """Run a job soon."""
-        self._jobs.append((copy_context(), job, arguments))
+        self._jobs.append((job, arguments))
         if not self._coming:
             self._call_worker()
 
@@ -85,9 +85,10 @@ class Workers:
 
     @coroutine
     def _run(
-        self, scope: trio.CancelScope, context: Context, job: Job, arguments: tuple[Any, ...]
+        self, scope: trio.CancelScope, job: Job, arguments: tuple[Any, ...]
     ) -> Generator[Any, Any, None]:
-        """Run a job in its context. Before it waits, call workers for the jobs behind it."""
+        """Run a job in a new context. Before it waits, call workers for the jobs behind it."""
+        context = Context()
         running = job(scope, *arguments)
         step, value = running.send, None
         while True:

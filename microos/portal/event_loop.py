@@ -9,8 +9,11 @@ Handlers run in the program's event loop, so they can use its libraries.
 from __future__ import annotations
 
 import asyncio
+import selectors
+import sys
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
 from inspect import isasyncgen
@@ -19,6 +22,7 @@ from typing import Any
 
 import trio
 
+from microos import forks
 from microos.handle import Handle
 from microos.portal.portal import Portal, Request
 from microos.portal.proxy import (
@@ -74,6 +78,18 @@ def wake(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
         function()
 
 
+def _unshare(loop: Any) -> None:
+    """Give the event loop that a forked child has inherited a selector of its own.
+
+    Parent and child share one epoll instance. When the child exits, `asyncio.run` would unregister
+    the wake-up socket for both, and the parent would never see another result of its node.
+    """
+    loop._selector = selectors.DefaultSelector()
+    loop._ssock.close()
+    loop._csock.close()
+    loop._make_self_pipe()
+
+
 class AsyncioBridge:
     """Lets an asyncio program use a node.
 
@@ -91,6 +107,8 @@ class AsyncioBridge:
         self._threads = threads
         threads.is_in_event_loop = lambda: asyncio._get_running_loop() is loop
         self._mailbox = Mailbox(self._wake)
+        if isinstance(loop, asyncio.SelectorEventLoop):
+            forks.close_in_children(loop, _unshare)
 
     def _wake(self, function: Callable[[], None]) -> None:
         """Wake the program at once, or under load once per turn of the node."""
@@ -284,6 +302,7 @@ class Block:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
         self._task = task
+        self._process = forks.process
         self._cancelling = task.cancelling()
         self._entered, self._ended = loop.create_future(), loop.create_future()
         post = Mailbox(partial(wake, loop)).post
@@ -321,7 +340,8 @@ class Block:
     def end(self) -> None:
         """Begin to end the block of the node. The end of this block waits for that."""
         self._is_in_block = False
-        self._end()
+        if self._process == forks.process:
+            self._end()
 
     async def __aexit__(
         self,
@@ -329,29 +349,37 @@ class Block:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        if self._process != forks.process:
+            return  # The block belongs to the parent, and the node's thread exists only there.
         self.end()
-        was_cancelled = await _outlast(self._ended)
-        if self._was_interrupted:
-            is_ours = self._task.uncancel() <= self._cancelling
-            if is_ours and (kind is None or issubclass(kind, asyncio.CancelledError)):
+        cancellation = await _outlast(self._ended)
+        is_ours = self._was_interrupted and self._task.uncancel() <= self._cancelling
+        if error is None or (is_ours and isinstance(error, asyncio.CancelledError)):
+            if cancellation is None:
                 self._held.result()
-        elif kind is None:
-            self._held.result()
-        elif error is not None:
+            else:
+                note_failure(self._held, cancellation)
+        else:
             note_failure(self._held, error)
-        if was_cancelled:
-            raise asyncio.CancelledError
+        if cancellation is not None:
+            raise cancellation
 
 
-async def _outlast(future: asyncio.Future[None]) -> bool:
-    """Wait for a future even if this task is cancelled; return whether it was."""
-    was_cancelled = False
-    while not future.done():
-        try:
-            await asyncio.wait([future])
-        except asyncio.CancelledError:
-            was_cancelled = True
-    return was_cancelled
+async def _outlast(future: asyncio.Future[None]) -> asyncio.CancelledError | None:
+    """Wait for a future even if this task is cancelled; return the cancellation, if any.
+
+    Callers must raise that very exception, because anyio recognizes its own by the message.
+    """
+    cancellation = None
+    # A cancelled anyio scope cancels every wait again, which would turn this into a busy loop.
+    anyio = sys.modules.get("anyio")
+    with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+        while not future.done():
+            try:
+                await asyncio.wait([future])
+            except asyncio.CancelledError as error:
+                cancellation = error
+    return cancellation
 
 
 class BlockProxy(Proxy):

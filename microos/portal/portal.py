@@ -16,16 +16,17 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from typing import Any
 from weakref import finalize
 
 import outcome
 import trio
 
-from microos import limits
+from microos import forks, limits
+from microos.contexts import in_context
 from microos.errors import MicroosError, OverloadedError, UnavailableError, UncertainError
 
 NEW, RUNNING, ENDED, REFUSED, CANCELLED = "new", "running", "ended", "refused", "cancelled"
@@ -68,7 +69,7 @@ class Request:
         self._state = RUNNING
         self._scope = scope
         try:
-            self._value = await _InContext(self._coroutine, self._context)
+            self._value = await in_context(self._context, self._coroutine)
             self._state = ENDED
         except Exception as error:
             self._error = error
@@ -116,13 +117,14 @@ class Request:
             UncertainError: The node has stopped in the meantime, or the request was cancelled.
         """
         if self._state is not ENDED:
-            raise _interrupted(self._state)
+            raise interrupted(self._state)
         if self._error is not None:
             raise self._error
         return self._value
 
 
-def _interrupted(state: str) -> MicroosError:
+def interrupted(state: str) -> MicroosError:
+    """Return the error for a request that ended in `state` without a result."""
     if state is REFUSED:
         return UnavailableError(
             "the node has stopped, so nothing was done; open a node again", reason="draining"
@@ -137,28 +139,6 @@ def _interrupted(state: str) -> MicroosError:
     )
 
 
-class _InContext:
-    """Awaits a coroutine with other context variables than those of the task."""
-
-    __slots__ = ("_context", "_coroutine")
-
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], context: Context) -> None:
-        self._coroutine = coroutine
-        self._context = context
-
-    def __await__(self) -> Generator[Any, Any, Any]:
-        run, send = self._context.run, self._coroutine.send
-        value = None
-        try:
-            while True:
-                # Trio also sends exceptions as values, so `throw` is not needed.
-                value = yield run(send, value)
-        except StopIteration as ended:
-            return ended.value
-        finally:
-            self._coroutine.close()
-
-
 Item = Request | Callable[[], object]
 
 
@@ -171,7 +151,7 @@ class Portal:
 
     def __init__(self, spawn: Callable[[Callable[[], Awaitable[None]]], bool]) -> None:
         self._spawn = spawn
-        self._process = _process
+        self._process = forks.process
         self._token = trio.lowlevel.current_trio_token()
         self.requests: dict[Request, None] = {}
         """Those that have not ended."""
@@ -218,11 +198,11 @@ class Portal:
         Raises:
             RuntimeError: This process was forked from that of the node.
         """
-        if self._process != _process:
+        if self._process != forks.process:
             raise RuntimeError(
                 f"this object belongs to a node in process {self._process}, and is used in "
-                f"{_process}; after a fork, get buckets, locks and config values again, from a "
-                "node that is opened there or from microos.blocking.lazy"
+                f"{forks.process}; after a fork, get buckets, locks and config values again, from "
+                "a node that is opened there or from microos.blocking.lazy"
             )
 
     def post(self, item: Item) -> None:
@@ -336,18 +316,6 @@ class Portal:
             trio.lowlevel.reschedule(self._idle.pop(), outcome.Value(request))
         else:
             self._nursery.start_soon(self._work, request)
-
-
-_process = os.getpid()
-"""Id of this process. A variable is read faster than `os.getpid` answers."""
-
-
-def _forked() -> None:
-    global _process
-    _process = os.getpid()
-
-
-os.register_at_fork(after_in_child=_forked)
 
 
 def _first(queue: deque[Any]) -> Any:

@@ -22,9 +22,10 @@ from typing import Any
 import msgspec
 import trio
 
+from microos import forks
 from microos.errors import OverloadedError, UnavailableError, about_request
 from microos.handle import Handle
-from microos.portal.portal import Portal, Request
+from microos.portal.portal import CANCELLED, Portal, Request, interrupted
 from microos.portal.proxy import (
     Proxy,
     RunningBlock,
@@ -61,9 +62,11 @@ class _Job:
         self.requests: dict[Request, None] = {}
         """Those that the function waits for."""
         self._is_running = False
-        self._is_abandoned = False
+        self.is_abandoned = False
         self.ended = trio.Event()
         """Set when an abandoned function has ended."""
+        self.on_end: list[Callable[[], None]] = []
+        """Called in the node's thread when an abandoned function has ended."""
         self.abandoned_at = inf
         """[s]"""
         self._event_loop = trio.lowlevel.current_trio_token()
@@ -73,27 +76,32 @@ class _Job:
         # Each thread sets its own flag before it reads the other one. So one of them sees both.
         self._is_running = True
         try:
-            return None if self._is_abandoned else function()
+            return None if self.is_abandoned else function()
         finally:
             self._is_running = False
-            if self._is_abandoned:
+            if self.is_abandoned:
                 with suppress(trio.RunFinishedError):
-                    self._event_loop.run_sync_soon(self.ended.set)
+                    self._event_loop.run_sync_soon(self._end)
+
+    def _end(self) -> None:
+        self.ended.set()
+        while self.on_end:
+            self.on_end.pop()()
 
     def begin(self, request: Request) -> None:
         """Note a request of the function. Called in its thread."""
         self.requests[request] = None
-        if self._is_abandoned:
+        if self.is_abandoned:
             request.cancel()
 
     def abandon(self) -> None:
         """Cancel all requests of the function from now on, so that it ends soon."""
-        self._is_abandoned = True
+        self.is_abandoned = True
         self.abandoned_at = trio.current_time()
         for request in list(self.requests):
             request.cancel_here()
         if not self._is_running:
-            self.ended.set()
+            self._end()
 
 
 _job: ContextVar[_Job | None] = ContextVar("microos_job", default=None)
@@ -108,6 +116,15 @@ async def wait_for_abandoned() -> None:
     job = _abandoned.get()
     if job is not None:
         await job.ended.wait()
+
+
+def after_abandoned(function: Callable[[], None]) -> None:
+    """Call `function` now, or when the thread that this task has abandoned returns."""
+    job = _abandoned.get()
+    if job is None or job.ended.is_set():
+        function()
+    else:
+        job.on_end.append(function)
 
 
 class ThreadBridge:
@@ -159,9 +176,13 @@ class ThreadBridge:
 
     def _run(self, coroutine: Coroutine[Any, Any, Any], timeout: float) -> Any:
         self.check_thread(coroutine)
+        job = _job.get()
+        if job is not None and job.is_abandoned:
+            coroutine.close()
+            raise interrupted(CANCELLED)
         ended = allocate_lock()  # A plain lock wakes a thread faster than any other object.
         ended.acquire()
-        request, job = self._portal.send(coroutine, ended.release), _job.get()
+        request = self._portal.send(coroutine, ended.release)
         if job is not None:
             job.begin(request)
         try:
@@ -304,6 +325,7 @@ class Block:
         self._convert = convert
         self._answers: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
         """The value of the node's block and the function that ends it, then None at its end."""
+        self._process = forks.process
         self._held: RunningBlock
         self._end: Callable[[], None]
 
@@ -313,23 +335,37 @@ class Block:
                 "a node for threads would block this event loop; use microos.open, or open it in "
                 "a thread"
             )
-        self._held = self._start(
+        self._process = forks.process
+        held = self._held = self._start(
             lambda value, end: self._answers.put((value, end)), lambda: self._answers.put(None)
         )
+        # A handler's deadline cancels the wait to enter, but not the block: the thread keeps
+        # running, so a lock must stay held until the thread leaves it.
+        job = _job.get()
+        if job is not None and isinstance(held, Request):
+            job.begin(held)
         try:
             entered = self._answers.get()
         except BaseException:  # KeyboardInterrupt
-            self._held.cancel()
+            held.cancel()
             raise
+        finally:
+            if job is not None and isinstance(held, Request):
+                del job.requests[held]
         if entered is None:
-            self._held.result()
+            held.result()
             raise AssertionError("the block ended before it began, without an exception")
+        if job is not None and job.is_abandoned:  # The cancellation may have crossed the entry.
+            held.cancel()
+            self._answers.get()
+            raise interrupted(CANCELLED)
         value, self._end = entered
         return self._convert(value)
 
     def end(self) -> None:
         """Begin to end the block of the node. The end of this block waits for that."""
-        self._end()
+        if self._process == forks.process:
+            self._end()
 
     def __exit__(
         self,
@@ -337,6 +373,8 @@ class Block:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        if self._process != forks.process:
+            return  # The block belongs to the parent, and the node's thread exists only there.
         self.end()
         self._answers.get()
         if error is None:

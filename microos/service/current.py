@@ -2,7 +2,8 @@
 
     current_node()  1. the node whose handler runs here (a context variable)
                     2. the only open node of this process
-                    3. RuntimeError
+                    3. the only node of `blocking.lazy`, which opens now
+                    4. RuntimeError
 
 A context variable alone is not enough: ASGI servers run lifespan and requests as
 sibling tasks, so a request may not see a value that lifespan has set
@@ -11,20 +12,25 @@ sibling tasks, so a request may not see a value that lifespan has set
 """
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from math import inf
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import msgspec
 
-from microos.access import Identity, user
+from microos.access import Identity, _acting, acting_as
+from microos.portal.threads import after_abandoned
 from microos.router.call import HandlerDeadline, current_deadline
 
 nodes: dict[Any, None] = {}
 """The open nodes, oldest first. `Any`, because `Node` is defined in a higher layer."""
 
 os.register_at_fork(after_in_child=nodes.clear)
+
+lazy_nodes: WeakKeyDictionary[Any, Callable[[Any], Any]] = WeakKeyDictionary()
+"""The nodes of `blocking.lazy`, each with the function that opens it."""
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -56,7 +62,7 @@ class Call(msgspec.Struct, frozen=True):
     """Id of the calling node, known from the link."""
 
 
-_call: ContextVar[Call | None] = ContextVar("current_call", default=None)
+_call: ContextVar["call_context | None"] = ContextVar("current_call", default=None)
 _node: ContextVar[Any] = ContextVar("current_node", default=None)
 
 
@@ -64,9 +70,10 @@ def current_call() -> Call:
     """Return the call that the running handler answers.
 
     Raises:
-        RuntimeError: No handler runs here.
+        RuntimeError: No handler runs here, or the handler that started this task has returned.
     """
-    call = _call.get()
+    context = _call.get()
+    call = None if context is None else context.call
     if call is None:
         raise RuntimeError(
             "no handler is running here, so there is no current call; "
@@ -78,6 +85,8 @@ def current_call() -> Call:
 def current_node() -> Any:
     """Return the node whose handler runs here, else the only open node of this process.
 
+    If none is open, this opens the node of `blocking.lazy`, provided that there is exactly one.
+
     Raises:
         RuntimeError: No handler runs here, and no node or several nodes are open.
     """
@@ -85,9 +94,13 @@ def current_node() -> Any:
     if node is not None:
         return node
     if not nodes:
+        lazy = list(lazy_nodes.items())
+        if len(lazy) == 1:
+            [(node, open_now)] = lazy
+            return open_now(node)
         raise RuntimeError(
             "no node is open in this process; open one with microos.open, microos.aio.open or "
-            "microos.blocking.open, or use the one of microos.blocking.lazy first"
+            "microos.blocking.open, or create exactly one with microos.blocking.lazy"
         )
     if len(nodes) > 1:
         raise RuntimeError("several nodes are open in this process; pass the node as an argument")
@@ -108,26 +121,36 @@ class call_context(HandlerDeadline):
     """Make `node` and `call` the current ones; the call's deadline then limits nested calls.
 
     They become current when the object is made, and the end of the block restores the previous
-    ones. A class is cheaper than a generator here, and every handler runs inside one.
+    ones. It also ends the call and its identity for tasks that the handler has left running. A
+    class is cheaper than a generator here, and every handler runs inside one.
     """
 
-    __slots__ = ("_call_token", "_deadline_token", "_node_token", "_user_token")
+    __slots__ = ("_acting", "_call_token", "_deadline_token", "_node_token", "_user_token", "call")
 
     def __init__(self, node: Any, call: Call) -> None:
+        self.call: Call | None = call
         self._node_token = _node.set(node)
-        self._call_token = _call.set(call)
+        self._call_token = _call.set(self)
         super().__init__(call.deadline)
         self._deadline_token = current_deadline.set(self)
-        # Mostly there is neither an account before nor one now.
-        self._user_token = None if user.get() is call.identity else user.set(call.identity)
+        self._acting = None if call.identity is None else acting_as(call.identity)
+        self._user_token = _acting.set(self._acting)
 
     def __enter__(self) -> None:
         pass
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.deadline = inf
-        if self._user_token is not None:
-            user.reset(self._user_token)
+        if kind is None:
+            self._end()
+        else:
+            after_abandoned(self._end)  # A cancelled `def` handler runs on in its thread.
+        _acting.reset(self._user_token)
         current_deadline.reset(self._deadline_token)
         _call.reset(self._call_token)
         _node.reset(self._node_token)
+
+    def _end(self) -> None:
+        self.call = None
+        if self._acting is not None:
+            self._acting.end()

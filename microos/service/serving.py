@@ -20,6 +20,7 @@ middleware has no overhead. Middleware of a streaming endpoint runs until the st
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, closing
+from contextvars import Context
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
@@ -29,6 +30,7 @@ from microos import limits
 from microos.access import LEEWAY, Access, Identity
 from microos.clock import Clock
 from microos.codec import encode
+from microos.contexts import in_context
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -349,7 +351,7 @@ def _bind_function(declared: Check | LeaderTask, runner: Runner, clock: Clock) -
         with call_context(runner.node, Call("", deadline, NO_METADATA, 1, name)):
             return await function(*arguments)
 
-    return run
+    return lambda *arguments: in_context(Context(), run(*arguments))
 
 
 async def _send_async_items(

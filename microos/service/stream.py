@@ -19,6 +19,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
+from microos import forks
 from microos.errors import RemoteError, UnavailableError, UncertainError
 from microos.handle import Handle
 from microos.node.calls import CallerStreams
@@ -51,6 +52,7 @@ class Stream(Handle, Generic[T]):
         """Of the call; None before it begins."""
         self._token: trio.lowlevel.TrioToken | None = None
         self._ended = trio.Event()
+        self._process = forks.process
 
     def __aiter__(self) -> Stream[T]:
         return self
@@ -76,7 +78,8 @@ class Stream(Handle, Generic[T]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self.aclose()
+        if self._process == forks.process:  # In a forked child, the call is the parent's.
+            await self.aclose()
 
     async def aclose(self) -> None:
         """Cancel the call, unless it has ended."""

@@ -30,7 +30,7 @@ from types import TracebackType
 
 import trio
 
-from microos import limits
+from microos import forks, limits
 from microos.codec import encode
 from microos.errors import (
     LeaseLostError,
@@ -298,6 +298,7 @@ class Lock(Handle):
         """Whether the log may contain this owner, as the holder or in the queue."""
         self._changed = trio.Event()
         self._lease: Lease | None = None
+        self._process = forks.process
 
     async def __aenter__(self) -> Lease:
         if self._session is not None:
@@ -319,6 +320,9 @@ class Lock(Handle):
         traceback: TracebackType | None,
     ) -> None:
         assert self._lease is not None
+        if self._process != forks.process:  # A forked child must not release its parent's lock.
+            self._scope.__exit__(kind, error, traceback)
+            return
         lost = self._lease.lost
         self._stop_watching()
         if lost:

@@ -8,12 +8,16 @@ application = WsgiTraces(application)       Django, in wsgi.py
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
-from microos.trace.recorder import SERVER, OpenSpan, span
+from microos.trace.recorder import SERVER, OpenSpan, _current, span
 
 Message = MutableMapping[str, Any]
-AsgiApp = Callable[[Message, Callable[[], Awaitable[Any]], Callable[[Any], Awaitable[None]]], Any]
+Receive = Callable[[], Awaitable[Any]]
+Send = Callable[[Any], Awaitable[None]]
+AsgiApp = Callable[[Message, Receive, Send], Any]
 WsgiApp = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 
 HEADERS = (
@@ -27,6 +31,29 @@ PATH_TEXT = 200
 
 FAILED = 500
 """Answers with this status or a higher one are errors of the server."""
+
+
+def hide_from_server(
+    variable: ContextVar[Any], receive: Receive, send: Send
+) -> tuple[Receive, Send]:
+    """Wrap the callables of an ASGI server so that `variable` is None while they transfer a body.
+
+    That is where a server resumes reading from the socket or starts a pipelined request, and
+    asyncio gives the connection's next request a copy of the context in which it did so.
+    """
+
+    async def hidden(function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+        token = variable.set(None)
+        try:
+            return await function(*arguments)
+        finally:
+            variable.reset(token)
+
+    def send_hidden(message: Any) -> Awaitable[None]:
+        # Servers write their access log here, and its lines should name the request's trace.
+        return send(message) if message["type"] == "http.response.start" else hidden(send, message)
+
+    return partial(hidden, receive), send_hidden
 
 
 def _begin(method: str, path: str, parent: dict[str, str]) -> OpenSpan:
@@ -48,12 +75,7 @@ class AsgiTraces:
     def __init__(self, app: AsgiApp) -> None:
         self._app = app
 
-    async def __call__(
-        self,
-        scope: Message,
-        receive: Callable[[], Awaitable[Any]],
-        send: Callable[[Any], Awaitable[None]],
-    ) -> None:
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Answer a request."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
@@ -63,6 +85,7 @@ class AsgiTraces:
             key = name.decode("latin-1")
             parent[key] = ",".join([*filter(None, [parent.get(key)]), value.decode("latin-1")])
         method = scope["method"]
+        receive, send = hide_from_server(_current, receive, send)
 
         async def send_noted(message: Any) -> None:
             if message["type"] == "http.response.start":

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import nullcontext
+from contextvars import Context, copy_context
 from typing import Annotated, Any
 
 import django
@@ -16,15 +18,18 @@ from django.urls import path
 from fastapi import Depends, FastAPI, WebSocket, WebSocketDisconnect
 from fastapi.exceptions import FastAPIError
 from flask import Flask, Response
+from starlette.background import BackgroundTask
+from starlette.responses import PlainTextResponse
 from starlette.testclient import TestClient
 from werkzeug.test import Client
 
 import microos
 from microos import blocking
-from microos.access import Identity
+from microos.access import Identity, acting_as, user
 from microos.http.identity import AsgiIdentity, WsgiIdentity, current_identity, requires
 from microos.keyring import key_text
 from microos.limits import KEY_SIZE
+from microos.trace.web import AsgiTraces
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -227,3 +232,73 @@ def test_a_dependency_without_parentheses_is_refused() -> None:
     """It would protect nothing, because FastAPI would only call `requires` itself."""
     with pytest.raises(FastAPIError, match="NoParentheses"):
         FastAPI().get("/salaries", dependencies=[Depends(requires)])(lambda: 1)
+
+
+@pytest.mark.parametrize("how", ["requires", "middleware", "acting_as", "user.set"])
+def test_the_next_request_on_a_connection_inherits_nothing(
+    how: str, tokens: dict[str, Headers]
+) -> None:
+    """Like uvicorn, the server here starts a request in the context of its predecessor's `send`."""
+    app, seen = FastAPI(), {}
+    second_has_run = asyncio.Event()
+    ann = blocking.current_node().auth.verify(tokens["ann"]["Authorization"].split()[1])
+    if how == "middleware":
+        app.add_middleware(AsgiIdentity)
+    app.add_middleware(AsgiTraces)
+
+    async def in_background() -> None:
+        await second_has_run.wait()
+        seen["background"] = current_identity()
+
+    async def log_in() -> AsyncIterator[None]:
+        if how == "user.set":
+            user.set(ann)
+        with acting_as(ann) if how == "acting_as" else nullcontext():
+            yield
+
+    overlaps = how in ("requires", "middleware")
+
+    @app.get("/first", dependencies=[Depends(requires() if how == "requires" else log_in)])
+    async def first() -> Any:
+        seen["first"] = current_identity()
+        return PlainTextResponse(background=BackgroundTask(in_background) if overlaps else None)
+
+    @app.get("/second")
+    def second() -> None:
+        seen["second"] = current_identity()
+
+    async def serve(path: str, headers: Headers, copies: Any) -> None:
+        async def send(message: Any) -> None:
+            if message["type"] == "http.response.body":
+                copies.put_nowait(copy_context())
+
+        sent = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+        scope = {"type": "http", "method": "GET", "path": path, "query_string": b""}
+        await app({**scope, "headers": sent}, asyncio.Future, send)
+
+    async def main() -> None:
+        copies: asyncio.Queue[Context] = asyncio.Queue()
+        earlier = asyncio.create_task(serve("/first", tokens["ann"], copies))
+        context = await copies.get()
+        if not overlaps:
+            await earlier
+        assert context.run(microos.trace.headers) == {}
+        await asyncio.create_task(serve("/second", {}, copies), context=context)
+        second_has_run.set()
+        await earlier
+
+    asyncio.run(main())
+
+    assert seen == {"first": ann, "second": None, **({"background": ann} if overlaps else {})}
+
+
+def test_a_wsgi_thread_keeps_no_identity_even_if_the_response_is_not_closed(
+    tokens: dict[str, Headers],
+) -> None:
+    app = Flask("shop")
+    app.get("/")(lambda: Response(greeted()))
+
+    response = Client(WsgiIdentity(app)).get("/", headers=tokens["ann"])
+
+    assert current_identity() is None
+    assert response.text == '"ann: ann took a book"'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import json
 import logging
 import re
@@ -155,6 +156,15 @@ async def test_tasks_inherit_the_context(records: list[logging.LogRecord]) -> No
 
     found = sorted(str(record.msg) for record in records)
     assert found == [f"working request=r-1 task={number}" for number in range(3)]
+
+
+def test_fields_end_with_their_block_in_copied_contexts(records: list[logging.LogRecord]) -> None:
+    with log.context(shop="berlin"):
+        with log.context(user="ann"):
+            inherited = contextvars.copy_context()
+        inherited.run(log.get("shop").info, "next request")
+
+    assert [str(record.msg) for record in records] == ["next request shop=berlin"]
 
 
 def test_people_see_tracebacks_and_colors(records: list[logging.LogRecord]) -> None:

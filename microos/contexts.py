@@ -1,0 +1,26 @@
+"""Run a coroutine with other context variables than those of the task that awaits it."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Generator
+from contextvars import Context
+from types import coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+@coroutine
+def in_context(context: Context, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+    """Await `running` in `context`, which is cheaper than starting a task for it."""
+    step: Any = running.send
+    value = None
+    while True:
+        try:
+            message = context.run(step, value)
+        except StopIteration as ended:
+            return ended.value  # type: ignore[no-any-return]
+        try:
+            step, value = running.send, (yield message)
+        except BaseException as error:
+            step, value = running.throw, error

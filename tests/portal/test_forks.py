@@ -1,0 +1,62 @@
+"""A forked child leaves its parent's blocks and exits, and the parent notices nothing."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.portal.test_programs import run
+
+pytestmark = [pytest.mark.slow, pytest.mark.proc]
+
+PROGRAM = """
+import asyncio, atexit, multiprocessing, os, signal, sys, tempfile, warnings
+import trio, microos, microos.aio, microos.blocking
+from microos.net.local import sockets
+
+warnings.simplefilter("ignore", DeprecationWarning)  # About forking a process that has threads.
+folder = tempfile.TemporaryDirectory()
+folder._finalizer.detach()  # Otherwise the child would delete it.
+settings = microos.Settings.local(data_dir=folder.name)
+
+def fork():
+    child = os.fork()
+    if not child:
+        signal.alarm(20)
+        atexit.register(print, "child exits")
+        sys.exit(3)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    process = multiprocessing.get_context("fork").Process(target=int)
+    process.start()
+    process.join()
+    assert process.exitcode == 0
+
+async def main(front_end):
+    async with front_end.open(settings=settings) as node:
+        await node.wait_ready()
+        async with node.sync.lock("ledger") as lease, node.config.watch("limit") as limits:
+            await anext(limits)
+            fork()
+            await node.config.set("limit", 5)
+            await anext(limits)
+            lease.check()
+            assert node.sync.owner("ledger") and sockets(settings.cluster, node.address)
+            async with front_end.open(seeds=[node.address], client=True) as client:
+                await client.wait_ready()
+    folder.cleanup()
+    print("parent exits")
+"""
+
+THREADS = PROGRAM.replace("async ", "").replace("await ", "").replace("anext", "next")
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(THREADS + "main(microos.blocking)", id="threads"),
+        pytest.param(PROGRAM + "asyncio.run(main(microos.aio))", id="asyncio"),
+        pytest.param(PROGRAM + "import uvloop; uvloop.run(main(microos.aio))", id="uvloop"),
+        pytest.param(PROGRAM + "trio.run(main, microos)", id="trio"),
+    ],
+)
+def test_a_child_exits_from_inside_its_parents_blocks(program: str) -> None:
+    assert run(program).splitlines() == ["child exits", "3", "parent exits"]
