@@ -23,7 +23,7 @@ async def bind(network: Network, wanted: Address) -> tuple[Listener, Udp]:
             listener = await network.listen(wanted)
             try:
                 return listener, await network.udp(listener.address)
-            except OSError:
+            except BaseException:
                 listener.close()
                 raise
         except OSError as error:

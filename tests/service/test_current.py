@@ -19,7 +19,7 @@ def test_current_node_raises_if_no_node_is_open() -> None:
 
     assert str(caught.value) == (
         "no node is open in this process; open one with microos.open, microos.aio.open or "
-        "microos.blocking.open, or use the one of microos.blocking.lazy first"
+        "microos.blocking.open, or create exactly one with microos.blocking.lazy"
     )
 
 
