@@ -6,6 +6,13 @@
 
 A node may have two connections to the same peer. `peer.py` decides which of them is the link and
 writes the outbox.
+
+Silence alone never ends a link, because a process that holds the GIL or is stopped is silent too,
+and the calls in flight must survive that. After an unanswered probe the link is reset only if
+
+- the peer's host no longer acknowledges data, so it is gone or unreachable; or
+- the process has completed handshakes on new connections during two probes, so it is running and
+  something in between, such as a proxy, swallows the data of this one.
 """
 
 from __future__ import annotations
@@ -36,11 +43,14 @@ SILENCE = 10.0
 """A link that received nothing for this long is probed [s]."""
 
 PROBE_WAIT = 5.0
-"""A link that receives nothing for this long after the probe is reset [s]. A half-open link is
-thus detected within 15 s."""
+"""Seconds to wait for any data after a probe. A vanished host is thus detected within 15 s."""
 
 SUSPECT_PROBE_WAIT = 1.0
 """The same, for a link that may be broken [s]."""
+
+HANDSHAKES_MAX = 2
+"""A silent link is broken once its peer has completed this many handshakes elsewhere. After a
+single one, the peer may just have become busy."""
 
 LATE = 1.0
 """A timer that fires this late [s] shows that this process was paused. Data that the peer sent
@@ -64,6 +74,8 @@ class Link:
         hello: The Hello of the peer.
         inbound: Whether the peer dialled.
         our_boot: The boot id of this process.
+        on_silent: Called after each unanswered probe that leaves the link open. It should dial the
+            peer, and call `probe_now` if the handshake succeeds.
     """
 
     def __init__(
@@ -74,6 +86,7 @@ class Link:
         inbound: bool,
         our_boot: BootId,
         clock: Clock,
+        on_silent: Callable[[Link], None],
     ) -> None:
         self.connection = connection
         self.stream = connection.stream
@@ -103,6 +116,9 @@ class Link:
         self._bye_reason = ""
         self._discards_input = False
         self._cut = False
+        self._on_silent = on_silent
+        self._handshakes = 0
+        """Handshakes that the peer has completed on other connections during this silence."""
         self._probes = 0
         self._probe_deadline: float | None = None
         self._undo_timer: Callable[[], None] = _nothing
@@ -305,16 +321,23 @@ class Link:
 
     # Liveness.
 
-    def probe_now(self) -> None:
-        """Probe now, with a short timeout. Used when the link may be broken."""
+    def probe_now(self, *, has_spare: bool = False) -> None:
+        """Probe now, with a short timeout. Called after a handshake on another connection.
+
+        Args:
+            has_spare: The peer uses that other connection, so it may have lost this one.
+        """
         if (
             self._probe_deadline is None
             or self._probe_deadline > self._clock.now() + SUSPECT_PROBE_WAIT
         ):
             self._probe(SUSPECT_PROBE_WAIT)
+            self._handshakes += 1
+        if has_spare:
+            self._handshakes = HANDSHAKES_MAX
 
     def _check_silence(self) -> None:
-        """Probe a silent link, or reset it if the probe was not answered. Called by a timer."""
+        """Probe a silent link, or reset it if it is known to be broken. Called by a timer."""
         if self.ended:
             return
         now = self._clock.now()
@@ -325,10 +348,15 @@ class Link:
                 self._probe(PROBE_WAIT)
         elif now > self._probe_deadline + LATE:
             self._probe(PROBE_WAIT)
-        else:
+        elif self._handshakes >= HANDSHAKES_MAX or self.stream.is_stalled():
             self.cut()
+        else:
+            self._probe(PROBE_WAIT)
+            self._on_silent(self)
 
     def _probe(self, wait: float) -> None:
+        if self._probe_deadline is None:
+            self._handshakes = 0
         self._probes += 1
         self.send_control(link_frame(Probe(self._probes)))
         self._probe_deadline = self._clock.now() + wait

@@ -599,7 +599,14 @@ class Links:
     def _link(self, connection: Connection, hello: Hello, *, inbound: bool) -> Link:
         """Make the connection a link. The caller must then run `_serve`."""
         our_boot = self._me().boot
-        link = Link(connection, hello, inbound=inbound, our_boot=our_boot, clock=self._clock)
+        link = Link(
+            connection,
+            hello,
+            inbound=inbound,
+            our_boot=our_boot,
+            clock=self._clock,
+            on_silent=self._cross_check,
+        )
         self._live[link] = None
         peer = self._peer(hello.node)
         is_first = peer.link is None
@@ -610,6 +617,12 @@ class Links:
         if is_first or ended is not None:
             self._on_note(LinkUp(link.node, link.boot, link.address, inbound, hello.service))
         return link
+
+    def _cross_check(self, link: Link) -> None:
+        """Dial the peer of a silent link, to tell a broken connection from a busy process."""
+        if self._nursery is not None:
+            address = self._address_of(link.node) or link.address
+            self._nursery.start_soon(self.dial, address, link.node, DIAL_TIMEOUT)
 
     async def _serve(self, link: Link) -> None:
         """Read and write a link until it ends."""

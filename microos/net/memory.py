@@ -413,6 +413,9 @@ class MemoryStream:
             raise trio.ClosedResourceError("the stream was closed")
         return self._in.read(max_bytes)
 
+    def is_stalled(self) -> bool:
+        return not (self._out.is_passable() and self._in.is_passable())
+
     async def aclose(self) -> None:
         if self._in.unread():
             self.abort()  # Like TCP: the peer must not assume that all data was read.
@@ -493,6 +496,12 @@ class _Direction:
             assert self.outstanding <= WINDOW
         self._send(self._sent, data, 0, RETRY_DELAY)
         self._sent += 1
+
+    def is_passable(self) -> bool:
+        """Return whether a segment would reach an open socket within three transmissions."""
+        if self._dead or self._sink.closed or self._sink.broken:
+            return False
+        return any(self._rules.segment(self._from, self._to) is not None for _ in range(3))
 
     def discard_in_flight(self) -> None:
         """Discard all undelivered segments."""

@@ -66,6 +66,12 @@ class Stream(Protocol):
             trio.ClosedResourceError: It was closed locally.
         """
 
+    def is_stalled(self) -> bool:
+        """Return whether the peer's host has stopped acknowledging what is sent to it.
+
+        The kernel of a busy or stopped process still does, even when its buffers are full.
+        """
+
     async def aclose(self) -> None:
         """Close the connection. The peer receives all sent data, then the end. Idempotent."""
 

@@ -79,7 +79,7 @@ class Peer:
             if spare is not None:
                 spare.retire()
             self.spare = link
-            old.probe_now()
+            old.probe_now(has_spare=True)
         return None
 
     def remove_link(self, link: Link) -> bool:

@@ -183,6 +183,9 @@ class SealedStream:
                     pass
         await self._stream.aclose()
 
+    def is_stalled(self) -> bool:
+        return self._stream.is_stalled()
+
     def abort(self) -> None:
         self._closed = True
         self._stream.abort()

@@ -17,6 +17,7 @@ import os
 import resource
 import socket
 import struct
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -44,6 +45,12 @@ _RAISED = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, errno.ENFILE
 
 ROOT = 0
 """User id of root."""
+
+UNACKNOWLEDGED_MAX = 2
+"""After this many consecutive retransmissions or window probes, a connection is stalled."""
+
+_TCP_INFO = struct.Struct("xxBB")
+"""`tcpi_retransmits` and `tcpi_probes` of `struct tcp_info`; see linux/tcp.h."""
 
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 _CREDENTIALS = struct.Struct("iII")
@@ -142,6 +149,17 @@ class SystemStream:
                 continue
             except OSError as error:
                 raise trio.BrokenResourceError(f"receiving failed: {error}") from error
+
+    def is_stalled(self) -> bool:
+        # TCP_USER_TIMEOUT cannot replace this, because it also ends a connection whose live peer
+        # has not read for that long. Other systems fall back on their own retransmission timeout.
+        if sys.platform != "linux":
+            return False
+        try:
+            info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        except OSError:
+            return False
+        return bool(max(_TCP_INFO.unpack(info)) >= UNACKNOWLEDGED_MAX)
 
     async def aclose(self) -> None:
         _close(self._sock)

@@ -187,6 +187,31 @@ class Waiter:
         return outcome
 
 
+def never() -> bool:
+    """The `gives_up` of a call that only its connection or its deadline may end."""
+    return False
+
+
+class Patient(partial[None]):
+    """Wraps the `done` of a call that stays in flight when gossip declares its callee dead.
+
+    A process that holds the GIL or is stopped looks dead, but it will still respond.
+    """
+
+    gives_up: Callable[[], bool] = staticmethod(never)
+    """Asked at the verdict. True fails the call after all, so that it can be retried elsewhere."""
+
+
+def _patient(
+    done: Callable[[Outcome], None], gives_up: Callable[[], bool] | None
+) -> Callable[[Outcome], None]:
+    if gives_up is None:
+        return done
+    patient = Patient(done)
+    patient.gives_up = gives_up
+    return patient
+
+
 TOGETHER_FROM = 4
 """With fewer calls in flight than this, none waits for the end of the loop's turn."""
 
@@ -378,11 +403,14 @@ class Calls:
         span: bytes = b"",
         token: str = "",
         streams: CallerStreams | None = None,
+        gives_up: Callable[[], bool] | None = None,
     ) -> Awaitable[Answer]:
         """Make one attempt at one node; `await` it for the answer.
 
         Args:
             streams: Items that travel while the call lasts.
+            gives_up: Returns whether to fail the call when gossip declares the node dead. By
+                default it fails, which suits the repeatable requests of microos itself.
 
         Raises:
             MicroosError: Raised by the callee, or the reason why the attempt failed. Its `load`
@@ -402,14 +430,14 @@ class Calls:
                 token=token,
                 gather=True,
             )
-            return self._attempt_with_streams(endpoint, streams, post)
+            return self._attempt_with_streams(endpoint, streams, post, gives_up)
         waiter = Waiter()
         cancel = self.post(
             node,
             endpoint,
             body,
             deadline,
-            waiter.settle,
+            _patient(waiter.settle, gives_up),
             attempt=attempt,
             metadata=metadata,
             flags=flags,
@@ -426,6 +454,7 @@ class Calls:
         endpoint: str,
         streams: CallerStreams,
         post: Callable[..., Callable[[], None]],
+        gives_up: Callable[[], bool] | None,
     ) -> Answer:
         """Make one attempt while its items travel.
 
@@ -471,7 +500,7 @@ class Calls:
                 waiter.settle(outcome)
 
         try:
-            cancel = post(done=done, begun=begun)
+            cancel = post(done=_patient(done, gives_up), begun=begun)
             return await waiter.wait(cancel)
         finally:
             disconnect()
@@ -538,15 +567,16 @@ class Calls:
             self._idle.set()
 
     def died(self, node: NodeId) -> None:
-        """Fail calls to a node that is declared dead, as if its link were lost.
+        """Fail the calls to a node that gossip has declared dead, except the `Patient` ones.
 
-        The link itself may stay half open until its own timeout. Answers that still arrive over
-        it are ignored. Handlers that run for the node continue until their deadlines.
+        The node may only be busy, so its link stays open and the handlers that run for it continue.
         """
         peer = self._peers.get(node)
         if peer is None or not peer.linked:
             return
         for id, done in list(peer.waiting.items()):
+            if isinstance(done, Patient) and not done.gives_up():
+                continue
             if peer.waiting.pop(id, None) is not None:
                 peer.connection.cancel(id)
                 done(

@@ -16,12 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from functools import partial
 from math import inf
 from typing import Any
 
 from microos.access import actor
 from microos.errors import MicroosError, UnavailableError, UncertainError
-from microos.node.calls import CallerStreams, Waiter
+from microos.node.calls import CallerStreams, Patient, Waiter, never
 from microos.node.durations import Durations
 from microos.node.kernel import Kernel
 from microos.router.hedges import Hedgeable, Hedges
@@ -267,7 +268,7 @@ class Caller:
             attempt.close()
         call.started += 1
         try:
-            if len(endpoint.candidates) > 1 and call.idempotent and streams is None:
+            if call.idempotent and streams is None:
                 answer = await self._hedged(call, body, endpoint, tries, attempt)
             else:
                 answer = await self._kernel.attempt(
@@ -281,6 +282,7 @@ class Caller:
                     span=span.packed(number),
                     token=call.token,
                     streams=streams,
+                    gives_up=partial(_can_move, call, endpoint, tries) if streams else never,
                 )
             now = self._clock.now()
             if streams is None:
@@ -313,7 +315,7 @@ class Caller:
             call.endpoint,
             body,
             call.deadline,
-            waiter.settle,
+            Patient(waiter.settle),
             attempt=call.attempt,
             metadata=call.sent_metadata,
             flags=call.flags,
@@ -348,12 +350,26 @@ class Caller:
         now = self._clock.now()
         for waiter, request in list(self._hedgeable.items()):
             hedges = self._hedges.get(waiter)
-            since = request.attempt.since if hedges is None else hedges.sent_at
-            if now - since >= request.endpoint.hedge_delay(request.call.deadline - since):
+            endpoint = request.endpoint
+            newest = request.attempt if hedges is None else hedges.newest
+            if newest.is_orphaned:
+                is_due = bool(endpoint.candidates)
+            else:
+                delay = endpoint.hedge_delay(request.call.deadline - newest.since)
+                is_due = len(endpoint.candidates) > 1 and now - newest.since >= delay
+            if is_due:
                 if hedges is None:
                     hedges = Hedges(request, waiter, self._kernel)
                     self._hedges[waiter] = hedges
                 hedges.send(now)
+
+
+def _can_move(call: Call, endpoint: EndpointView, tries: Tries) -> bool:
+    """Return whether a stream whose instance was declared dead can start again on another one."""
+    assert call.streams is not None
+    assert call.instance is not None
+    others = (c.node != call.instance.node for c in endpoint.selected(call.only))
+    return tries.has_spare_attempt and not call.streams.have_begun and any(others)
 
 
 def _reported(call: Call, attempt: Attempt, error: BaseException, now: float) -> BaseException:

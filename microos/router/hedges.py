@@ -7,17 +7,19 @@ Only idempotent calls are hedged. Each hedge counts as an attempt and against th
 budget, so a service that has become slow gets at most a tenth more load. The first answer
 wins. If a request fails while another one is in flight, the outcome of that one decides.
 
+A request is also hedged as soon as gossip declares its instance dead. It stays in flight, because
+the instance may only be busy, and then it may well be the first or the only one to respond.
+
 Source: Dean and Barroso, "The Tail at Scale" (CACM 2013), hedged requests.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import NamedTuple
 
 from microos.errors import MicroosError
-from microos.node.calls import Outcome, Waiter
+from microos.node.calls import Outcome, Patient, Waiter
 from microos.node.kernel import Kernel
 from microos.router.middleware import Call
 from microos.router.retry import Tries, never_started
@@ -54,8 +56,8 @@ class Hedges:
         self._is_request_in_flight = True
         self._in_flight: dict[Attempt, tuple[int, Callable[[], None]]] = {}
         """The hedges in flight, each with its number and a function that cancels it."""
-        self.sent_at = request.attempt.since
-        """When the newest request was sent [s]."""
+        self.newest = request.attempt
+        """The request or hedge that was sent last."""
 
     def send(self, now: float) -> None:
         """Send the call to one more instance, if there is one and the budget allows it."""
@@ -73,21 +75,21 @@ class Hedges:
             return  # All circuit breakers are open.
         if candidate is None or candidate.node in tried:
             return
-        if endpoint.view.unhealthy.get(candidate.node) == "critical":
+        is_last_resort = all(attempt.is_orphaned for attempt in (first, *self._in_flight))
+        if endpoint.view.unhealthy.get(candidate.node) == "critical" and not is_last_resort:
             return  # It may only answer if no other instance can.
         if not tries.hedge(now, endpoint.view.budget):
             return
         endpoint.retries += 1
         call.attempt += 1
-        self.sent_at = now
-        hedge = Attempt(endpoint, candidate, now)
+        hedge = self.newest = Attempt(endpoint, candidate, now)
         self._in_flight[hedge] = call.attempt, _nothing
         cancel = self._kernel.post(
             hedge.node,
             call.endpoint,
             body,
             call.deadline,
-            partial(self._ended, hedge),
+            Patient(self._ended, hedge),
             attempt=call.attempt,
             metadata=call.sent_metadata,
             flags=call.flags,

@@ -77,11 +77,14 @@ class Tries:
         if has_declined(error):
             self.drained[node] = None
 
+    @property
+    def has_spare_attempt(self) -> bool:
+        """Whether another attempt is allowed even though a handler may have started."""
+        return self._idempotent and 1 + self.retries < self._retry.attempts
+
     def hedge(self, now: float, budget: Budget) -> bool:
         """Return whether a late request may be hedged. If so, count the hedge as a retry."""
-        if not self._idempotent or 1 + self.retries >= self._retry.attempts:
-            return False
-        if not budget.take(now, self._retry.budget):
+        if not (self.has_spare_attempt and budget.take(now, self._retry.budget)):
             return False
         self.retries += 1
         return True
@@ -134,13 +137,11 @@ class Tries:
         """
         uncertain = self._uncertain
         if uncertain is not None and never_started(error):
-            last, error = (
-                error,
-                UncertainError(
-                    f"an earlier attempt may have been executed ({uncertain}); the last one failed: "
-                    f"{error}",
-                    reason="deadline" if error.reason == "deadline" else uncertain.reason,
-                ),
+            last = error
+            error = UncertainError(
+                f"an earlier attempt may have been executed ({uncertain}); the last one failed: "
+                f"{last}",
+                reason="deadline" if last.reason == "deadline" else uncertain.reason,
             )
             error.__cause__ = last
         elif self._handler_failure is not None and never_started(error):

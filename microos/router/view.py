@@ -501,6 +501,11 @@ class Attempt:
         )
         self._is_settled = False
 
+    @property
+    def is_orphaned(self) -> bool:
+        """Whether the instance has left the catalog since the request was sent."""
+        return self.node not in self._endpoint.view.instances
+
     def answered(self, load: Load | None, now: float) -> None:
         """Record the result."""
         if self._is_settled:

@@ -678,7 +678,10 @@ def test_a_user_cannot_choose_the_rights_of_a_service() -> None:
         token = await cluster[2].auth.issue("ann", secret, audience=["s2"])
         with acting_for(await cluster[2].auth.verify(token.access_token)):
             assert await a.call(FOLLOW[2], []) == [("ann", "s0")]
-            assert await reasons(lambda: a.call(FOLLOW[2], [1])) == ["unauthenticated"]
+            with pytest.raises(microos.RemoteError) as raised:
+                await a.call(FOLLOW[2], [1])
+            assert isinstance(raised.value.__cause__, UnauthorizedError)
+            assert raised.value.__cause__.reason == "unauthenticated"
 
     run_cluster(scenario, 3, seed=9, first=2, settings=SETTINGS, services=services)
 

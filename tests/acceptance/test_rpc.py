@@ -473,9 +473,8 @@ def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool)
             assert len(work.runs_of(id)) == 1
         for id in (0, 1):
             assert answers[id] == (2, id)
-        # The call to a machine that vanished ends when the other nodes declare it dead.
-        bounds = cluster.bounds
-        assert cluster.now <= crashed + (bounds.S + bounds.T + bounds.G if silent else 0.0) + 1.0
+        # A call to a machine that vanished ends with its connection, not with gossip's verdict.
+        assert cluster.now <= crashed + (SILENCE + PROBE_WAIT if silent else 0.0) + 1.0
 
     run_cluster(scenario, 3, seed=11, services=work)
 

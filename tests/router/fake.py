@@ -189,6 +189,7 @@ class FakeKernel:
         span: bytes = b"",
         token: str = "",
         streams: object = None,
+        gives_up: object = None,
     ) -> Answer:
         now = self.runtime.clock.now()
         sent = Sent(now, node, endpoint, body, deadline, attempt, dict(metadata or {}), token)

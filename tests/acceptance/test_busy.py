@@ -1,0 +1,161 @@
+"""A paused process is declared dead, but its calls last as long as their connection."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+
+import pytest
+import trio
+
+from microos.errors import NoMemberError, UncertainError
+from microos.net.link import PROBE_WAIT, SILENCE
+from microos.service.service import Service
+from microos.sim.cluster import Cluster, run_cluster
+from tests.acceptance.test_client import start_client
+from tests.acceptance.work import names
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+CALLER, CALLEE, SPARE = 2, 3, 1
+PAUSE = 3 * (SILENCE + PROBE_WAIT)
+
+
+class Solver:
+    """A service whose handlers on `CALLEE` wait for `proceed`."""
+
+    def __init__(self) -> None:
+        self.proceed = trio.Event()
+        self.started: list[int] = []
+        self.ended: list[int] = []
+        self.machines = [CALLEE]
+
+    async def _work(self, machine: int) -> int:
+        self.started.append(machine)
+        try:
+            if machine == CALLEE:
+                await self.proceed.wait()
+            return machine
+        finally:
+            self.ended.append(machine)
+
+    def __call__(self, machine: int) -> tuple[Service, ...]:
+        service = Service("solver")
+
+        async def once() -> int:
+            return await self._work(machine)
+
+        async def again() -> int:
+            return await self._work(machine)
+
+        async def echo(items: AsyncIterator[int]) -> AsyncIterator[int]:
+            async for item in items:
+                yield item
+                await self._work(machine)
+
+        async def rows() -> AsyncIterator[int]:
+            yield await self._work(machine)
+
+        self.once, self.again = service.rpc(once), service.rpc(idempotent=True)(again)
+        self.echo, self.rows = service.rpc(echo), service.rpc(idempotent=True)(rows)
+        return (service,) if machine in self.machines else ()
+
+
+async def start(cluster: Cluster, *, client: bool = False) -> None:
+    await cluster.ready()
+    for machine in (CALLER, CALLEE):
+        if client:
+            await start_client(cluster, machine)
+            continue
+        cluster.start(machine)
+        await cluster.machines[machine].opened.wait()
+        await cluster[machine].wait_ready(30.0)
+    await cluster.wait_until(lambda: bool(names(cluster, CALLER, "solver")), 10.0)
+
+
+async def numbers() -> AsyncIterator[int]:
+    for number in range(3):
+        yield number
+
+
+async def collect(stream: AsyncIterator[int]) -> list[int]:
+    return [item async for item in stream]
+
+
+async def expect(expected: object, call: Callable[[], Awaitable[object]]) -> None:
+    assert await call() == expected
+
+
+@pytest.mark.parametrize("client", [False, True], ids=["member", "client"])
+@pytest.mark.parametrize("paused", [CALLEE, CALLER], ids=["callee", "caller"])
+def test_calls_and_streams_in_flight_survive_a_long_pause(paused: int, client: bool) -> None:
+    solver = Solver()
+
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster, client=client)
+        call = partial(cluster[CALLER].call, timeout=2 * PAUSE)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(expect, CALLEE, lambda: call(solver.once))
+            nursery.start_soon(expect, CALLEE, lambda: call(solver.again))
+            nursery.start_soon(expect, [CALLEE], lambda: collect(call(solver.rows)))
+            nursery.start_soon(expect, [0, 1, 2], lambda: collect(call(solver.echo, numbers())))
+            await cluster.wait_until(lambda: len(solver.started) == 4, 5.0)
+
+            cluster.pause(paused, PAUSE)
+            await cluster.sleep(PAUSE - 1.0)
+            assert cluster[0].statistics().members_alive == 3
+            assert solver.ended == []
+            if paused == CALLEE:
+                with pytest.raises(NoMemberError):
+                    await call(solver.once)
+            await cluster.sleep(2.0)
+            solver.proceed.set()
+
+    run_cluster(scenario, 4, seeds=2, first=2, services=solver)
+
+
+def test_the_verdict_moves_idempotent_calls_and_streams_to_another_instance() -> None:
+    solver = Solver()
+
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        call = partial(cluster[CALLER].call, timeout=20 * PAUSE)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(expect, SPARE, lambda: call(solver.again))
+            nursery.start_soon(expect, [SPARE], lambda: collect(call(solver.rows)))
+            await cluster.wait_until(lambda: len(solver.started) == 2, 5.0)
+            solver.machines.append(SPARE)
+            await cluster.stop(SPARE)
+            cluster.start(SPARE)
+            await cluster.wait_until(lambda: len(names(cluster, CALLER, "solver")) == 2, 30.0)
+            cluster.pause(CALLEE, 20 * PAUSE)
+            await cluster.wait_until(lambda: solver.ended == [SPARE, SPARE], PAUSE)
+
+    run_cluster(scenario, 4, seeds=2, first=2, services=solver)
+
+
+@pytest.mark.parametrize("lost", [CALLEE, CALLER], ids=["callee", "caller"])
+def test_a_stream_without_a_deadline_ends_when_a_paused_host_vanishes(lost: int) -> None:
+    solver = Solver()
+
+    async def read(cluster: Cluster) -> None:
+        with pytest.raises(UncertainError):
+            await collect(cluster[CALLER].call(solver.echo, numbers()))
+        solver.ended.append(CALLER)
+
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read, cluster)
+            await cluster.wait_until(lambda: bool(solver.started), 5.0)
+            cluster.pause(lost, 2 * PAUSE)
+            await cluster.sleep(PAUSE)
+            assert solver.ended == []
+
+            cluster.partition([lost], [n for n in range(4) if n != lost])
+
+            survivor = CALLER + CALLEE - lost
+            await cluster.wait_until(lambda: survivor in solver.ended, SILENCE + PROBE_WAIT)
+            nursery.cancel_scope.cancel()
+
+    run_cluster(scenario, 4, seeds=2, first=2, services=solver)

@@ -1,0 +1,76 @@
+"""Calls survive a real process that holds the GIL or is stopped. This module runs in both."""
+
+from __future__ import annotations
+
+import ctypes
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import microos
+from microos import blocking, limits
+from microos.net import link
+from tests.proc.processes import TIMEOUT, eventually
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+solver = microos.Service("solver")
+
+
+@solver.rpc
+def solve(how: str) -> Iterator[str]:
+    yield "started"
+    time.sleep(0.1)  # Lets the node's thread send the item.
+    if how == "gil":
+        ctypes.PyDLL(None).getchar()  # Unlike CDLL, PyDLL keeps the GIL during the call.
+    else:
+        sys.stdin.read(1)
+    yield "solved"
+
+
+@solver.rpc
+def measure(body: bytes) -> int:
+    return len(body)
+
+
+@pytest.mark.parametrize("how", ["gil", "sigstop"])
+def test_calls_in_flight_outlive_the_verdict_and_unanswered_probes(
+    how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(link, "SILENCE", 0.2)
+    monkeypatch.setattr(link, "PROBE_WAIT", 0.5)
+    with blocking.open(settings=microos.Settings.local()) as node, ThreadPoolExecutor() as pool:
+        command = [sys.executable, "-m", __name__, node.address]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as child:
+            assert child.stdin is not None
+            try:
+                eventually(lambda: node.discovery.instances("solver"), "the solver joins")
+                stream = node.call(solve, how)
+                assert next(stream) == "started"
+                if how == "sigstop":
+                    child.send_signal(signal.SIGSTOP)
+                else:
+                    time.sleep(0.2)
+                # It overfills the socket buffers, which must not look like a vanished host.
+                body = bytes(8 * limits.MIB)
+                upload = pool.submit(node.call, measure, body, timeout=TIMEOUT)
+
+                eventually(lambda: not node.discovery.instances("solver"), "gossip's verdict")
+                time.sleep(4 * link.PROBE_WAIT)
+                child.send_signal(signal.SIGCONT)
+                child.stdin.write(b"x")
+
+                assert list(stream) == ["solved"]
+                assert upload.result() == len(body)
+            finally:
+                child.kill()
+
+
+if __name__ == "__main__":
+    with blocking.open(solver, seeds=sys.argv[1:], settings=microos.Settings.local()):
+        time.sleep(10 * TIMEOUT)
