@@ -1,4 +1,4 @@
-"""Draws the saved comparisons as one bar chart: our rate divided by the peer's rate, per claim.
+"""Draws the README's speed chart from the saved results of `client_vs_peers.py`.
 
     python benchmarks/_picture.py
 
@@ -14,75 +14,117 @@ from pathlib import Path
 import msgspec
 
 RESULTS = Path(__file__).parent / "results"
-FILES = ("rpc_vs_peers.txt", "kv_vs_peers.txt", "consensus_vs_peers.txt")
 
-ROW, BAR = 26, 14
-LEFT, WIDTH, RIGHT = 170, 330, 260
-"""Widths of the columns for names, bars and figures [px]."""
+SECTIONS = {
+    "Key-value store (microos: three replicas; Redis: one server)": {
+        "kv.get.1.asyncio": "Read, one at a time",
+        "kv.get.64.asyncio": "Read, 64 concurrently",
+        "kv.put.64.asyncio": "Write, 64 concurrently",
+        "kv.incr.1.asyncio": "Increment, one at a time",
+        "kv.get.1.threads": "Read, blocking API",
+        "kv.put.1.threads": "Write, blocking API",
+    },
+    "Calls to another service": {
+        "rpc.1.asyncio": "100 bytes, one at a time",
+        "rpc.64.asyncio": "100 bytes, 64 concurrently",
+        "rpc.1MiB.asyncio": "1 MiB, 4 concurrently",
+    },
+    "Locks (microos: replicated, on disk; Redis: one server, in memory)": {
+        "lock.free.asyncio": "Acquire and release",
+    },
+}
+PEERS = {
+    "redis-py": "Redis (redis-py)",
+    "redis-threads": "Redis (redis-py)",
+    "glide": "Redis (GLIDE client)",
+    "grpc": "gRPC",
+    "aiohttp": "HTTP (aiohttp)",
+    "nats": "NATS",
+}
 
-RESULT_LINE = re.compile(
-    r"(?P<claim>[a-z][\w.]+) +(?P<ours>\d+)/s +(?P<peer>\d+)/s +(?P<ratio>[\d.]+) "
-    r".* (?P<name>[a-z][\w-]*)"
-)
+ROW, BAR, MARGIN = 26, 14, 12
+LEFT, WIDTH, RIGHT = 230, 330, 355
+"""Widths in pixels of the columns for labels, bars and rates."""
+
+FASTER, SLOWER = "#2a7f62", "#b85c1a"
+
+RESULT_LINE = re.compile(r"^(\S+) +(\d+)/s +(\d+)/s .* (\S+):\w+$", re.MULTILINE)
 
 
 class Bar(msgspec.Struct, frozen=True):
-    """One saved claim."""
+    """The operations per second of microos and of one peer."""
 
-    claim: str
     ours: int
     peer: int
-    ratio: float
-    name: str
+    peer_name: str
+
+    @property
+    def ratio(self) -> float:
+        return self.ours / self.peer
 
 
-def bars() -> list[Bar]:
-    """Return all saved claims in the order of files and lines."""
-    found = []
-    for file in FILES:
-        for line in (RESULTS / file).read_text(encoding="utf-8").splitlines():
-            match = RESULT_LINE.fullmatch(line)
-            if match is not None:
-                name = match["name"].partition("-")[0]
-                rates = int(match["ours"]), int(match["peer"])
-                found.append(Bar(match["claim"], *rates, float(match["ratio"]), name))
+def bars() -> dict[str, Bar]:
+    """Return each saved claim with its fastest peer."""
+    text = (RESULTS / "client_vs_peers.txt").read_text(encoding="utf-8")
+    found: dict[str, Bar] = {}
+    for claim, ours, peer, name in RESULT_LINE.findall(text):
+        if claim not in found or int(peer) > found[claim].peer:
+            found[claim] = Bar(int(ours), int(peer), PEERS[name])
     return found
 
 
-def render(claims: list[Bar]) -> str:
+def render(claims: dict[str, Bar]) -> str:
     """Return the chart as SVG. Its scale is logarithmic, so 2× and 1/2 are equally far from 1."""
-    low = floor(min(log2(bar.ratio) for bar in claims))
-    high = ceil(max(log2(bar.ratio) for bar in claims))
+    powers = [log2(bar.ratio) for bar in claims.values()]
+    low, high = floor(min(-2, *powers)), ceil(max(2, *powers))
     step = WIDTH / (high - low)
-    height = ROW * (len(claims) + 2)
-    one = LEFT - low * step
+    parity = LEFT - low * step
+    ratios, ours, peers = (LEFT + WIDTH + offset for offset in (55, 130, 220))
     lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{LEFT + WIDTH + RIGHT}" '
-        f'height="{height}" font-family="sans-serif" font-size="13">',
-        '<rect width="100%" height="100%" fill="#fff"/>',
+        _text(MARGIN, 22, "Throughput of microos relative to the fastest alternative", bold=True),
+        _text(parity - 10, 48, "← microos is slower", "end", SLOWER),
+        _text(parity + 10, 48, "microos is faster →", "start", FASTER),
+        _text(ours, 48, "microos", "end"),
+        _text(ours, 68, "ops/s", "end"),
+        _text(peers, 48, "alternative", "end"),
+        _text(peers, 68, "ops/s", "end"),
     ]
-    for power in range(low, high + 1):
-        x = LEFT + (power - low) * step
-        shade = "#444" if power == 0 else "#ddd"
-        label = f"{2**power:g}×" if power >= 0 else f"1/{2**-power}"
-        lines.append(f'<path d="M{x:.0f} {ROW}V{height - ROW}" stroke="{shade}"/>')
-        lines.append(f'<text x="{x:.0f}" y="18" text-anchor="middle" fill="#444">{label}</text>')
-    for number, bar in enumerate(claims):
-        y = ROW * (number + 1) + (ROW - BAR) // 2
-        end = one + log2(bar.ratio) * step
-        begin, length = min(one, end), abs(end - one)
-        colour = "#2a7f62" if bar.ratio >= 1.0 else "#c2702d"
-        lines += [
-            f'<text x="{LEFT - 10}" y="{y + 12}" text-anchor="end">{bar.claim}</text>',
-            f'<rect x="{begin:.0f}" y="{y}" width="{length:.0f}" height="{BAR}" fill="{colour}"/>',
-            f'<text x="{LEFT + WIDTH + 12}" y="{y + 12}" fill="#444">{bar.ratio:.2f}×  '
-            f"{bar.ours:,}/s, {bar.name} {bar.peer:,}/s</text>",
-        ]
-    lines.append(
-        f'<text x="{LEFT}" y="{height - 8}" fill="#444">operations per second, ours over the '
-        "peer's in the same run; logarithmic</text>"
+    grid = {power: parity + power * step for power in range(low, high + 1)}
+    for power, x in grid.items():
+        lines.append(_text(x, 68, f"{2**power}×" if power >= 0 else f"1/{2**-power}", "middle"))
+    y = 72
+    for title, labels in SECTIONS.items():
+        lines.append(_text(MARGIN, y + 19, title, bold=True))
+        y += ROW
+        for power, x in grid.items():
+            shade = "#ddd" if power else "#444"
+            lines.append(f'<path d="M{x:.0f} {y}v{ROW * len(labels)}" stroke="{shade}"/>')
+        for claim, label in labels.items():
+            bar, baseline = claims[claim], y + 18
+            end = parity + log2(bar.ratio) * step
+            color = FASTER if bar.ratio >= 1.0 else SLOWER
+            lines += [
+                _text(2 * MARGIN, baseline, label),
+                f'<rect x="{min(parity, end):.0f}" y="{y + (ROW - BAR) // 2}" '
+                f'width="{abs(end - parity):.0f}" height="{BAR}" fill="{color}"/>',
+                _text(ratios, baseline, f"{bar.ratio:.2f}×", "end", color, bold=True),
+                _text(ours, baseline, f"{bar.ours:,}", "end"),
+                _text(peers, baseline, f"{bar.peer:,}", "end"),
+                _text(peers + 8, baseline, bar.peer_name),
+            ]
+            y += ROW
+    header = (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{LEFT + WIDTH + RIGHT + MARGIN}" '
+        f'height="{y + MARGIN}" font-family="sans-serif" font-size="13">'
     )
-    return "\n".join([*lines, "</svg>", ""])
+    return "\n".join([header, '<rect width="100%" height="100%" fill="#fff"/>', *lines, "</svg>\n"])
+
+
+def _text(
+    x: float, y: float, text: str, anchor: str = "start", color: str = "#222", *, bold: bool = False
+) -> str:
+    weight = ' font-weight="bold"' if bold else ""
+    return f'<text x="{x:.0f}" y="{y}" text-anchor="{anchor}" fill="{color}"{weight}>{text}</text>'
 
 
 def save() -> None:

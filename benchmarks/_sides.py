@@ -1,9 +1,9 @@
 """Shared code of the comparisons: running two systems alternately, medians, and the result table.
 
 A side is a system under load. Its servers run all the time. Its client is a process that reads
-lines `IN_FLIGHT SECONDS` from standard input and answers each with a `Round` as JSON. The sides run
-alternately, so that other load on the machine affects both. Only ratios within one run are
-meaningful.
+lines `IN_FLIGHT SECONDS [OPERATION]` from standard input and responds to each with a `Round` as
+JSON. The sides run alternately, so that other load on the machine affects both. Only ratios within
+one run are meaningful.
 """
 
 from __future__ import annotations
@@ -106,8 +106,8 @@ def print_round(done: Round) -> None:
     print(msgspec.json.encode(done).decode(), flush=True)
 
 
-Begin = Callable[[], AbstractAsyncContextManager[Work]]
-"""Returns a block that lasts for one round."""
+Begin = Callable[..., AbstractAsyncContextManager[Work]]
+"""Returns a block that lasts for one round. It gets the round's operation, if that is named."""
 
 
 def always(work: Work) -> Begin:
@@ -135,21 +135,24 @@ async def serve_rounds_with_asyncio(begin: Begin) -> None:
     import asyncio  # Imported here because our own client does not need it.
 
     while line := await asyncio.to_thread(sys.stdin.readline):
-        in_flight, seconds = line.split()
+        in_flight, seconds, *operation = line.split()
         latencies: list[float] = []
         started = time.perf_counter()
         until = started + float(seconds)
         steps = int(in_flight)
-        async with begin() as work:
+        async with begin(*operation) as work:
             tasks = (repeat_work(work, n, steps, until, latencies) for n in range(steps))
             await asyncio.gather(*tasks)
         print_round(summarize(latencies, time.perf_counter() - started))
 
 
-def serve_rounds_with_threads(work: Callable[[int], object]) -> None:
+def serve_rounds_with_threads(
+    works: Callable[[int], object] | Mapping[str, Callable[[int], object]],
+) -> None:
     """The same for clients that block. Only one operation is in flight."""
     while line := sys.stdin.readline():
-        in_flight, seconds = line.split()
+        in_flight, seconds, *operation = line.split()
+        work = works if callable(works) else works[operation[0]]
         assert int(in_flight) == 1
         latencies: list[float] = []
         begun = started = time.perf_counter()
@@ -167,14 +170,19 @@ def serve_rounds_with_threads(work: Callable[[int], object]) -> None:
 class Worker:
     """A side whose client is a separate process."""
 
-    def __init__(self, name: str, process: subprocess.Popen[bytes]) -> None:
+    def __init__(self, name: str, process: subprocess.Popen[bytes], operation: str = "") -> None:
         self.name = name
         self._process = process
+        self._operation = operation
+
+    def doing(self, operation: str) -> Worker:
+        """Return the side for one of several operations that this process offers."""
+        return Worker(self.name, self._process, operation)
 
     def round(self, in_flight: int, seconds: float) -> Round:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._process.stdin.write(f"{in_flight} {seconds}\n".encode())
+        self._process.stdin.write(f"{in_flight} {seconds} {self._operation}\n".encode())
         self._process.stdin.flush()
         line = self._process.stdout.readline()
         if not line:
@@ -229,21 +237,27 @@ def measure(
     seconds: float,
     report: Callable[[str], None],
 ) -> list[Figures]:
-    """Measure all claims in `rounds` rounds of `seconds`, alternating between both sides."""
+    """Measure all claims in `rounds` rounds of `seconds`, alternating between both sides.
+
+    Consecutive claims with the same name compare one measurement of ours with several peers.
+    """
     for name, side in sides.items():
         most = max(claim.in_flight for claim in claims if name in (claim.ours, claim.peer))
         side.round(most, min(1.0, seconds))  # Warm up connections and code.
-    found: dict[str, tuple[list[Round], list[Round]]] = {c.name: ([], []) for c in claims}
+    found: dict[Claim, tuple[list[Round], list[Round]]] = {c: ([], []) for c in claims}
     for number in range(rounds):
+        our_rounds: dict[str, Round] = {}
         for claim in claims:
-            for name, kept in zip((claim.ours, claim.peer), found[claim.name], strict=True):
-                kept.append(sides[name].round(claim.in_flight, seconds))
-            ours, peer = (kept[-1].per_second for kept in found[claim.name])
+            if claim.name not in our_rounds:
+                our_rounds[claim.name] = sides[claim.ours].round(claim.in_flight, seconds)
+            found[claim][0].append(our_rounds[claim.name])
+            found[claim][1].append(sides[claim.peer].round(claim.in_flight, seconds))
+            ours, peer = (kept[-1].per_second for kept in found[claim])
             report(
                 f"round {number + 1}  {claim.name:<22} {claim.ours} {ours:8.0f}/s  "
                 f"{claim.peer} {peer:8.0f}/s"
             )
-    return [Figures(c, *(median_of(kept) for kept in found[c.name])) for c in claims]
+    return [Figures(c, *(median_of(kept) for kept in found[c])) for c in claims]
 
 
 def machine(*about: str) -> str:
@@ -279,6 +293,7 @@ def as_json(result: Figures) -> str:
     return json.dumps(
         {
             "claim": result.claim.name,
+            "against": result.claim.peer,
             "ours": round(result.ours.per_second, 1),
             "peer": round(result.peer.per_second, 1),
             "ratio": round(result.ratio, 3),
@@ -293,16 +308,17 @@ def run(
     result: str,
     about: str,
     figures: Callable[[int, float, Callable[[str], None]], list[Figures]],
+    seconds: float = 2.0,
 ) -> int:
     """Parse the command line, measure, and print the results; return the exit code."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument(
-        "--quick", action="store_true", help="run 2 rounds of 1 s instead of 5 rounds of 2 s"
+        "--quick", action="store_true", help="run 2 short rounds instead of 5 long ones"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON line per claim")
     parser.add_argument("--save", action="store_true", help=f"save the table in results/{result}")
     options = parser.parse_args()
-    rounds, seconds = (2, 1.0) if options.quick else (5, 2.0)
+    rounds, seconds = (2, seconds / 2) if options.quick else (5, seconds)
     found = figures(rounds, seconds, lambda line: print(line, file=sys.stderr, flush=True))
     text = f"{about}\nmedians of {rounds} rounds of {seconds:g} s\n\n{table(found)}\n"
     print("\n".join(map(as_json, found)) if options.json else f"\n{text}")

@@ -1,4 +1,4 @@
-"""Gets, puts and increments in the store, compared with Redis in the same run.
+"""Gets and puts of trio code on full members, compared with Redis in the same run.
 
     python benchmarks/kv_vs_peers.py [--quick] [--json] [--save]
 
@@ -13,9 +13,8 @@
 | `kv.put.64` | a put acknowledged by a quorum, sent to all three | SET, on one server |
 | `kv.get.one.64` | a get of level `one` at a remote owner, by the client | GET |
 | `kv.get_many.100` | `get_many` of 100 keys, each read by a quorum | `mget_nonatomic` |
-| `kv.update.hot` | 200 tasks of the client increment one key with `update` | WATCH and MULTI |
 
-Values have 100 bytes, except for the counter. Both sides check that no increment is lost.
+Values have 100 bytes. `client_vs_peers.py` measures asyncio and threaded clients, and increments.
 
 Redis reads its only copy. microos keeps three copies and reads two. Needs redis-server (Debian:
 redis-server) and redis (`pip install --group bench`).
@@ -62,17 +61,12 @@ KEYS = 1000
 CLIENTS = 64
 MANY = 100
 MANY_CLIENTS = 8
-UPDATERS = 200
-PAUSE_MIN, PAUSE_MAX = 0.002, 0.2
-"""Bounds of the longest random pause of a Redis client after a conflict [s]. microos uses the
-same."""
 
 CLAIMS = (
     Claim("kv.get.64", "ours-get", "redis-get", CLIENTS),
     Claim("kv.put.64", "ours-put", "redis-put", CLIENTS),
     Claim("kv.get.one.64", "client-get", "redis-get", CLIENTS),
     Claim("kv.get_many.100", "ours-many", "redis-many", MANY_CLIENTS),
-    Claim("kv.update.hot", "client-update", "redis-update", UPDATERS),
 )
 
 
@@ -84,32 +78,11 @@ def keys_from(number: int) -> list[str]:
     return [key(number * MANY + offset) for offset in range(MANY)]
 
 
-class CheckedCounter:
-    """Increments one counter and checks that every increment sees the previous ones.
-
-    Args:
-        increment: Adds one to the counter and returns its new value.
-    """
-
-    def __init__(self, increment: Work) -> None:
-        self._increment = increment
-        self._started = 0
-        self._finished = 0
-
-    async def __call__(self, number: int) -> None:
-        self._started += 1
-        minimum = self._finished + 1
-        value = await self._increment(number)
-        if not isinstance(value, int) or not minimum <= value <= self._started:
-            raise AssertionError(f"the counter is {value}, expected {minimum}..{self._started}")
-        self._finished += 1
-
-
 # Ours.
 
 
 def ours(
-    kind: Literal["server", "get", "put", "one", "many", "update"], name: str, port: str, seeds: str
+    kind: Literal["server", "get", "put", "one", "many"], name: str, port: str, seeds: str
 ) -> None:
     import trio
 
@@ -121,7 +94,7 @@ def ours(
             bind=f"127.0.0.1:{port}",
             seeds=tuple(seeds.split(",")),
             preset="lan",
-            ring={"participate": kind not in ("one", "update")},
+            ring={"participate": kind != "one"},
         )
         async with microos.open(settings=settings) as node:
             await node.wait_ready(60.0)
@@ -143,16 +116,7 @@ def ours(
             async def get_many(number: int) -> object:
                 return await bucket.get_many(keys_from(number))
 
-            counters = node.kv.bucket("counters", int)
-
-            async def increment(_: int) -> object:
-                return await counters.update("hot", lambda value: value + 1, initial=0)
-
-            work: dict[str, Work] = {
-                "put": put,
-                "many": get_many,
-                "update": CheckedCounter(increment),
-            }
+            work: dict[str, Work] = {"put": put, "many": get_many}
             await serve_rounds_with_trio(always(work.get(kind, get)))
 
     trio.run(main)
@@ -161,12 +125,12 @@ def ours(
 # Redis.
 
 
-def redis(kind: Literal["get", "put", "update"], port: str) -> None:
+def redis(kind: Literal["get", "put"], port: str) -> None:
     asyncio_redis: Any = importlib.import_module("redis.asyncio")
 
     async def main() -> None:
         pool = asyncio_redis.ConnectionPool(
-            host="127.0.0.1", port=int(port), max_connections=max(CLIENTS, UPDATERS)
+            host="127.0.0.1", port=int(port), max_connections=CLIENTS
         )
         async with asyncio_redis.Redis(connection_pool=pool) as client:
             for number in range(KEYS):
@@ -178,25 +142,7 @@ def redis(kind: Literal["get", "put", "update"], port: str) -> None:
             async def put(number: int) -> object:
                 return await client.set(key(number), VALUE)
 
-            async def increment(_: int) -> object:
-                pause = PAUSE_MIN
-                async with client.pipeline() as pipe:
-                    while True:
-                        await pipe.watch("hot")
-                        value = int(await pipe.get("hot") or 0) + 1
-                        pipe.multi()
-                        pipe.set("hot", value)
-                        try:
-                            await pipe.execute()
-                            return value
-                        except asyncio_redis.WatchError:
-                            # Without a pause, the clients' conflicts limit them to 15 increments
-                            # per second.
-                            await asyncio.sleep(random.random() * pause)
-                            pause = min(2 * pause, PAUSE_MAX)
-
-            work: dict[str, Work] = {"put": put, "update": CheckedCounter(increment)}
-            await serve_rounds_with_asyncio(always(work.get(kind, get)))
+            await serve_rounds_with_asyncio(always(put if kind == "put" else get))
 
     asyncio.run(main())
 
@@ -225,10 +171,8 @@ WORKERS: dict[str, Callable[..., None]] = {
     "ours-put": lambda *rest: ours("put", *rest),
     "ours-many": lambda *rest: ours("many", *rest),
     "client-get": lambda *rest: ours("one", *rest),
-    "client-update": lambda *rest: ours("update", *rest),
     "redis-get": partial(redis, "get"),
     "redis-put": partial(redis, "put"),
-    "redis-update": partial(redis, "update"),
     "redis-many": redis_cluster,
 }
 
@@ -237,12 +181,12 @@ def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     try:
         with ExitStack() as stack:
-            *ports, redis_port = free_ports(7)
+            *ports, redis_port = free_ports(6)
             seeds = f"127.0.0.1:{ports[0]}"
             sides: dict[str, Side] = {}
             # The first node bootstraps the cluster. The getting and putting nodes are owners too.
             server(stack, folder, __file__, "ours-server", "server", str(ports[0]), seeds)
-            names = ("ours-get", "ours-put", "client-get", "client-update", "ours-many")
+            names = ("ours-get", "ours-put", "client-get", "ours-many")
             for name, port in zip(names, ports[1:], strict=True):
                 sides[name] = worker(stack, folder, __file__, name, name, str(port), seeds)
             command = [
@@ -256,7 +200,7 @@ def figures(rounds: int, seconds: float, report: Callable[[str], None]) -> list[
             ]
             stack.enter_context(running(command, folder / "redis"))
             _wait_for_redis(redis_port)
-            for name in ("redis-get", "redis-put", "redis-update"):
+            for name in ("redis-get", "redis-put"):
                 sides[name] = worker(stack, folder, __file__, name, str(redis_port))
             cluster_port = _start_redis_cluster(stack, folder)
             sides["redis-many"] = worker(stack, folder, __file__, "redis-many", str(cluster_port))
@@ -308,9 +252,7 @@ def main() -> int:
     )
     client = importlib.import_module("redis").__version__
     about = machine(" ".join(version.stdout.split()[:3]), f"redis-py {client}")
-    return run(
-        "Compare gets, puts and updates of microos and Redis.", "kv_vs_peers.txt", about, figures
-    )
+    return run("Compare gets and puts of microos and Redis.", "kv_vs_peers.txt", about, figures)
 
 
 if __name__ == "__main__":

@@ -67,7 +67,8 @@ def test_ratios_chart_matches_saved_results(monkeypatch: pytest.MonkeyPatch) -> 
 
     claims = picture.bars()
 
-    assert len(claims) >= 8
+    charted = [claim for labels in picture.SECTIONS.values() for claim in labels]
+    assert sorted(charted) == sorted(claims), "the chart must show every measured row"
     kept = (ROOT / "benchmarks" / "results" / "ratios.svg").read_text(encoding="utf-8")
     assert kept == picture.render(claims), "run benchmarks/_picture.py"
 

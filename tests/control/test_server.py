@@ -101,6 +101,20 @@ async def test_a_request_gets_one_answer(autojump_clock: MockClock, setup: NodeS
         )
 
 
+async def test_a_missing_extra_on_the_node_is_reported_to_the_command(
+    autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def publish(topic: str, message: Any) -> int:
+        raise ImportError("this requires the `redis` extra")
+
+    monkeypatch.setattr(setup.node, "publish", publish)
+    async with setup.clients() as [client]:
+        failure = await client.ask("publish", topic="a", message=1)
+
+    assert isinstance(failure, Failure)
+    assert failure.message == "node 'a': this requires the `redis` extra"
+
+
 async def test_calls_of_a_command_carry_the_token_of_its_account_and_never_that_of_the_node(
     autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
