@@ -226,8 +226,8 @@ class Node(Handle):
         return run
 
     def _portal_queues(self) -> tuple[QueueStatistics, ...]:
-        size, bound = len(self._portal.requests), limits.PORTAL_REQUESTS
-        return (QueueStatistics("portal.requests", size, bound, "refuse", 0),)
+        size, bound = self._portal.waiting, limits.PORTAL_BATCH
+        return (QueueStatistics("portal.requests", size, bound, "wait", 0),)
 
     def _announce(self) -> None:
         """Announce the services. The node must have started."""

@@ -10,6 +10,7 @@ A parameter named `change` is a function of the program, so it runs in the progr
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import Any, Generic, TypeVar
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -43,6 +44,10 @@ HANDLES = {
     "service/stream.py": ("Stream",),
 }
 """The classes that programs use, by their module."""
+
+call_depth: ContextVar[int] = ContextVar("call_depth", default=0)
+"""Number of handlers that wait for the current code. Each depth has its own budgets, so that nested
+calls never wait for capacity that their own callers hold (`rpc/lanes.py`)."""
 
 
 class Handle:

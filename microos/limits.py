@@ -71,6 +71,10 @@ UDP_QUEUE = 4096
 INBOX = 16384
 """Messages and requests that wait for a driver. Beyond this, datagrams are dropped."""
 
+LOG_REQUESTS_MAX = INBOX // 2
+"""Commands, and separately reads, that wait for the Raft log on one member. Further callers wait.
+The other half of the inbox is left to keep-alives."""
+
 WATCH_QUEUE = 1
 """A watch keeps only the newest state."""
 
@@ -326,16 +330,27 @@ KV_BATCH_MAX = 128
 """Requests sent in one call and answered without a checkpoint between them."""
 
 KV_OPERATIONS_MAX = 8192
-"""Operations in flight per node. Further ones are refused."""
+"""Operations in flight per node. Further callers wait."""
+
+KV_OPERATION_BYTES = 4 * KIB
+"""A write counts as one more operation for each so many bytes of its value."""
+
+KV_RELAYED_MAX = 65_536
+"""Conditional writes that a node coordinates for other nodes. It takes 64 links to reach this."""
+
+KV_BACKLOG_BYTES = 128 * MIB
+"""Unacknowledged requests to one owner. Writes that completed without a slow replica pile up until
+their deadlines; beyond this, that replica is skipped and anti-entropy repairs it later."""
 
 KV_TOGETHER_MAX = 1024
-"""Keys of one `get_many` or `put_many` in flight. Further ones follow after these."""
+KV_TOGETHER_BYTES = 8 * MIB
+"""Keys and values of one `get_many` or `put_many` in flight. Further ones follow after these."""
 
-KV_WATCHERS_MAX = 8192
-"""Watches of keys that wait at one owner. Further ones read the key at intervals."""
+KV_WATCHERS_MAX = 500_000
+"""Keys that are watched at one owner, counted once per watching node. Further ones are polled."""
 
-KV_WAITERS_MAX = 256
-"""Conditional writes per node that wait for the same key."""
+KV_WATCH_BATCH = 512
+"""Keys in one message of a change stream."""
 
 KV_PROMISES_MAX = 65_536
 """Unresolved ballot promises per node. When there are more, the oldest one becomes a lower bound
@@ -343,7 +358,7 @@ that applies to all keys."""
 
 # Updates: replacing a value by the result of a function of it.
 UPDATES_MAX = 8192
-"""Waiting store updates per node, and the same number for config. Further ones are refused."""
+"""Store updates in progress per node, and the same number for config. Further callers wait."""
 
 # Clients.
 FEEDS_MAX = 256
@@ -413,9 +428,6 @@ DB_NAME_TEXT = 60
 DB_FIELDS = 60
 """Fields of a table by which records are found. MySQL allows 64 indexes."""
 
-DB_WAITING = 1024
-"""Requests that wait for a thread of one database. Further ones are refused."""
-
 DB_DATA_MAX = MIB
 """Longest record, as JSON [bytes]."""
 
@@ -426,8 +438,9 @@ DB_PAGE_BYTES = 4 * MIB
 """A search returns fewer records if they are longer together."""
 
 # Programs in other threads than their node.
-PORTAL_REQUESTS = 8192
-"""Requests in flight from other threads. Further ones are refused."""
+PORTAL_BATCH = 256
+"""Requests from other threads that start in one turn of the node's loop. The rest wait, so that a
+burst can't delay heartbeats."""
 
 # Routing.
 ROUTER_POLICIES = 1024
@@ -459,6 +472,7 @@ assert EVENT_MAX + 4 * EVENT_TEXT * (2 * EVENT_METADATA_PAIRS + 5) + 2 * KIB < C
 assert TOPIC_TEXT <= EVENT_TEXT // 2
 assert DB_PAGE_BYTES + 2 * DB_DATA_MAX < RPC_BODY_MAX
 assert RPC_METADATA_MAX < RPC_FRAME_MAX - RPC_CHUNK
+assert 4 * KV_OPERATIONS_MAX * KV_OPERATION_BYTES <= KV_BACKLOG_BYTES
 assert RING_SLOTS & RING_SLOTS - 1 == 0
 assert RING_SLOTS * RING_REPLICAS * 2 < 1 << 16
 assert KV_VALUE_MAX + KV_NAME_MAX + KIB < RPC_BODY_MAX

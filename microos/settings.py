@@ -190,8 +190,8 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     """Unacknowledged append messages per follower [bytes]."""
 
     uncommitted_bytes_max: _EntrySize = 64 * 1024 * 1024
-    """Uncommitted log entries on the leader [bytes]. Beyond it, commands are refused with
-    `OverloadedError`."""
+    """Uncommitted log entries on the leader [bytes]. Beyond it, commands wait, and fail with
+    `OverloadedError` at their deadline."""
 
     apply_bytes_max: _Number = 1024 * 1024
     """Committed entries handed over to the state machines and not yet applied [bytes]."""
@@ -373,8 +373,8 @@ class RpcSettings(Section, frozen=True, kw_only=True):
     """Longest wait for running handlers when the node stops [s]."""
 
     threads: _Number = 40
-    """Most `def` handlers that run at once, each in a thread. Further calls wait. A handler that
-    calls another one of the same node needs two."""
+    """Most `def` handlers that run at once, each in a thread. Further calls wait. Calls that
+    handlers make have as many threads again for each nesting depth, so they can't deadlock."""
 
     idle: _Seconds = 300.0
     """Longest time in which the reader of a stream may leave waiting items unread. The stream then

@@ -23,7 +23,6 @@ from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
-from microos import limits
 from microos.config.config import Config, Value
 from microos.db.backend import Kind, Row, open_backend
 from microos.db.database import Database
@@ -34,7 +33,6 @@ from microos.discovery.discovery import Discovery
 from microos.errors import (
     ConflictError,
     MicroosError,
-    OverloadedError,
     RejectedError,
     UnauthorizedError,
     UnavailableError,
@@ -108,7 +106,6 @@ class ServedDatabase:
         self._threads = threads
         self._workers = Workers(threads)
         self._checks = Workers(1)
-        self._refused = 0
         self._url = ""
         """The one in use, with its secrets."""
         self._config_values: list[str] = []
@@ -137,12 +134,6 @@ class ServedDatabase:
                 reason="connection_lost",
             )
         assert self._database is not None
-        if self._workers.waiting >= limits.DB_WAITING:
-            self._refused += 1
-            raise OverloadedError(
-                f"database {self.name!r}: {limits.DB_WAITING} requests wait for it on node "
-                f"{self._node!r}; send fewer at once, or let more nodes serve it"
-            )
         return await self._run(self._database, function, self._workers, writes=writes)
 
     async def _run(
@@ -291,8 +282,7 @@ class ServedDatabase:
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         """Return the state of the queue for `node.statistics()`."""
-        waiting, bound = self._workers.waiting, limits.DB_WAITING
-        return (QueueStatistics(self.service, waiting, bound, "refuse", self._refused),)
+        return (self._workers.statistics(self.service),)
 
     async def close(self) -> None:
         """Close the connections."""

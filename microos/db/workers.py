@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import trio
 
 from microos.errors import OverloadedError
+from microos.node.statistics import QueueStatistics
 
 R = TypeVar("R")
 
@@ -59,6 +60,10 @@ class Workers:
     def waiting(self) -> int:
         """Number of functions that have not begun."""
         return len(self._waiting)
+
+    def statistics(self, name: str) -> QueueStatistics:
+        """Return the functions that run or wait, as a queue with this name."""
+        return QueueStatistics(name, self._running + self.waiting, self._threads, "wait", 0)
 
     async def run(self, function: Callable[[], R]) -> R:
         """Run a function in a thread; return its result.

@@ -23,7 +23,6 @@ import trio
 from microos import limits
 from microos.errors import (
     MicroosError,
-    OverloadedError,
     RejectedError,
     UnavailableError,
     UncertainError,
@@ -100,9 +99,6 @@ BLOCK = 1000
 THREADS = 32
 """Most requests of this node at once. Others wait."""
 
-WAITING_MAX = 4096
-"""Calls of `publish` that wait while earlier events are sent. Further ones are refused."""
-
 
 class _Request:
     """Some events to store together."""
@@ -156,11 +152,6 @@ class RedisLog:
             UncertainError: The events may have been stored.
             RejectedError: Redis refuses them, for example because its memory is full.
         """
-        if len(self._requests) >= WAITING_MAX:
-            raise OverloadedError(
-                f"event.backend: {WAITING_MAX} calls wait until Redis has stored earlier events; "
-                "publish more slowly"
-            )
         request = _Request(records)
         self._requests.append(request)
         if not self._is_sending:

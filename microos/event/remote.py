@@ -11,6 +11,7 @@ from microos.event.machine import Keep, Published, Retention
 from microos.event.publisher import Publisher
 from microos.event.store import READ, READ_WAIT, Page, Request
 from microos.node.kernel import Kernel
+from microos.rpc.messages import LONG_POLL
 from microos.types import NodeId
 
 ANSWER_TIMEOUT = 60.0
@@ -71,12 +72,13 @@ class RemoteLog:
             MicroosError: No member has answered in time.
         """
         deadline = self._clock.now() + request.wait + ANSWER_TIMEOUT
+        flags = LONG_POLL if request.wait else 0
         # The followed member has all that this node has published or read before.
         member = self._kernel.followed
         while True:
             try:
                 reply = await self._kernel.attempt(
-                    member or self._choose(), READ, encode(request), deadline
+                    member or self._choose(), READ, encode(request), deadline, flags=flags
                 )
                 return _decode(reply.body)
             except MicroosError:

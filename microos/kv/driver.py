@@ -8,7 +8,9 @@ All requests that operations send to one node in one turn of the loop travel as 
 So under load tens of requests share the cost of a call. A single request is sent at once.
 
 Requests of other nodes are answered by the task that reads their link, because they are bounded
-and never wait. Only conditional writes are answered later.
+and never wait. Only conditional writes and polls for changes are answered later.
+
+Each kind of request has an endpoint, and thus a call budget, of its own (`ENDPOINTS`).
 
 The simulator's fast layer runs this driver on its event heap (`sim/store_driver.py`).
 """
@@ -16,7 +18,6 @@ The simulator's fast layer runs this driver on its event heap (`sim/store_driver
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from math import inf
 
 import trio
@@ -26,12 +27,15 @@ from microos.codec import encode
 from microos.errors import (
     MicroosError,
     NoQuorumError,
+    OverloadedError,
     RemoteProtocolError,
     UnavailableError,
     UncertainError,
 )
+from microos.kv.watches import KeyWatches
 from microos.node.alarm import Alarm
 from microos.node.calls import TOGETHER_FROM, Later, Outcome
+from microos.node.capacity import Capacity
 from microos.node.combiner import Combiner
 from microos.node.durations import Durations
 from microos.node.kernel import Kernel
@@ -45,14 +49,19 @@ from microos.ring.core import (
     RingChanged,
     StoreCore,
 )
-from microos.ring.entry import is_newer
 from microos.ring.fast_path import pages
 from microos.ring.messages import (
     Accept,
     Answer,
     Answers,
-    Code,
+    Compare,
+    Do,
+    Fetch,
+    Keep,
+    List,
     Many,
+    Poll,
+    Purge,
     Request,
     Single,
     Watch,
@@ -68,17 +77,19 @@ from microos.types import NodeId
 
 ENDPOINT = "microos.kv"
 
+ENDPOINTS: dict[type, str] = {
+    # A relayed write waits for requests to replicas, so the two must not compete for slots.
+    Do: "microos.kv.relay",
+    **dict.fromkeys((Watch, Poll), "microos.kv.watch"),
+    **dict.fromkeys((Compare, List, Fetch, Keep, Purge), "microos.kv.repair"),
+}
+"""The requests that don't go to `ENDPOINT`."""
+
 REPORT_GAP = 0.25
 """Least time between two reports to the leader [s]."""
 
 REPORT_AGAIN = 1.0
 """Time after which a report is repeated while slots are joint: the leader may be new [s]."""
-
-WATCH_WAIT = 5.0
-"""After this time a watch reads the key again, although no owner has reported a change [s]."""
-
-WATCH_RETRY = 0.2
-"""Pause of a watch after an owner has given no answer [s]."""
 
 LOOK = 0.05
 """How often a leaving node checks whether everything is handed over [s]."""
@@ -119,7 +130,12 @@ class StoreDriver:
         self.updates: Combiner[bytes | None] = Combiner(
             "kv.updates", runtime.clock, runtime.random("kv.updates"), kernel.spawn
         )
-        kernel.serve_inline(ENDPOINT, self._request)
+        self._capacity = Capacity("kv.operations", self._clock, limits.KV_OPERATIONS_MAX)
+        self._backlog: dict[NodeId, int] = {}
+        """By node: bytes of the requests that it has not responded to yet."""
+        self._watches = KeyWatches(self._clock, lambda: self.core, self._post)
+        for endpoint in dict.fromkeys((ENDPOINT, *ENDPOINTS.values())):
+            kernel.serve_inline(endpoint, self._request)
         kernel.on_members(self._members_changed)
         kernel.on_ring(self._ring_changed)
         if participates:
@@ -216,6 +232,7 @@ class StoreDriver:
         core = self._core
         if core is not None:
             core.receive(MembersUp.of(self._kernel.views()), self._clock.now())
+            self._watches.reroute()
             self._pump(core)
 
     def _ring_changed(self) -> None:
@@ -223,35 +240,48 @@ class StoreDriver:
         core = self._core
         if core is not None:
             core.receive(RingChanged(self._kernel.ring()[0]), self._clock.now())
+            self._watches.reroute()
             self._pump(core)
 
     # Operations.
 
-    async def run(self, name: str, begin: Callable[[StoreCore, float], int]) -> object:
+    def deadline_after(self, seconds: float) -> float:
+        return self._clock.now() + seconds
+
+    async def run(
+        self, name: str, begin: Callable[[StoreCore, float], int], deadline: float, size: int = 0
+    ) -> object:
         """Run one operation of the core; return its result.
 
         Args:
             name: Of its span.
             begin: Begins it, given the core and the time; returns its number.
+            deadline: Until when it waits if too many operations are in flight.
+            size: Bytes that it writes.
 
         Raises:
             MicroosError: The operation has failed.
         """
-        core, waiting = self._running_core(), self._waiting
+        waiting, units = self._waiting, 1 + size // limits.KV_OPERATION_BYTES
         with self._kernel.recorder.span("store", name, durations=self._durations):
-            # Hot path: the task is parked and rescheduled, without an event or a channel.
-            number = begin(core, self._clock.now())
-            waiting[number] = None
-            if len(waiting) < TOGETHER_FROM or core.has_results:
-                self._pump(core)
-            else:
-                self._begun.set()
-            if number in waiting:
-                await self._park(core, number)
-                result = self._results.pop(number)
-            else:
-                result = self._results.pop(number)
-                await trio.lowlevel.checkpoint()
+            await self._capacity.acquire(deadline, units)
+            try:
+                core = self._running_core()
+                # Hot path: the task is parked and rescheduled, without an event or a channel.
+                number = begin(core, self._clock.now())
+                waiting[number] = None
+                if len(waiting) < TOGETHER_FROM or core.has_results:
+                    self._pump(core)
+                else:
+                    self._begun.set()
+                if number in waiting:
+                    await self._park(core, number)
+                    result = self._results.pop(number)
+                else:
+                    result = self._results.pop(number)
+                    await trio.lowlevel.checkpoint()
+            finally:
+                self._capacity.release(units)
             if isinstance(result, MicroosError):
                 raise result
         return result
@@ -266,17 +296,26 @@ class StoreDriver:
         return self.core
 
     async def run_all(
-        self, name: str, begin: Sequence[Callable[[StoreCore, float], int]]
+        self,
+        name: str,
+        begin: Sequence[Callable[[StoreCore, float], int]],
+        deadline: float,
+        size: int = 0,
     ) -> list[object]:
-        """Begin operations in the same turn, so that they share requests.
+        """Begin operations in the same turn, so that they share requests. Arguments as for `run`.
 
         Returns:
             The result or the MicroosError of each, in order.
         """
-        core, waiting = self._running_core(), self._waiting
+        waiting, units = self._waiting, len(begin) + size // limits.KV_OPERATION_BYTES
         begun: list[int | MicroosError] = []
         with self._kernel.recorder.span("store", name, durations=self._durations):
             try:
+                await self._capacity.acquire(deadline, units)
+            except OverloadedError as error:
+                return [error] * len(begin)
+            try:
+                core = self._running_core()
                 for begin_one in begin:
                     try:
                         number = begin_one(core, self._clock.now())
@@ -292,6 +331,7 @@ class StoreDriver:
                 await trio.lowlevel.checkpoint()
                 return [self._results[each] if isinstance(each, int) else each for each in begun]
             finally:
+                self._capacity.release(units)
                 for each in begun:
                     if isinstance(each, int):
                         if waiting.pop(each, self) is None:
@@ -315,23 +355,12 @@ class StoreDriver:
         """Wait until an owner has a newer entry of a key; return the head of the newest known one.
 
         Args:
-            known: The head of the newest entry known so far. It is returned after `WATCH_WAIT`, or
-                if the owner fails.
+            known: The head of the newest entry known so far. It is returned if the key must be read
+                again for another reason, such as new access rules.
         """
-        core = self._running_core()
-        owners = [owner for owner in core.ring.current(slot) if core.is_up(owner)]
-        if owners:
-            owner = core.me if core.me in owners else owners[0]
-            budget = int(WATCH_WAIT * 1000.0)
-            request = Watch(owner.boot, core.ring.revision, core.stamp(), slot, name, known, budget)
-            deadline = self._clock.now() + 2 * WATCH_WAIT
-            with suppress(MicroosError), self._kernel.until_rules_change():
-                reply = await self._kernel.attempt(owner.node, ENDPOINT, encode(request), deadline)
-                answer = decode_answer(reply.body)
-                if isinstance(answer, Answer) and answer.code == Code.OK:
-                    is_changed = answer.entry is not None and is_newer(answer.entry, known)
-                    return answer.entry if is_changed and answer.entry else known
-        await self.pause(WATCH_RETRY)
+        self._running_core()
+        with self._kernel.until_rules_change():
+            return await self._watches.wait_for_newer(slot, name, known)
         return known
 
     async def pause(self, seconds: float) -> None:
@@ -482,11 +511,27 @@ class StoreDriver:
         done: Callable[[Outcome], None],
     ) -> None:
         """Send a request. An exception counts as silence: background work has no other deadline."""
+        backlog, size = self._backlog, 0
+
+        def ended(outcome: Outcome) -> None:
+            nonlocal size
+            left, size = backlog.pop(node, 0) - size, 0
+            if left:
+                backlog[node] = left
+            done(outcome)
+
+        endpoint = ENDPOINTS.get(type(request), ENDPOINT)
+        if endpoint == ENDPOINT and backlog.get(node, 0) >= limits.KV_BACKLOG_BYTES:
+            done(OverloadedError("the replica is too far behind"))
+            return
         try:
-            self._kernel.post(node, ENDPOINT, encode(request), deadline, done)
+            body = encode(request)
+            size = len(body)
+            backlog[node] = backlog.get(node, 0) + size
+            self._kernel.post(node, endpoint, body, deadline, ended)
         except Exception as error:
             self._kernel.internal_error("kv", error)
-            done(UncertainError("sending failed, so the request may have left"))
+            ended(UncertainError("sending failed, so the request may have left"))
 
     def _deadline(self) -> float:
         return min(self._core.deadline, self._report_at) if self._core is not None else inf
@@ -538,8 +583,7 @@ class StoreDriver:
         return core.under_replicated
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
-        size = self._core.in_flight if self._core is not None else 0
-        return (QueueStatistics("kv.operations", size, limits.KV_OPERATIONS_MAX, "refuse", 0),)
+        return (self._capacity.statistics(),)
 
 
 def _size_of(request: Request) -> int:

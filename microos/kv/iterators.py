@@ -24,6 +24,9 @@ T = TypeVar("T")
 WATCH_PAUSE = 0.5
 """Pause of a watch while the owners of its key cannot be reached [s]."""
 
+WATCH_BACKOFF_MIN = 0.005
+"""Seconds before a watch first rereads a key whose latest write has not reached a quorum yet."""
+
 
 class Scan(Handle, Generic[K, T]):
     """Iterates over the keys and values of a bucket. Made by `Bucket.scan`.
@@ -61,7 +64,7 @@ class KeyWatch(Handle, Generic[S]):
 
     Args:
         read: Returns the present entry.
-        wait_for_newer: Returns the head of the newest known entry, after a change or some seconds.
+        wait_for_newer: Returns the head of the newest known entry, once the key may have changed.
         pause: Waits for some seconds.
         state_of: Returns the state that an entry shows to the user.
     """
@@ -86,6 +89,7 @@ class KeyWatch(Handle, Generic[S]):
         return self
 
     async def __anext__(self) -> S:
+        backoff = WATCH_BACKOFF_MIN
         while True:
             newest = await self._wait_for_newer(self._known) if self._known else b""
             try:
@@ -103,4 +107,5 @@ class KeyWatch(Handle, Generic[S]):
                 self._shown = version
                 return self._state_of(entry)
             if newest and is_newer(newest, head):  # An owner has a write that is not complete.
-                await self._pause(WATCH_PAUSE)
+                await self._pause(backoff)
+                backoff = min(2 * backoff, WATCH_PAUSE)

@@ -157,7 +157,7 @@ class Kv(Handle):
             def begin(core: StoreCore, now: float, after: bytes = after) -> int:
                 return core.find(b"", after, deadline=deadline, now=now)
 
-            page = cast(Page, await self._driver.run("find buckets", begin))
+            page = cast(Page, await self._driver.run("find buckets", begin, deadline))
             names = sorted({name.partition(SEPARATOR)[0] for name in page.names})
             found += map(bytes.decode, names)
             # No name of the last bucket is after this.

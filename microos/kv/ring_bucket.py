@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -48,7 +48,10 @@ class RingBucket(Bucket[T]):
     async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
         if self._access.guards_data:
             self._access.require("kv.read", self.name)
-        entry = await self._driver.run(f"get {self.name}", self._reading(key, one, wait))
+        deadline = self._driver.deadline_after(wait)
+        entry = await self._driver.run(
+            f"get {self.name}", self._reading(key, one, deadline), deadline
+        )
         assert entry is None or isinstance(entry, bytes)
         return entry
 
@@ -66,34 +69,39 @@ class RingBucket(Bucket[T]):
     async def _read_together(self, keys: Sequence[bytes], one: bool, wait: float) -> list[Any]:
         """Read keys in groups, and then the undecided ones one by one, in one turn."""
         names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
+        deadline = self._driver.deadline_after(wait)
 
         def begin(start: int, core: StoreCore, now: float) -> int:
             group = names[start : start + limits.KV_BATCH_MAX]
-            return core.get_many(group, one=one, deadline=now + wait, now=now)
+            return core.get_many(group, one=one, deadline=deadline, now=now)
 
         groups = range(0, len(names), limits.KV_BATCH_MAX)
-        found = await self._run_all([partial(begin, start) for start in groups])
+        found = await self._run_all([partial(begin, start) for start in groups], deadline)
         entries = [entry for group in found for entry in group]
         rest = [place for place, entry in enumerate(entries) if entry is UNDECIDED]
         if rest:
-            found = await self._run_all([self._reading(keys[place], one, wait) for place in rest])
+            deadline = self._driver.deadline_after(wait)
+            reads = [self._reading(keys[place], one, deadline) for place in rest]
+            found = await self._run_all(reads, deadline)
             for place, entry in zip(rest, found, strict=True):
                 entries[place] = entry
         return entries
 
-    async def _run_all(self, begin: Sequence[Callable[[StoreCore, float], int]]) -> list[Any]:
+    async def _run_all(
+        self, begin: Sequence[Callable[[StoreCore, float], int]], deadline: float
+    ) -> list[Any]:
         """Run reads in one turn; raise the error of the first one that has failed."""
-        results = await self._driver.run_all(f"get_many {self.name}", begin)
+        results = await self._driver.run_all(f"get_many {self.name}", begin, deadline)
         for result in results:
             if isinstance(result, MicroosError):
                 raise result
         return results
 
-    def _reading(self, key: bytes, one: bool, wait: float) -> Callable[[StoreCore, float], int]:
+    def _reading(self, key: bytes, one: bool, deadline: float) -> Callable[[StoreCore, float], int]:
         slot, name = slot_of(self._seed, key), self._prefix + key
 
         def begin(core: StoreCore, now: float) -> int:
-            return core.get(slot, name, one=one, deadline=now + wait, now=now)
+            return core.get(slot, name, one=one, deadline=deadline, now=now)
 
         return begin
 
@@ -110,14 +118,14 @@ class RingBucket(Bucket[T]):
     ) -> Version:
         if self._access.guards_data:
             self._access.require("kv.write", self.name)
+        deadline = self._driver.deadline_after(wait)
         if condition is None:
-            begin = self._writing(key, value, left, version, one, wait)
+            begin = self._writing(key, value, left, version, one, deadline)
         else:
             required = condition
             slot, name, flags = slot_of(self._seed, key), self._prefix + key, self._flags
 
             def begin(core: StoreCore, now: float) -> int:
-                deadline = now + wait
                 return core.write_if(
                     slot,
                     name,
@@ -130,7 +138,7 @@ class RingBucket(Bucket[T]):
                 )
 
         verb = "delete" if value is None else "put"
-        written = await self._driver.run(f"{verb} {self.name}", begin)
+        written = await self._driver.run(f"{verb} {self.name}", begin, deadline, len(value or b""))
         assert isinstance(written, int)
         return Version(written)
 
@@ -140,10 +148,10 @@ class RingBucket(Bucket[T]):
         if self._access.guards_data:
             self._access.require("kv.write", self.name)
         results: list[Any] = []
-        for start in range(0, len(values), limits.KV_TOGETHER_MAX):
-            some = values[start : start + limits.KV_TOGETHER_MAX]
-            begin = [self._writing(key, value, left, None, one, wait) for key, value in some]
-            results += await self._driver.run_all(f"put_many {self.name}", begin)
+        for some, size in _batches(values):
+            deadline = self._driver.deadline_after(wait)
+            begin = [self._writing(key, value, left, None, one, deadline) for key, value in some]
+            results += await self._driver.run_all(f"put_many {self.name}", begin, deadline, size)
         return results
 
     def _writing(
@@ -153,7 +161,7 @@ class RingBucket(Bucket[T]):
         left: int,
         version: Version | None,
         one: bool,
-        wait: float,
+        deadline: float,
     ) -> Callable[[StoreCore, float], int]:
         slot, name, flags = slot_of(self._seed, key), self._prefix + key, self._flags
 
@@ -165,7 +173,7 @@ class RingBucket(Bucket[T]):
                 left=left,
                 one=one,
                 version=version,
-                deadline=now + wait,
+                deadline=deadline,
                 now=now,
                 flags=flags,
             )
@@ -190,11 +198,12 @@ class RingBucket(Bucket[T]):
         if self._access.guards_data:
             self._access.require("kv.read", self.name)
         first, last = self._prefix + prefix, self._prefix + after if after else b""
+        deadline = self._driver.deadline_after(wait)
 
         def begin(core: StoreCore, now: float) -> int:
-            return core.find(first, last, deadline=now + wait, now=now)
+            return core.find(first, last, deadline=deadline, now=now)
 
-        page = await self._driver.run(f"scan {self.name}", begin)
+        page = await self._driver.run(f"scan {self.name}", begin, deadline)
         assert isinstance(page, Page)
         cut = len(self._prefix)
         return Page([name[cut:] for name in page.names], page.is_last)
@@ -205,3 +214,16 @@ class RingBucket(Bucket[T]):
 
     async def _pause(self, seconds: float) -> None:
         await self._driver.pause(seconds)
+
+
+def _batches(
+    values: Sequence[tuple[bytes, bytes]],
+) -> Iterator[tuple[Sequence[tuple[bytes, bytes]], int]]:
+    """Split keys and values into batches that are written together; yield each with its size."""
+    start = size = 0
+    for end, (_, value) in enumerate(values, 1):
+        size += len(value)
+        is_full = end - start == limits.KV_TOGETHER_MAX or size >= limits.KV_TOGETHER_BYTES
+        if is_full or end == len(values):
+            yield values[start:end], size
+            start, size = end, 0

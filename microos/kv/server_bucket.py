@@ -235,7 +235,12 @@ class ServerBucket(Bucket[T]):
         return known
 
     async def _pause(self, seconds: float) -> None:
-        await self._run_blocking(partial(time.sleep, seconds))
+        if self._run_blocking is _in_this_thread:
+            time.sleep(seconds)  # noqa: ASYNC251 - a bucket for threads has no event loop
+        elif trio.lowlevel.in_trio_task():
+            await trio.sleep(seconds)
+        else:
+            await asyncio.sleep(seconds)
 
 
 def _entry(version: bytes, value: bytes, left: int) -> bytes:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from math import inf
 
 from microos.errors import MicroosError
 from microos.ring.conditional_write import UPDATE_HOLD
@@ -16,7 +17,7 @@ from microos.ring.core import StoreCore
 from microos.ring.entry import end_of, is_tombstone, number_of, shown_version_of, value_of
 from microos.types import Version
 
-Run = Callable[[Callable[[StoreCore, float], int]], Awaitable[object]]
+Run = Callable[[Callable[[StoreCore, float], int], float, int], Awaitable[object]]
 """Runs one operation of the core and returns its result (`StoreDriver.run`)."""
 
 
@@ -32,7 +33,7 @@ class UpdateTarget:
     async def read(self, deadline: float) -> bytes | None:
         slot, name = self._slot, self._name
         entry = await self._run(
-            lambda core, now: core.begin_update(slot, name, deadline=deadline, now=now)
+            lambda core, now: core.begin_update(slot, name, deadline=deadline, now=now), deadline, 0
         )
         assert entry is None or isinstance(entry, bytes)
         return entry
@@ -55,7 +56,9 @@ class UpdateTarget:
                 is_update=True,
                 keeps_expiry=keeps_expiry,
                 flags=self._flags,
-            )
+            ),
+            deadline,
+            len(value),
         )
 
     async def release(self) -> None:
@@ -64,5 +67,7 @@ class UpdateTarget:
             MicroosError
         ):  # After `UPDATE_HOLD` the coordinator ends the update by itself.
             await self._run(
-                lambda core, now: core.end_update(slot, name, deadline=now + UPDATE_HOLD, now=now)
+                lambda core, now: core.end_update(slot, name, deadline=now + UPDATE_HOLD, now=now),
+                inf,
+                0,
             )

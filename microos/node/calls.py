@@ -18,7 +18,6 @@ The simulator's fast layer runs this class on its event heap (`sim/calls.py`).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from math import inf
@@ -40,6 +39,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.handle import call_depth
 from microos.node import items
 from microos.node.alarm import Alarm
 from microos.node.items import ItemReceiver, ItemSender, ItemsWanted
@@ -68,10 +68,6 @@ NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
 Send = Callable[[NodeId, Sequence[bytes]], int]
 """Hands frames to the links; returns how many of them were accepted."""
-
-call_depth: ContextVar[int] = ContextVar("call_depth", default=0)
-"""Number of handlers that wait for the current code. Each depth has its own budgets, so that nested
-calls never wait for capacity that their own callers hold (`rpc/lanes.py`)."""
 
 Outcome = Answer | MicroosError
 

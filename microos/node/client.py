@@ -604,8 +604,6 @@ class ClientGroup:
                 break
             except UncertainError:
                 is_sent = True
-            except OverloadedError:
-                raise
             except UnavailableError:
                 pass
             if self._clock.now() + RETRY >= deadline or self._has_ended:
@@ -627,8 +625,6 @@ class ClientGroup:
             try:
                 index = _decode_index(await self._ask(BARRIER, b"", deadline))
                 break
-            except OverloadedError:
-                raise
             except (UnavailableError, UncertainError) as error:
                 if self._clock.now() + RETRY >= deadline or self._has_ended:
                     raise NoQuorumError(f"not confirmed by a majority in time: {error}") from error
@@ -641,15 +637,14 @@ class ClientGroup:
         """Call an endpoint of the member that this client follows."""
         if self.source is None:
             raise UnavailableError(self.reason())
-        if self._in_flight >= limits.INBOX:
-            raise OverloadedError(f"{limits.INBOX} commands are waiting already; try again later")
         self._in_flight += 1
         patience = self._clock.now() + MEMBER_TIMEOUT
         try:
             until = min(deadline, patience)
             return (await self._calls.attempt(self.source, endpoint, body, until)).body
-        except MicroosError:
-            if self._clock.now() >= patience:
+        except MicroosError as error:
+            # A call that only waited behind this node's own calls says nothing about the member.
+            if self._clock.now() >= patience and not isinstance(error, OverloadedError):
                 self._following.cancel()  # This member hangs, so follow another one.
             raise
         finally:
@@ -686,4 +681,4 @@ class ClientGroup:
 
     def queues(self) -> Iterator[QueueStatistics]:
         """Yield the queue of commands."""
-        yield QueueStatistics("client.commands", self._in_flight, limits.INBOX, "refuse", 0)
+        yield QueueStatistics("client.commands", self._in_flight, limits.RPC_CALLS_MAX, "wait", 0)

@@ -30,12 +30,12 @@ from microos import limits
 from microos.clock import Clock
 from microos.errors import (
     ConflictError,
-    OverloadedError,
     RejectedError,
     UnavailableError,
     UncertainError,
 )
 from microos.handle import run_here
+from microos.node.capacity import Capacity
 from microos.node.statistics import QueueStatistics
 from microos.types import Random
 
@@ -106,7 +106,6 @@ class Combiner(Generic[S]):
         spawn: Callable[[Callable[[], Awaitable[None]]], object],
         interval: float = 0.0,
     ) -> None:
-        self._name = name
         self._clock = clock
         self._random = random
         self._spawn = spawn
@@ -114,8 +113,7 @@ class Combiner(Generic[S]):
         self._queues: dict[Hashable, deque[_Update[S]]] = {}
         self._commits: dict[Hashable, tuple[list[_Update[S]], trio.CancelScope]] = {}
         """By key: the batch that is being read and written, and what ends it."""
-        self._size = 0
-        self._refused = 0
+        self._capacity = Capacity(name, clock, limits.UPDATES_MAX)
 
     async def update(
         self,
@@ -136,27 +134,22 @@ class Combiner(Generic[S]):
             run: Runs `change` in the right thread (`handle.runner_of`).
 
         Raises:
-            OverloadedError: Too many updates are waiting on this node.
+            OverloadedError: Earlier updates on this node left no room until the deadline.
             UnavailableError: Nothing was changed by the deadline.
             UncertainError: The write was not acknowledged by the deadline; it may have happened.
         """
-        if self._size >= limits.UPDATES_MAX:
-            self._refused += 1
-            raise OverloadedError(
-                f"{limits.UPDATES_MAX} updates are waiting on this node already; try again later"
-            )
         update = _Update(change, run, self._clock.now() + timeout)
+        await self._capacity.acquire(update.deadline)
         queue = self._queues.get(key)
         if queue is None:
             queue = self._queues[key] = deque()
             self._spawn(partial(self._serve, key, target))
         queue.append(update)
-        self._size += 1
         try:
             with self._clock.timeout_at(update.deadline + GRACE):
                 await update.done.wait()
         finally:
-            self._size -= 1
+            self._capacity.release()
             update.is_gone = True
             if not update.done.is_set():
                 self._cancel_if_abandoned(key)
@@ -243,9 +236,7 @@ class Combiner(Generic[S]):
             await target.release()
 
     def queues(self) -> tuple[QueueStatistics, ...]:
-        return (
-            QueueStatistics(self._name, self._size, limits.UPDATES_MAX, "refuse", self._refused),
-        )
+        return (self._capacity.statistics(),)
 
 
 def _next_batch(queue: deque[_Update[S]]) -> list[_Update[S]]:

@@ -39,6 +39,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.node.alarm import Alarm
+from microos.node.capacity import Capacity
 from microos.node.disk_retry import PAUSE
 from microos.node.runtime import Runtime
 from microos.node.snapshots import ReceivedSnapshot
@@ -188,6 +189,7 @@ class Consensus:
         self._writing: list[Persist] = []
         self._pending: dict[tuple[int, int], PendingCommand] = {}
         """By (session, sequence)."""
+        self._capacity = Capacity("consensus.commands", self._clock, limits.LOG_REQUESTS_MAX)
         self._reads: dict[int, PendingRead] = {}
         """By context."""
         self._context = 0
@@ -327,7 +329,7 @@ class Consensus:
             NoQuorumError: Never sent: no leader was known.
             UncertainError: Sent and not answered in time; it may still commit.
             LimitError: The command is too big, or the disk is full.
-            OverloadedError: Too much is uncommitted.
+            OverloadedError: Never sent: earlier commands left no room until the deadline.
             RejectedError: A command with this (session, sequence) is waiting already.
         """
         self._refuse_if_storage_is_bad()
@@ -337,10 +339,10 @@ class Consensus:
                 f"expected a command of at most {limits.COMMAND_MAX} bytes, found {len(data)}; "
                 "split it"
             )
-        if len(self._pending) >= limits.INBOX:
-            raise OverloadedError(f"{limits.INBOX} commands are waiting already; try again later")
         key = (command.session, command.sequence)
+        await self._capacity.acquire(deadline)
         if key in self._pending:  # Commands of other nodes arrive here as well.
+            self._capacity.release()
             raise RejectedError(f"command {key} is waiting already; use a new sequence")
         done = trio.Event()
         pending = self._pending[key] = PendingCommand(data, done.set)
@@ -350,12 +352,13 @@ class Consensus:
                 await done.wait()
         finally:
             del self._pending[key]
+            self._capacity.release()
         if pending.result is not None:
             return pending.result
         if pending.overloaded:
             raise OverloadedError(
-                f"more than {self._settings.uncommitted_bytes_max} bytes are uncommitted; "
-                "try again later"
+                f"the command was not sent: more than {self._settings.uncommitted_bytes_max} bytes "
+                "were uncommitted until its deadline; write less at once or use a longer timeout"
             )
         if pending.sent:
             raise UncertainError(f"sent to the group and not answered in time: {self.reason()}")
@@ -494,8 +497,8 @@ class Consensus:
             QueueStatistics(
                 "consensus.inbox", len(self._inbox), limits.INBOX, "drop_newest", self._drops
             ),
-            QueueStatistics("consensus.commands", len(self._pending), limits.INBOX, "refuse", 0),
-            QueueStatistics("consensus.reads", len(self._reads), limits.INBOX, "refuse", 0),
+            self._capacity.statistics(),
+            QueueStatistics("consensus.reads", len(self._reads), limits.INBOX, "wait", 0),
             QueueStatistics(
                 "consensus.unwritten_bytes",
                 sum(
@@ -616,9 +619,7 @@ class Consensus:
         for pending in due:
             pending.retry_at = now + wait
             pending.sent |= not dropped
-            if dropped == "uncommitted" and not pending.sent:
-                pending.overloaded = True
-                pending.done()
+            pending.overloaded = dropped == "uncommitted" and not pending.sent
 
     def _request_read(self, read: PendingRead) -> None:
         """Request the read index under a new context: etcd#20418 reused one."""

@@ -14,8 +14,9 @@ from typing import NamedTuple
 import trio
 
 from microos import limits
-from microos.errors import NoQuorumError, OverloadedError
+from microos.errors import NoQuorumError
 from microos.node.autopilot_driver import AutopilotDriver
+from microos.node.capacity import Capacity
 from microos.node.consensus import Consensus, Storage
 from microos.node.files import OpenLog
 from microos.node.runtime import Runtime
@@ -107,6 +108,7 @@ class Group:
             on_arrived=self._snapshot_arrived,
             is_leader=lambda node: node == self.consensus.leader,
         )
+        self._reads = Capacity("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
         self.consensus = Consensus(
             runtime=runtime,
             settings=settings,
@@ -201,9 +203,11 @@ class Group:
 
     async def barrier(self, deadline: float) -> Index:
         """Wait until all that was committed before the call is applied here; see `Kernel`."""
-        if self.consensus.waiting_reads >= limits.INBOX:
-            raise OverloadedError(f"{limits.INBOX} reads are waiting already; try again later")
-        return await self.consensus.barrier(deadline)
+        await self._reads.acquire(deadline)
+        try:
+            return await self.consensus.barrier(deadline)
+        finally:
+            self._reads.release()
 
     def members_changed(self) -> None:
         self._autopilot.notify()

@@ -142,7 +142,7 @@ class Session:
         self._sequence = 0
         self._open: dict[int, None] = {}
         self._on_lost: dict[object, Callable[[], None]] = {}
-        self.freed = trio.Event()
+        self.freed = trio.lowlevel.ParkingLot()
 
     @property
     def lost(self) -> str:
@@ -201,8 +201,7 @@ class Session:
     def finish(self, sequence: int) -> None:
         """Note that this sequence number will not be submitted again."""
         del self._open[sequence]
-        self.freed.set()
-        self.freed = trio.Event()
+        self.freed.unpark()
 
     @property
     def answered(self) -> int:
@@ -341,7 +340,7 @@ class Sessions:
         """
         while session.in_flight >= limits.SESSION_WINDOW // 2:
             with self._clock.timeout_at(deadline) as scope:
-                await session.freed.wait()
+                await session.freed.park()
             if scope.cancelled_caught:
                 raise NoQuorumError(f"not sent: {self._consensus.reason()}")
         sequence = session.begin()

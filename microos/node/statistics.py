@@ -22,6 +22,7 @@ class QueueStatistics(msgspec.Struct, frozen=True):
 
     name: str
     size: int
+    """With the policy `wait`, it includes the waiting callers and can exceed the bound."""
     bound: int
     policy: Literal["wait", "refuse", "drop_newest", "drop_oldest", "latest"]
     """The effect of a full queue: the caller waits or is rejected, one end is dropped, or only

@@ -9,6 +9,10 @@ The worker that waits at the pipe runs the first request itself, after it has le
 wait in its place (leader and followers). Compared with a new task for each request, this halves
 the time of a single one: 37 µs instead of 80 µs.
 
+The portal doesn't limit the requests in flight. Each belongs to a task or thread that waits for it,
+and some, such as watches, wait indefinitely, so a limit here would block the requests that end
+them. The limits are behind the portal, where the deadline of each request is known.
+
 Source: Schmidt et al., "Leader/Followers" (PLoP 2000).
 """
 
@@ -27,7 +31,7 @@ import trio
 
 from microos import forks, limits
 from microos.contexts import in_context
-from microos.errors import MicroosError, OverloadedError, UnavailableError, UncertainError
+from microos.errors import MicroosError, UnavailableError, UncertainError
 
 NEW, RUNNING, ENDED, REFUSED, CANCELLED = "new", "running", "ended", "refused", "cancelled"
 """States of a request."""
@@ -172,7 +176,6 @@ class Portal:
             done: Called once it has ended, usually in the node's thread.
 
         Raises:
-            OverloadedError: Too many requests are in flight.
             RuntimeError: The node runs in another process.
         """
         try:
@@ -180,13 +183,6 @@ class Portal:
         except RuntimeError:
             coroutine.close()
             raise
-        if len(self.requests) >= limits.PORTAL_REQUESTS:
-            coroutine.close()
-            raise OverloadedError(
-                f"{limits.PORTAL_REQUESTS} calls from other threads to this node are in flight, "
-                "which is the limit; do less at once",
-                reason="queue_full",
-            )
         request = Request(self, coroutine, done)
         self.requests[request] = None
         self.post(request)
@@ -254,6 +250,11 @@ class Portal:
         finally:
             self.close()
 
+    @property
+    def waiting(self) -> int:
+        """Number of requests and functions that have not started."""
+        return len(self._inbox)
+
     def at_end_of_turn(self, function: Callable[[], object]) -> None:
         """Run a function once all tasks that can run now have done so."""
         if self._pipe_writer < 0:
@@ -300,13 +301,18 @@ class Portal:
             os.read(self._pipe_reader, 64)
             # Reset before reading: what is posted from now on wakes this thread again.
             self._is_woken = False
-            while (item := _first(self._inbox)) is not None:
+            for _ in range(limits.PORTAL_BATCH):
+                if (item := _first(self._inbox)) is None:
+                    break
                 if not isinstance(item, Request):
                     item()
                 elif mine is None:
                     mine = item
                 else:
                     self._hand_over(item)
+            else:
+                self._is_woken = True
+                os.write(self._pipe_writer, b"\0")
         self._hand_over(None)
         return mine
 

@@ -22,9 +22,9 @@ from typing import Any
 import msgspec
 import trio
 
-from microos import forks
+from microos import forks, limits
 from microos.errors import OverloadedError, UnavailableError, about_request
-from microos.handle import Handle
+from microos.handle import Handle, call_depth
 from microos.portal.portal import CANCELLED, Portal, Request, interrupted
 from microos.portal.proxy import (
     Proxy,
@@ -140,7 +140,8 @@ class ThreadBridge:
     ) -> None:
         self._portal = portal
         self.check_process = portal.check_process
-        self._threads = trio.CapacityLimiter(threads)
+        self._threads = [trio.CapacityLimiter(threads) for _ in range(limits.RPC_DEPTHS)]
+        """By nesting depth, because a handler keeps its thread while it waits for a nested call."""
         self._observe = observe
         self._abandoned: list[_Job] = []
         """Handlers that still ran after their deadline."""
@@ -243,7 +244,7 @@ class ThreadBridge:
                 return await _run_in_thread(partial(function, *own), _no_limit)
             self._check_threads()
             return await _run_in_thread(
-                partial(function, *own), self._threads, self._abandoned.append
+                partial(function, *own), self._threads[call_depth.get()], self._abandoned.append
             )
 
         return run
@@ -254,7 +255,7 @@ class ThreadBridge:
         Raises:
             OverloadedError: All threads run handlers whose deadline has passed.
         """
-        count = int(self._threads.total_tokens)
+        count = int(self._threads[0].total_tokens)
         if len(self._abandoned) < count:
             return
         self._abandoned[:] = [job for job in self._abandoned if not job.ended.is_set()]

@@ -32,7 +32,6 @@ from microos.ring.entry import (
     KEEPS_EXPIRY,
     NO_VERSION,
     TOMBSTONE,
-    is_newer,
     number_of,
     outgoing,
     pack,
@@ -44,12 +43,13 @@ from microos.ring.find import FindNames
 from microos.ring.get import UNDECIDED, Get
 from microos.ring.get_many import GetMany
 from microos.ring.messages import (
-    Answer,
     AnyAnswer,
+    Changes,
     Code,
     Compared,
     Did,
     Do,
+    Poll,
     Request,
     Watch,
 )
@@ -131,7 +131,7 @@ class Effects(msgspec.Struct, frozen=True, gc=False):
     asks: tuple[Ask, ...]
     done: tuple[tuple[int, object], ...]
     """(operation, result): a version, an entry or None, a page of names, or a MicroosError."""
-    answers: tuple[tuple[int, Did | Answer], ...]
+    answers: tuple[tuple[int, Did | Changes], ...]
     """(handle given to `serve`, answer)."""
 
 
@@ -200,7 +200,7 @@ class StoreCore:
         """Writes that hand over entries of a slot."""
         self._asks: list[Ask] = []
         self._done: list[tuple[int, object]] = []
-        self._answers: list[tuple[int, Did | Answer]] = []
+        self._answers: list[tuple[int, Did | Changes]] = []
 
     @property
     def ring(self) -> Ring:
@@ -235,9 +235,6 @@ class StoreCore:
                 one.
             deadline: On this node's clock [s].
             flags: Of the entry: `EVICTABLE` or 0.
-
-        Raises:
-            OverloadedError: Too many operations are in flight.
         """
         number = self._take_number(now)
         if version is None:
@@ -366,8 +363,6 @@ class StoreCore:
 
     def _take_number(self, now: float) -> int:
         self.now = now
-        if self.in_flight >= limits.KV_OPERATIONS_MAX:
-            raise _too_many()
         return self._next_number()
 
     @property
@@ -422,15 +417,6 @@ class StoreCore:
             queue.insert(1, operation)
             self.finish(queue[0], None)
             return
-        if len(queue) >= limits.KV_WAITERS_MAX:
-            self._result(
-                number,
-                OverloadedError(
-                    f"{limits.KV_WAITERS_MAX} conditional writes of the key are waiting already; "
-                    "nothing was changed; try again later"
-                ),
-            )
-            return
         self._queued[number] = key
         queue.append(operation)
         self._operations[number] = operation
@@ -444,11 +430,10 @@ class StoreCore:
             return
         queue = self._queues[key]
         was_first = queue[0].number == number
-        remaining = deque(operation for operation in queue if operation.number != number)
-        if not remaining:
+        del queue[next(n for n, operation in enumerate(queue) if operation.number == number)]
+        if not queue:
             del self._queues[key]
             return
-        self._queues[key] = remaining
         if not was_first:
             return
         self._ready_keys.append(key)
@@ -469,8 +454,8 @@ class StoreCore:
             handle: Identifies that later answer.
         """
         self.now = now
-        if isinstance(request, Watch):
-            return self._watch(request, now, handle)
+        if isinstance(request, Watch | Poll):
+            return self._watch(request, sender, now, handle)
         if not isinstance(request, Do):
             answer = self.replica.serve(request, now)  # type: ignore[arg-type]
             if isinstance(answer, Compared) and answer.different and sender in self._up:
@@ -480,7 +465,7 @@ class StoreCore:
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
             return Did(Code.WRONG_BOOT, self.ring.revision, self.stamp())
-        if self.in_flight >= limits.KV_OPERATIONS_MAX:
+        if len(self._handles) >= limits.KV_RELAYED_MAX:
             return self._answer_of(_too_many())
         number = self._next_number()
         self._handles[number] = handle
@@ -497,35 +482,36 @@ class StoreCore:
         )
         return None
 
-    def _watch(self, request: Watch, now: float, handle: int) -> Answer | None:
-        """Answer when the key changes; at once if it has, or if this copy cannot tell."""
+    def _watch(
+        self, request: Watch | Poll, sender: NodeId, now: float, handle: int
+    ) -> Changes | None:
+        """Update the sender's change stream, or let a poll wait for its next changes."""
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
-            return Answer(Code.WRONG_BOOT, self.ring.revision, self.stamp())
-        if request.slot not in self.replica.synced:
-            return Answer(Code.UNSYNCED, self.ring.revision, self.stamp())
-        answer = self._state_of(request.slot, request.name)
-        if answer.entry is not None and is_newer(answer.entry, request.known):
-            return answer
-        if len(self._watchers) >= limits.KV_WATCHERS_MAX:
-            return Answer(Code.FULL, self.ring.revision, self.stamp())
-        end = now + request.budget_ms / 1000.0
-        self._watchers.add(request.slot, request.name, handle, end)
-        return None
-
-    def _state_of(self, slot: int, name: bytes) -> Answer:
-        """Return the answer to a `Watch`: the head of this node's entry."""
-        entry = self.replica.store.get(slot, name, int(self.now * 1000.0))
-        head = None if entry is None else entry[:HEAD]
-        return Answer(Code.OK, self.ring.revision, self.stamp(), head)
+            code = Code.WRONG_BOOT
+        elif isinstance(request, Watch):
+            code = self._watchers.update(sender, request, now)
+        elif self._watchers.poll(sender, request.stream, handle, now):
+            return None
+        else:
+            code = Code.REFUSED
+        return Changes(code, self.ring.revision, self.stamp())
 
     def _answer_watchers(self) -> None:
-        """Answer the requests that wait for a change of the keys that have changed."""
-        changed, self.replica.store.changed = self.replica.store.changed, {}
-        for name in changed:
-            slot, handles = self._watchers.take(name)
-            answer = self._state_of(slot, name)
-            self._answers += [(handle, answer) for handle in handles]
+        """Respond to the polls whose streams have changes, or that have waited long enough."""
+        store, now_ms = self.replica.store, int(self.now * 1000.0)
+        changed, store.changed = store.changed, {}
+        self._watchers.notify(changed)
+        for handle, keys in self._watchers.take(self.now):
+            heads: list[tuple[bytes, bytes | None]] = []
+            for slot, name in keys:
+                entry = store.get(slot, name, now_ms)
+                if entry is not None:
+                    heads.append((name, entry[:HEAD]))
+                elif slot in self.replica.synced:  # Otherwise the entry may be yet to arrive.
+                    heads.append((name, None))
+            response = Changes(Code.OK, self.ring.revision, self.stamp(), tuple(heads))
+            self._answers.append((handle, response))
 
     # The interface of every core: receive, wake, deadline, take.
 
@@ -560,7 +546,7 @@ class StoreCore:
                 self._arm(operation)
         self.reads.wake(now)
         self.writes.wake(now)
-        self.replica.store.changed.update(self._watchers.due(now))
+        self._watchers.wake(now)
         if now >= self.anti_entropy.deadline:
             self.anti_entropy.wake(now)
 
@@ -580,7 +566,7 @@ class StoreCore:
         """Return the effects that have accumulated, and forget them."""
         self.reads.send()
         self.writes.send()
-        if self.replica.store.changed:
+        if self.replica.store.changed or self._watchers.ready:
             self._answer_watchers()
         effects = Effects(tuple(self._asks), tuple(self._done), tuple(self._answers))
         self._asks.clear()
@@ -597,6 +583,7 @@ class StoreCore:
             or self.reads.has_requests
             or self.writes.has_requests
             or self.replica.store.changed
+            or self._watchers.ready
         )
 
     @property
@@ -634,8 +621,6 @@ class StoreCore:
         if not changed:
             return
         self._routes.invalidate()
-        # Watchers of a slot that moves ask its new owners.
-        self.replica.store.changed.update(self._watchers.names_in(changed))
         self.anti_entropy.ring_changed(changed, now)
         for operation in list(self._operations.values()):
             if operation.awaited_revision and self.ring.revision >= operation.awaited_revision:
@@ -824,8 +809,8 @@ class StoreCore:
 
 def _too_many() -> OverloadedError:
     return OverloadedError(
-        f"the node has {limits.KV_OPERATIONS_MAX} store operations in flight, the most allowed; "
-        "wait for some to end"
+        f"the key's coordinator already has {limits.KV_RELAYED_MAX} conditional writes of other "
+        "nodes in progress; nothing was changed, so try again later"
     )
 
 

@@ -24,7 +24,8 @@ A message is a MessagePack array `[kind, …]`. Every request begins with these 
 | 13 | ReadMany | return the versions of some names, and the entries if requested | yes |
 | 14 | WriteMany | store plain entries where they are newer, and return the clock | yes |
 | 15 | Find | return a page of the names of values that begin with a prefix, over all slots | yes |
-| 16 | Watch | answer as soon as the entry of one name is newer than the known one | yes |
+| 16 | Watch | add keys to the sender's change stream, and remove others | in a new stream |
+| 17 | Poll | wait for the next changes of that stream | in a new stream |
 
 An answer contains what the sender needs to decide whether the answer counts.
 """
@@ -46,6 +47,7 @@ _Version = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 _Entry = Annotated[
     bytes, msgspec.Meta(min_length=HEAD, max_length=HEAD + VERSION + limits.KV_VALUE_MAX)
 ]
+_Head = Annotated[bytes, msgspec.Meta(min_length=HEAD, max_length=HEAD)]
 HEAD_SIZE = len(NO_HEAD)
 _Slot = Annotated[int, msgspec.Meta(ge=0, lt=limits.RING_SLOTS)]
 _U64 = Annotated[int, msgspec.Meta(ge=0)]
@@ -65,7 +67,7 @@ class Code:
     NEWER_VERSION = 8
     """The receiver has a newer entry. The answer contains its head."""
     REFUSED = 16
-    """A newer ballot was promised."""
+    """A newer ballot was promised, or the change stream is unknown."""
     WRONG_BOOT = 32
     """The process that the request is for no longer runs."""
     FULL = 64
@@ -175,20 +177,23 @@ class Find(Request, frozen=True, array_like=True, tag=15, gc=False):
     after: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
 
 
-class Watch(Request, frozen=True, array_like=True, tag=16, gc=False):
-    slot: _Slot
-    name: _Name
-    known: Annotated[bytes, msgspec.Meta(min_length=HEAD, max_length=HEAD)]
-    """The head of the newest entry that the sender knows."""
-    budget_ms: _U64
-    """The answer comes after this time, if nothing changes."""
+class Watch(Request, frozen=True, array_like=True, tag=16):
+    stream: _U64
+    is_new: bool
+    """Whether it opens the stream, which replaces the sender's earlier one."""
+    add: Annotated[tuple[tuple[_Slot, _Name], ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)]
+    remove: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)]
+
+
+class Poll(Request, frozen=True, array_like=True, tag=17, gc=False):
+    stream: _U64
 
 
 Single = Read | Write | Prepare | Accept
 """The requests of user operations: one name each, answered by one `Answer`."""
 
 AnyRequest = (
-    Single | Compare | List | Fetch | Keep | Purge | Do | ReadMany | WriteMany | Find | Watch
+    Single | Compare | List | Fetch | Keep | Purge | Do | ReadMany | WriteMany | Find | Watch | Poll
 )
 
 
@@ -209,11 +214,10 @@ class AnswerHead(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Answer(AnswerHead, frozen=True, array_like=True, tag=1, gc=False):
-    """The answer to Read, Write, Prepare, Accept, Keep, Purge and Watch."""
+    """The answer to Read, Write, Prepare, Accept, Keep and Purge."""
 
     entry: _Entry | None = None
-    """The present entry, for Read and Prepare; its head, for Watch; the head of a newer entry, for
-    Write."""
+    """The present entry, for Read and Prepare; the head of a newer entry, for Write."""
     promised: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     """The newer ballot, if the request was refused because of it."""
 
@@ -291,7 +295,16 @@ class Names(AnswerHead, frozen=True, array_like=True, tag=10):
         return len(self.names) < limits.KV_PAGE_NAMES
 
 
-AnyAnswer = Answer | Compared | Listing | Entries | Did | Found | Kept | Names
+class Changes(AnswerHead, frozen=True, array_like=True, tag=11):
+    """The response to Poll and, without heads, to Watch."""
+
+    heads: Annotated[
+        tuple[tuple[_Name, _Head | None], ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)
+    ] = ()
+    """The head of each entry that has changed; None if the owner has no entry."""
+
+
+AnyAnswer = Answer | Compared | Listing | Entries | Did | Found | Kept | Names | Changes
 
 
 class Answers(msgspec.Struct, frozen=True, array_like=True, tag=7):

@@ -55,6 +55,7 @@ from microos.ring.messages import (
     List,
     Listing,
     Names,
+    Poll,
     Prepare,
     Purge,
     Read,
@@ -183,7 +184,7 @@ class Replica:
                 if code == Code.OK:
                     self.store.purge(request.slot, request.names)
                 return self._answer(code, now)
-            case Do() | Watch():
+            case Do() | Watch() | Poll():
                 raise AssertionError("the core answers this request itself")
 
     def _answer(

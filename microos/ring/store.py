@@ -276,6 +276,8 @@ class Store:
             self._names.remove(name)
         entries = self._slots[slot]
         del entries[name]
+        if name in self.watched:
+            self.changed[name] = None
         if not entries:
             del self._slots[slot]
 

@@ -1,63 +1,151 @@
-"""Requests that wait at an owner until a key changes.
+"""The owner's side of key watches: one stream of changes for each watching node.
 
-All requests for one key are answered together: at the next change, or when the first of them ends.
+    Watch(add, remove) ─▶ the stream's keys        Poll ─▶ waits ─▶ Changes(name, head, ...)
+
+A stream reports the head of a key when the key is added and after every change. Changes that happen
+between two polls are coalesced, so a stream never holds more than one mark per key. A stream whose
+node has stopped polling expires. `kv/watches.py` is the other side.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
 
+from microos import limits
 from microos.deadlines import Deadlines
+from microos.ring.messages import Code, Watch
+from microos.types import NodeId
+
+POLL_SECONDS = 5.0
+"""Seconds after which a poll returns although nothing has changed."""
+
+EXPIRY_SECONDS = 30.0
+"""Seconds that a stream is kept without a poll."""
+
+
+class ChangeStream:
+    """The keys that one node watches at this owner."""
+
+    def __init__(self, node_id: NodeId, number: int) -> None:
+        self.node_id = node_id
+        self.number = number
+        self.slots: dict[bytes, int] = {}
+        """The slot of each watched name."""
+        self.changed: OrderedDict[bytes, None] = OrderedDict()
+        """Watched names that the next poll reports."""
+        self.poll: int | None = None
+        """The handle of the poll that is waiting."""
+        self.timer = 0.0
+        """When that poll returns or, without one, when the stream expires."""
 
 
 class Watchers:
-    """The waiting requests of one owner, by the name of the key."""
+    """All change streams of one owner."""
 
     def __init__(self) -> None:
-        self._waiting: dict[bytes, tuple[int, float, list[int]]] = {}
-        """By name: slot, end of the first request [s], and the handles of all requests."""
-        self._ends: Deadlines[bytes] = Deadlines()
+        self._streams: dict[NodeId, ChangeStream] = {}
+        self._by_name: dict[bytes, dict[ChangeStream, None]] = {}
         self._count = 0
+        self._timers: Deadlines[ChangeStream] = Deadlines()
+        self.ready: dict[ChangeStream, None] = {}
+        """Streams whose waiting poll should return now. Read-only."""
 
     def __contains__(self, name: object) -> bool:
-        return name in self._waiting
+        return name in self._by_name
 
-    def __len__(self) -> int:
-        """Return the number of waiting requests."""
-        return self._count
+    def update(self, node_id: NodeId, request: Watch, now: float) -> int:
+        """Add and remove keys; return a `Code`: REFUSED for an unknown stream, FULL or OK."""
+        if request.is_new:
+            if node_id in self._streams:
+                self._close(self._streams[node_id])
+            self._streams[node_id] = created = ChangeStream(node_id, request.stream)
+            self._set_timer(created, now + EXPIRY_SECONDS)
+        stream = self._streams.get(node_id)
+        if stream is None or stream.number != request.stream:
+            return Code.REFUSED
+        self._remove(stream, request.remove)
+        if self._count + len(request.add) > limits.KV_WATCHERS_MAX:
+            return Code.FULL
+        for slot, name in request.add:
+            self._count += name not in stream.slots
+            stream.slots[name] = slot
+            self._by_name.setdefault(name, {})[stream] = None
+            self._mark(stream, name)
+        return Code.OK
 
-    def add(self, slot: int, name: bytes, handle: int, end: float) -> None:
-        """Add a request that waits until `end` [s]."""
-        if name not in self._waiting:
-            self._waiting[name] = slot, end, []
-            self._ends.add(name, end)
-        self._waiting[name][2].append(handle)
-        self._count += 1
+    def poll(self, node_id: NodeId, number: int, handle: int, now: float) -> bool:
+        """Let a poll wait; return False if the stream is unknown or already has one."""
+        stream = self._streams.get(node_id)
+        if stream is None or stream.number != number or stream.poll is not None:
+            return False
+        stream.poll = handle
+        self._set_timer(stream, now + POLL_SECONDS)
+        if stream.changed:
+            self.ready[stream] = None
+        return True
 
-    def take(self, name: bytes) -> tuple[int, list[int]]:
-        """Remove the requests of a key; return its slot and their handles."""
-        slot, end, handles = self._waiting.pop(name)
-        self._ends.remove(name, end)
-        self._count -= len(handles)
-        return slot, handles
+    def notify(self, names: Iterable[bytes]) -> None:
+        """Record that the entries of these names have changed."""
+        for name in names:
+            for stream in self._by_name.get(name, ()):
+                self._mark(stream, name)
 
-    def names_in(self, slots: Iterable[int]) -> dict[bytes, None]:
-        """Return the watched names in some slots."""
-        if not self._waiting:
-            return {}
-        wanted = dict.fromkeys(slots)
-        return {name: None for name, (slot, _, _) in self._waiting.items() if slot in wanted}
+    def take(self, now: float) -> Iterator[tuple[int, list[tuple[int, bytes]]]]:
+        """End the polls that are ready; yield the handle and the changed (slot, name) of each."""
+        ready, self.ready = self.ready, {}
+        for stream in ready:
+            handle, stream.poll = stream.poll, None
+            assert handle is not None
+            count = min(len(stream.changed), limits.KV_WATCH_BATCH)
+            names = [stream.changed.popitem(last=False)[0] for _ in range(count)]
+            if self._streams.get(stream.node_id) is stream:
+                self._set_timer(stream, now + EXPIRY_SECONDS)
+            yield handle, [(stream.slots[name], name) for name in names]
 
-    def due(self, now: float) -> dict[bytes, None]:
-        """Return the names whose requests have ended."""
-        return dict.fromkeys(self._ends.due(now))
+    def wake(self, now: float) -> None:
+        """End the polls that have waited long enough, and close the streams that have expired."""
+        for stream in self._timers.due(now):
+            if stream.poll is None:
+                self._close(stream)
+            else:
+                self.ready[stream] = None
 
     @property
     def deadline(self) -> float:
-        """When the next request ends [s]."""
-        return self._ends.deadline
+        """When `wake` is next due."""
+        return self._timers.deadline
+
+    def _mark(self, stream: ChangeStream, name: bytes) -> None:
+        stream.changed[name] = None
+        if stream.poll is not None:
+            self.ready[stream] = None
+
+    def _remove(self, stream: ChangeStream, names: Iterable[bytes]) -> None:
+        for name in names:
+            if stream.slots.pop(name, None) is not None:
+                self._count -= 1
+                stream.changed.pop(name, None)
+                del self._by_name[name][stream]
+                if not self._by_name[name]:
+                    del self._by_name[name]
+
+    def _close(self, stream: ChangeStream) -> None:
+        del self._streams[stream.node_id]
+        self._timers.remove(stream, stream.timer)
+        self._remove(stream, list(stream.slots))
+        if stream.poll is not None:
+            self.ready[stream] = None
+
+    def _set_timer(self, stream: ChangeStream, at: float) -> None:
+        self._timers.remove(stream, stream.timer)
+        stream.timer = at
+        self._timers.add(stream, at)
 
     def check(self) -> None:
         """Assert all invariants."""
-        assert self._count == sum(len(handles) for _, _, handles in self._waiting.values())
-        assert len(self._ends) <= len(self._waiting)
+        streams = self._streams.values()
+        assert self._count == sum(len(stream.slots) for stream in streams)
+        assert self._count == sum(map(len, self._by_name.values())) <= limits.KV_WATCHERS_MAX
+        assert all(stream.changed.keys() <= stream.slots.keys() for stream in streams)
+        assert len(self._timers) <= len(streams)

@@ -75,7 +75,10 @@ class Local:
             lambda task: cast(None, trio.lowlevel.spawn_system_task(task)),
         )
 
-    async def run(self, name: str, begin: Callable[[StoreCore, float], int]) -> object:
+    def deadline_after(self, seconds: float) -> float:
+        return self.now + seconds
+
+    async def run(self, name: str, begin: Callable[[StoreCore, float], int], *_: float) -> object:
         number = begin(self.core, self.now)
         effects = self.core.take()
         if not effects.done:  # Without a ring it waits until its deadline.
@@ -90,7 +93,7 @@ class Local:
         return result
 
     async def run_all(
-        self, name: str, begin: Sequence[Callable[[StoreCore, float], int]]
+        self, name: str, begin: Sequence[Callable[[StoreCore, float], int]], *_: float
     ) -> list[object]:
         results: list[object] = []
         for begin_one in begin:

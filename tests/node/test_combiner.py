@@ -280,7 +280,7 @@ async def test_an_update_that_always_conflicts_ends_at_its_deadline(
     assert 1 not in register.state
 
 
-async def test_updates_beyond_the_bound_are_refused_at_once(
+async def test_updates_beyond_the_bound_wait_until_their_deadline(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "UPDATES_MAX", 2)
@@ -291,9 +291,8 @@ async def test_updates_beyond_the_bound_are_refused_at_once(
         for number in range(2):
             node.start_soon(updates.update, "k", register, lambda s, n=number: (*s, n), 5.0)
         await trio.testing.wait_all_tasks_blocked()
-        begun = trio.current_time()
         with pytest.raises(OverloadedError):
-            await updates.update("k", register, lambda state: state, 5.0)
-        assert trio.current_time() == begun
+            await updates.update("k", register, lambda state: state, 1e-9)
+        await updates.update("k", register, lambda state: state, 5.0)
 
     assert updates.queues()[0].drops == 1

@@ -50,18 +50,22 @@ def test_no_more_handlers_run_in_threads_than_allowed() -> None:
     assert max(running) == 2
 
 
-def test_too_many_requests_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "PORTAL_REQUESTS", 3)
+@shop.rpc
+def delegate(number: int) -> int:
+    return microos.current_node().call(work, number)  # type: ignore[return-value]
 
-    async def main() -> list[object]:
-        async with aio.open(shop, settings=microos.Settings.local()) as node:
-            calls = [node.call(work, number) for number in range(5)]
-            return [*await asyncio.gather(*calls, return_exceptions=True)]
 
-    found = asyncio.run(main())
+def test_requests_wait_their_turn_and_nested_calls_find_a_thread(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "PORTAL_BATCH", 3)
 
-    assert [type(each) for each in found[3:]] == [microos.OverloadedError] * 2
-    assert found[:3] == [0, 1, 2]
+    async def main() -> list[int]:
+        settings = microos.Settings.local(rpc={"threads": 2, "timeout": 30.0})
+        async with aio.open(shop, settings=settings) as node:
+            return await asyncio.gather(*(node.call(delegate, number) for number in range(10)))
+
+    assert asyncio.run(main()) == [*range(10)]
 
 
 def test_a_node_that_does_not_answer_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

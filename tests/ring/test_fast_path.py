@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from microos import limits
-from microos.errors import NoQuorumError, OverloadedError, UncertainError
+from microos.errors import NoQuorumError, UncertainError
 from microos.ring.core import AnswerReceived
 from microos.ring.entry import (
     CONDITIONAL,
@@ -634,26 +634,6 @@ def test_cancelled_operation_is_forgotten(kind: str) -> None:
     else:
         answer_write(harness, Code.OK)
     assert harness.done == {}
-
-
-def test_fast_path_counts_against_the_limit_of_operations() -> None:
-    harness = owner_with()
-    half = limits.KV_OPERATIONS_MAX // 2
-    for _ in range(half):
-        harness.core.get(harness.slot, NAME, one=False, deadline=harness.now + 2.0, now=harness.now)
-        harness.core.put(
-            harness.slot,
-            NAME,
-            b"v",
-            left=0,
-            one=False,
-            version=None,
-            deadline=harness.now + 2.0,
-            now=harness.now,
-        )
-
-    with pytest.raises(OverloadedError, match="operations in flight"):
-        harness.get()
 
 
 # The owner's side.

@@ -474,9 +474,7 @@ def test_conditional_writes_of_one_key_are_queued() -> None:
 
 def test_queue_of_any_length_ends_when_the_owners_are_gone() -> None:
     harness = Harness()
-    numbers = [harness.write_if() for _ in range(limits.KV_WAITERS_MAX)]
-    late = harness.write_if()
-    assert isinstance(harness.done[late], OverloadedError)
+    numbers = [harness.write_if() for _ in range(500)]
 
     harness.up("a")
     harness.silent("b", sent=False)
@@ -578,13 +576,8 @@ def test_conditional_write_for_another_node_is_answered_by_its_handle() -> None:
 
 
 def test_conditional_writes_for_other_nodes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "KV_OPERATIONS_MAX", 2)
+    monkeypatch.setattr(limits, "KV_RELAYED_MAX", 0)
     harness = Harness()
-    harness.put()
-    harness.write_if()
-
-    with pytest.raises(OverloadedError):
-        harness.put()
     request = Do(
         1,
         1,

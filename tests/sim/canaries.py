@@ -723,13 +723,10 @@ CANARIES = (
     ),
     Canary(
         name="shows-a-watch-no-value-that-was-written-before-it-waits",
-        breaks="An owner does not compare its entry with the one that the watch knows.",
-        module="microos.ring.core",
-        text=(
-            "        if answer.entry is not None and is_newer(answer.entry, request.known):\n"
-            "            return answer\n"
-        ),
-        replacement="",
+        breaks="An owner does not report the current head of a key that is added to a stream.",
+        module="microos.ring.watchers",
+        text="[stream] = None\n            self._mark(stream, name)\n",
+        replacement="[stream] = None\n",
         world="features",
         dies=("liveness kv.watch",),
         worlds=first(1, 20),
