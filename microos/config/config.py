@@ -413,7 +413,7 @@ class Config(Handle):
                 cluster has no secret, or a secret would be replaced by a value in clear.
             NoQuorumError: No majority of the voters answered; nothing was changed.
             UncertainError: The change may have happened.
-            OverloadedError: Too many commands are waiting.
+            OverloadedError: Earlier commands left no room until the deadline.
             TypeError: The value cannot be encoded, or an argument has the wrong type.
         """
         name, *fields = _parse(path)

@@ -327,7 +327,7 @@ class Bucket(Handle, Generic[T]):
             UncertainError: Too few owners acknowledged the write, so it may have happened. Its
                 fact `version` is the version of the write.
             LimitError: The key or value is too long, or the owners have no memory left.
-            OverloadedError: Too many operations are in flight.
+            OverloadedError: Earlier operations left no room until the deadline.
             TypeError: The value is not of the bucket's type, or an argument has the wrong type.
         """
         data = self._encoded(key, value)

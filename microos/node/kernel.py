@@ -431,7 +431,7 @@ class Kernel:
         Raises:
             NoQuorumError: Not submitted: no leader was known by the deadline.
             UncertainError: Submitted and not answered by the deadline; it may still commit.
-            OverloadedError: Too much is uncommitted.
+            OverloadedError: Earlier commands left no room until the deadline.
             LimitError: The command is too big, or the node's disk is full.
         """
         deadline = self._clock.now() + timeout

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 import trio
-from tests.acceptance.test_client import start_client
 
 import microos
 from microos import limits
 from microos.sim.cluster import Cluster, run_cluster
+from tests.acceptance.test_client import start_client
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

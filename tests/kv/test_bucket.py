@@ -494,7 +494,7 @@ async def test_each_attempt_of_an_update_gets_a_fresh_initial_value(
     things = local.bucket(list)
     run, operations = local.run, 0
 
-    async def with_rival(name: str, begin: Callable[[StoreCore, float], int]) -> object:
+    async def with_rival(name: str, begin: Callable[[StoreCore, float], int], *_: float) -> object:
         """Create the key while the first attempt writes, so that this write conflicts."""
         nonlocal operations
         operations += 1
