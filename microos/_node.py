@@ -122,7 +122,9 @@ class Node(Handle):
             zone=settings.ring.zone,
         )
         names = [service.name for service in services]
-        self.config = Config(lifecycle, lifecycle.name, names)
+        # The name of a client has a random suffix, which no config document could anticipate.
+        scopes = [*names, settings.name] if settings.name else names
+        self.config = Config(lifecycle, lifecycle.name, scopes)
         self.sync = Sync(lifecycle, settings.sync, lifecycle.name)
         in_program = Runner(adapter, self._for_program)
         in_threads = Runner(threads, self._for_threads)

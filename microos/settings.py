@@ -421,7 +421,8 @@ class Settings(Section, frozen=True, kw_only=True):
 
     name: str = ""
     """Readable name of the node, unique among living members. Empty: `node-` and the first four
-    digits of the node's id."""
+    digits of the node's id. A client appends these digits to the name, because the workers of an
+    application share their settings."""
 
     bind: str = DEFAULT_BIND
     """IP address and port to listen on, for TCP and UDP. Port 0 picks a free one."""

@@ -99,7 +99,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 f"{item.nodeid}: expected ids of tests/criteria.txt, found {', '.join(unknown)}"
             )
         by_property = bool(getattr(getattr(item, "obj", None), "is_hypothesis_test", False))
-        kinds = kinds_of([mark.name for mark in item.iter_markers()], by_property=by_property)
+        markers = [mark.name for mark in item.iter_markers()]
+        if item.path.parent.name == "behavior":
+            markers.append("sim")  # Like a simulation, it runs a whole cluster in one process.
+        kinds = kinds_of(markers, by_property=by_property)
         if ids:
             item.user_properties.append((PROPERTY, [list(ids), list(kinds)]))
 

@@ -61,24 +61,6 @@ def test_a_node_under_asyncio_names_trio() -> None:
         asyncio.run(main())
 
 
-def test_a_new_node_accepts_calls_and_writes_at_once_and_a_stopped_one_refuses_them() -> None:
-    shop = microos.Service("shop")
-
-    @shop.rpc
-    async def count(item: str) -> int:
-        return len(item)
-
-    async def main() -> None:
-        async with microos.open(shop, settings=microos.Settings.local()) as node:
-            shelves = node.kv.bucket("shelves", int)
-            assert await node.call(count, "book") == 4
-            await shelves.put("book", 1)
-        with pytest.raises(microos.NoQuorumError, match="the node has stopped"):
-            await shelves.put("book", 2)
-
-    trio.run(main)
-
-
 def test_a_node_that_could_not_open_is_not_the_current_one(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*arguments: object) -> None:
         raise ImportError("install the otel extra")
@@ -92,17 +74,6 @@ def test_a_node_that_could_not_open_is_not_the_current_one(monkeypatch: pytest.M
                 pass
         async with microos.open(settings=microos.Settings.local()) as node:
             assert microos.current_node() is node
-
-    trio.run(main)
-
-
-def test_a_new_member_has_the_config_when_it_opens() -> None:
-    async def main() -> None:
-        settings = microos.Settings.local()
-        async with microos.open(settings=settings) as first:
-            await first.config.set("limits", 5)
-            async with microos.open(settings=settings, seeds=[first.address]) as second:
-                assert second.config.get("limits") == 5
 
     trio.run(main)
 

@@ -654,7 +654,9 @@ class EventReader(Handle, Generic[T]):
         """Return the next event. Those of another type are left out and logged."""
         while True:
             if self._position is None:
-                raise RuntimeError("enter the subscription with `async with` before reading")
+                raise RuntimeError(
+                    "enter the subscription before reading: `async with`, or `with` in threads"
+                )
             while not self._next:
                 found, self._position = await self._events.next(self._position, self._selection)
                 self._next.extend(found)

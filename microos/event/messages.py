@@ -537,7 +537,9 @@ class MessageReader(Handle, Generic[T]):
     async def __anext__(self) -> Message[T]:
         """Return the next message. Those of another type are dropped and logged."""
         if not self._has_begun:
-            raise RuntimeError("enter the subscription with `async with` before reading from it")
+            raise RuntimeError(
+                "enter the subscription before reading: `async with`, or `with` in threads"
+            )
         while True:
             while not self._waiting:
                 if self._has_ended:

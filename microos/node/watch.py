@@ -101,7 +101,9 @@ class Watch(Handle, Generic[T]):
 
     async def __anext__(self) -> T:
         if not self._is_open:
-            raise RuntimeError("open the watch with `async with` before iterating over it")
+            raise RuntimeError(
+                "enter the watch before iterating over it: `async with`, or `with` in threads"
+            )
         while True:
             await self._changed.wait()
             self._changed, is_newer, self.is_behind = trio.Event(), self.is_behind, False

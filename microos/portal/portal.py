@@ -31,7 +31,7 @@ import trio
 
 from microos import forks, limits
 from microos.contexts import in_context
-from microos.errors import MicroosError, UnavailableError, UncertainError
+from microos.errors import MicroosError, NoQuorumError, UncertainError
 
 NEW, RUNNING, ENDED, REFUSED, CANCELLED = "new", "running", "ended", "refused", "cancelled"
 """States of a request."""
@@ -117,7 +117,7 @@ class Request:
         """Return the result of the coroutine, or raise its exception.
 
         Raises:
-            UnavailableError: The node had stopped before.
+            NoQuorumError: The node had stopped before.
             UncertainError: The node has stopped in the meantime, or the request was cancelled.
         """
         if self._state is not ENDED:
@@ -130,8 +130,8 @@ class Request:
 def interrupted(state: str) -> MicroosError:
     """Return the error for a request that ended in `state` without a result."""
     if state is REFUSED:
-        return UnavailableError(
-            "the node has stopped, so nothing was done; open a node again", reason="draining"
+        return NoQuorumError(
+            "the node has stopped, so nothing was done; open a node again", reason="stopped"
         )
     if state is CANCELLED:
         return UncertainError(

@@ -132,17 +132,20 @@ def _method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
     function = method.__func__
     # Calling an `async def` function only creates a coroutine.
     is_safe_here = iscoroutinefunction(function) or is_for_any_thread(function)
-    to_node = bridge.to_node
+    parameters = signature(method).parameters
+    # Only a call takes a stream. Any other method gets an iterator as it is, as it does under trio.
+    takes_stream = "callee" in parameters
 
     @functools.wraps(method)
     def call(*arguments: Any, **options: Any) -> Any:
         bridge.check_process()
-        arguments = tuple([to_node(argument) for argument in arguments])
+        if takes_stream:
+            arguments = tuple([bridge.to_node(argument) for argument in arguments])
         if is_safe_here:
             return to_program(method(*arguments, **options), bridge)
         return to_program(bridge.run_now(functools.partial(method, *arguments, **options)), bridge)
 
-    if "change" not in signature(method).parameters:
+    if "change" not in parameters:
         return call
 
     @functools.wraps(method)

@@ -185,7 +185,8 @@ class Endpoint(TypedContract):
         stream = arguments[index] if index < len(arguments) else None
         if not isinstance(stream, AsyncIterable):
             raise TypeError(
-                f"{self.name}: argument {index + 1} must be an async iterator; found {stream!r}"
+                f"{self.name}: argument {index + 1} must be an async iterator, or an iterator in "
+                f"threads; found a value of type {type(stream).__name__}"
             )
         return (*arguments[:index], *arguments[index + 1 :]), stream
 

@@ -101,6 +101,7 @@ class LeaderTasks:
         """End the tasks and resign, so that other nodes can start them at once."""
         self._scope.cancel()
         await self._ended.wait()
+        await self._sync._finish_releases()
 
     async def _repeat(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
         pause = PAUSE_MIN

@@ -24,7 +24,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from itertools import count
 from types import TracebackType
 
@@ -139,8 +138,18 @@ class Sync(Handle):
         self._locks: dict[tuple[SessionId, int], Lock] = {}
         self._watches = Watches()
         """Of elections."""
+        self._releases: dict[trio.Event, None] = {}
+        """An event for each release that is not committed yet."""
         kernel.register(self._machine, self._on_event)
         kernel.add_queues(self._queues)
+        kernel.on_leave(self._finish_releases)
+
+    async def _finish_releases(self) -> None:
+        """Wait for releases in progress; a lost one would block other nodes for a whole TTL."""
+        clock = self._kernel.runtime.clock
+        with clock.timeout_at(clock.now() + RELEASE_TIMEOUT):
+            while self._releases:
+                await next(iter(self._releases)).wait()
 
     @any_thread
     def lock(
@@ -401,7 +410,9 @@ class Lock(Handle):
             self._forget(session)
             if self._asked:
                 # Leave the queue, or release the lock if it was granted in the meantime.
-                self._kernel.spawn(partial(self._cancel, session))
+                self._start_release(
+                    session, encode(Cancel(self._namespace, self._name, self._owner))
+                )
             raise
         finally:
             stop_watching()
@@ -423,7 +434,7 @@ class Lock(Handle):
             if isinstance(answer, Refused):
                 raise by_name(answer.error, answer.message, answer.reason)
         except UncertainError as error:
-            # Not uncertain for the caller: `_cancel` undoes the request if it was committed.
+            # Not uncertain for the caller: `Cancel` undoes the request if it was committed.
             raise NoQuorumError(f"{self._title} was not acquired: {error}") from error
         except MicroosError:
             self._asked = False
@@ -483,18 +494,19 @@ class Lock(Handle):
 
     # Releasing.
 
-    async def _cancel(self, session: Session) -> None:
-        body = encode(Cancel(self._namespace, self._name, self._owner))
-        await self._submit_release(session, body)
-
     def _release(self, lease: Lease) -> trio.Event:
         """Start to release the lock; return an event that is set once this is committed."""
         lease._released = True
         body = encode(Release(self._namespace, self._name, self._owner, lease.token))
+        return self._start_release(lease._session, body)
+
+    def _start_release(self, session: Session, body: bytes) -> trio.Event:
         done = trio.Event()
+        self._sync._releases[done] = None
 
         async def release() -> None:
-            await self._submit_release(lease._session, body)
+            await self._submit_release(session, body)
+            del self._sync._releases[done]
             done.set()
 
         self._kernel.spawn(release)

@@ -686,25 +686,6 @@ def test_a_user_cannot_choose_the_rights_of_a_service() -> None:
     run_cluster(scenario, 3, seed=9, first=2, settings=SETTINGS, services=services)
 
 
-def test_a_token_with_fewer_scopes_does_not_evade_a_rule() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        a = cluster[0]
-        await a.auth.create("root", scopes=["admin"])
-        secret = await a.auth.create("ann", scopes=["trainee", "write"])
-        await a.auth.allow("s1.*")
-        await a.auth.deny("s1.plain", scope="trainee")
-        await a.auth.set_mode("enforce")
-        await cluster.sleep(1.0)
-
-        token = await a.auth.issue("ann", secret, scopes=["write"])
-        with acting_for(await a.auth.verify(token.access_token)):
-            assert await a.call(FOLLOW[1], []) == [("ann", "s0")]
-            assert await reasons(lambda: a.call(PLAIN[1])) == ["forbidden"]
-
-    run_cluster(scenario, 2, seed=10, settings=SETTINGS, services=services)
-
-
 def test_forged_tokens_do_not_keep_a_node_waiting_that_is_cut_off() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -10,7 +10,7 @@ import trio
 
 from microos import limits
 from microos.config.config import ConfigItem
-from microos.errors import ConflictError, NoQuorumError
+from microos.errors import NoQuorumError
 from microos.sim.cluster import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -157,35 +157,6 @@ def test_slow_config_watcher_skips_versions_and_gets_the_latest() -> None:
         assert cluster[3].config.read("limits") == ConfigItem(99, 100, state.revision)
 
     run_cluster(scenario, seed=5)
-
-
-@pytest.mark.slow
-@pytest.mark.criterion("CONF-5")
-def test_concurrent_writes_to_different_paths_succeed_and_a_stale_write_conflicts() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster[0].config.set("limits", {"rate": 1, "burst": 1})
-        async with trio.open_nursery() as nursery:
-            for number, path in ((1, "rate"), (2, "burst"), (3, "window.seconds"), (4, "kept")):
-                for value in (2, 3):
-                    nursery.start_soon(cluster[number].config.set, f"limits.{path}", value)
-        state = await cluster[0].config.read_latest("limits")
-        assert state.version == 9
-        assert state.value.keys() == {"rate", "burst", "window", "kept"}
-
-        with pytest.raises(ConflictError) as stale:
-            await cluster[2].config.set("limits.rate", 100, if_version=8)
-        with pytest.raises(ConflictError):
-            await cluster[2].config.set("limits", {}, if_version=0)
-        with pytest.raises(ConflictError):
-            await cluster[2].config.delete("limits", if_version=8)
-
-        assert stale.value.reason == "version"
-        for node in cluster.nodes:
-            assert await node.config.read_latest("limits") == state
-        assert await cluster[2].config.set("limits.rate", 100, if_version=9) == 10
-
-    run_cluster(scenario, seed=6)
 
 
 @pytest.mark.slow

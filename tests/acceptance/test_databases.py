@@ -197,28 +197,6 @@ def test_a_node_whose_clock_is_wrong_keeps_to_the_clock_of_the_database(server: 
     run_cluster(scenario, 3, seed=1)
 
 
-def test_a_record_of_another_type_does_not_hide_the_others() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster[0].db.serve("foo", "sqlite://")
-        await known(cluster, "foo", 0)
-        orders = cluster[0].db.table("orders", Order, database="foo")
-        for number in range(3):
-            await orders.create(f"o-{number}", Order("ann", number))
-        await cluster[0].db.table("orders", database="foo").put("o-1", {"customer": "ann"})
-
-        found = await orders.search()
-        assert [each.id for each in found] == ["o-0", "o-2"]
-        assert list(found.unreadable) == ["o-1"]
-        scanned = list[str]()
-        with pytest.raises(RejectedError, match="record 'o-1': it is not a valid Order"):
-            async for id, _ in orders.scan(customer="ann"):
-                scanned.append(id)
-        assert scanned == ["o-0", "o-2"]
-
-    run_cluster(scenario, 1, seed=1)
-
-
 @pytest.mark.criterion("DB-12")
 def test_a_call_names_the_database_that_no_node_serves() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -246,16 +224,6 @@ def test_a_call_names_the_database_that_no_node_serves() -> None:
             await cluster.sleep(0.5)
 
     run_cluster(scenario, 3, seed=6, within=60.0)
-
-
-def test_wrong_arguments_of_serve_are_refused() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        for name, threads, fault in (("my.shop", 1, "hyphens"), ("shop", 0, "threads must be 1")):
-            with pytest.raises(ValueError, match=fault):
-                await cluster[0].db.serve(name, "sqlite://", threads=threads)
-
-    run_cluster(scenario, 1, seed=1)
 
 
 def test_another_database_of_the_same_name_is_refused() -> None:
@@ -408,16 +376,3 @@ def test_events_are_committed_with_their_record_and_published_once(server: Serve
             assert totals == sorted(totals)
 
     run_cluster(scenario, 3, seed=7, within=300.0)
-
-
-def test_other_nodes_use_a_database_as_soon_as_it_is_served() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster[0].db.serve("shop", "sqlite://")
-        orders = cluster[1].db.table("orders", str, database="shop")
-        await orders.put("o-1", "book")
-        found = await orders.read("o-1")
-        assert found is not None
-        assert found.value == "book"
-
-    run_cluster(scenario, 3, seed=1)

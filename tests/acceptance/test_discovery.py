@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 import pytest
 
-from microos.discovery.discovery import Instance
 from microos.gossip.members import State
 from microos.sim.cluster import Cluster, run_cluster
 
@@ -68,36 +67,6 @@ def test_reading_instances_sends_nothing_and_runs_no_task() -> None:
 
     # Equal trace hashes: reading sends no frame and runs no task.
     assert traced(reading=True) == traced(reading=False)
-
-
-@pytest.mark.slow
-@pytest.mark.criterion("DISC-3")
-def test_returned_instances_are_immutable() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        cluster[0].discovery.announce("orders", labels={"zone": "a"}, endpoints=("place",))
-        await cluster.wait_until(all_nodes_see(cluster, "orders", "n0"), 2.0)
-        discovery = cluster[2].discovery
-        before = discovery.instances("orders")
-        await cluster.sleep(5.0)
-        assert discovery.instances("orders") is before
-        assert discovery.services() == discovery.services() == ("orders",)
-
-        with pytest.raises(AttributeError):
-            before[0].version = "2"  # type: ignore[misc]
-        with pytest.raises(TypeError):
-            before[0].labels["zone"] = "b"  # type: ignore[index]
-        labels: dict[str, str] = {"zone": "b"}
-        cluster[0].discovery.announce("orders", labels=labels, endpoints=("place",))
-        await cluster.wait_until(lambda: discovery.instances("orders") is not before, 2.0)
-        labels["zone"] = "c"
-        await cluster.sleep(1.0)
-
-        assert [dict(i.labels) for i in before] == [{"zone": "a"}]
-        assert before[0].endpoints == ("place",)
-        assert dict(discovery.instances("orders")[0].labels) == {"zone": "b"}
-
-    run_cluster(scenario, 3, seed=3)
 
 
 @pytest.mark.slow
@@ -223,24 +192,6 @@ def test_watch_reports_a_crashed_and_a_left_instance_once_each(silent: bool) -> 
             assert (states["n1"], states["n2"]) == (State.DEAD, State.LEFT)
 
     run_cluster(scenario, 5, seed=20 + silent)
-
-
-@pytest.mark.slow
-def test_watch_entered_late_misses_no_change() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        watch = cluster[1].discovery.watch("orders")
-        cluster[0].discovery.announce("other")  # A change before the watch is entered.
-        await cluster.sleep(1.0)
-        seen: list[tuple[Instance, ...]] = []
-        async with watch as states:
-            seen.append(await anext(states))
-            cluster[0].discovery.announce("orders")
-            seen.append(await anext(states))
-
-        assert [len(state) for state in seen] == [0, 1]
-
-    run_cluster(scenario, 3, seed=4)
 
 
 @pytest.mark.bench

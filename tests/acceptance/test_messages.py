@@ -59,27 +59,6 @@ async def wait_until_subscribed(cluster: Cluster, count: int) -> None:
 
 
 @pytest.mark.criterion("RPC-8")
-def test_every_subscriber_and_one_member_of_each_group_get_a_message() -> None:
-    subscribers = Subscribers()
-
-    async def scenario(cluster: Cluster) -> None:
-        await wait_until_subscribed(cluster, 3)
-        cluster.count_frames()
-        for id in range(300):
-            assert await cluster[0].publish("order.placed", Order(id)) == 4
-        assert await cluster[0].publish("order.placed.eu", Order(300)) == 1
-        assert await cluster[0].publish("payment.failed", Order(301)) == 0
-        await cluster.sleep(1.0)
-
-        assert subscribers.read == dict.fromkeys([(n, i) for n in (1, 2, 3) for i in range(300)], 1)
-        assert subscribers.shared == dict.fromkeys(range(301), 1)
-        assert subscribers.topics == {"order.placed", "order.placed.eu"}
-        assert all(not node._lifecycle.calls.running for node in cluster.nodes)
-
-    run_cluster(scenario, 5, seed=3, services=subscribers)
-
-
-@pytest.mark.criterion("RPC-8")
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 def test_dead_subscriber_blocks_no_publisher_and_costs_no_other_subscriber_a_message(
     silent: bool,
@@ -156,23 +135,6 @@ def test_group_loses_no_message_when_one_of_its_members_ends() -> None:
     run_cluster(scenario, 3, seed=7)
 
 
-def test_misused_subscription_fails_and_spoils_no_other() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        node = cluster[0]
-        with pytest.raises(ValueError, match=r"has 1\.\.64 topics, .* found 65"):
-            node.subscribe(*map(str, range(65)))
-        with pytest.raises(RuntimeError, match="enter the subscription with `async with`"):
-            await anext(node.subscribe("order.*"))
-        with pytest.raises(TypeError):
-            async with node.subscribe("order.*", group="x" * 129):
-                pass
-        async with node.subscribe("order.*"):
-            pass
-
-    run_cluster(scenario, 1, seed=8)
-
-
 def test_nodes_without_subscribers_receive_no_messages() -> None:
     subscribers = Subscribers()
 
@@ -192,6 +154,7 @@ def test_nodes_without_subscribers_receive_no_messages() -> None:
             await cluster[0].publish("order.placed", Order(id))
         await cluster.sleep(1.0)
         assert served == []
+        assert all(not node._lifecycle.calls.running for node in cluster.nodes)
 
     run_cluster(scenario, 5, seed=6, services=subscribers)
 

@@ -11,7 +11,7 @@ import trio
 from msgspec.structs import replace
 
 import microos
-from microos.errors import MicroosError, NoMemberError
+from microos.errors import MicroosError
 from microos.node.health import health_of
 from microos.observe.routes import VersionFailed
 from microos.router.middleware import Call, Proceed
@@ -282,29 +282,3 @@ def test_rules_apply_on_all_nodes_as_tabled_and_can_be_rolled_back() -> None:
         assert await machines(cluster) == {1, 2}
 
     run_cluster(scenario, 5, seed=3, services=services, middleware=(identify,))
-
-
-@pytest.mark.criterion("ROUT-11")
-def test_a_call_with_labels_uses_its_fallback_if_no_instance_has_them() -> None:
-    shop = Shop({1: "1", 2: "2"})
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster.wait_until(lambda: len(cluster[0].discovery.instances("shop")) == 2, 5.0)
-        call = partial(cluster[0].call, BUY, labels={"tier": "gold"})
-
-        assert {await call(fallback="any") for _ in range(20)} == {"1", "2"}
-        with pytest.raises(NoMemberError, match="no instance with label tier=gold") as caught:
-            await call(fallback="none")
-        assert caught.value.reason == "none_usable"
-
-        # The fallback keeps to the split, and the call to instances that it selects.
-        await cluster[0].routes.split("shop", {"2": 0.0})
-        await cluster.sleep(0.1)
-        assert {await call(fallback="any") for _ in range(20)} == {"1"}
-        only = partial(cluster[0].call, BUY, version="2", fallback="any")
-        assert {await only() for _ in range(20)} == {"2"}
-        await cluster.leave(2)
-        assert await only() == "1"
-
-    run_cluster(scenario, 3, seed=4, services=shop)

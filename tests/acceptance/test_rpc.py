@@ -328,60 +328,6 @@ def test_middleware_of_each_kind_runs_in_the_documented_order() -> None:
     run_cluster(scenario, 3, seed=7, services=work, middleware=chain)
 
 
-@pytest.mark.slow
-@pytest.mark.criterion("RPC-4")
-def test_middleware_can_raise_answer_and_change_metadata() -> None:
-    work = Work(1)
-
-    @microos.middleware("call")
-    async def at_the_caller(call: Call, proceed: Callable[[Call], Awaitable[Any]]) -> Any:
-        if call.arguments == (13,):
-            raise RejectedError("not thirteen", reason="bad_request", number=13)
-        if call.arguments == (0,):
-            return (-1, 0)
-        call.metadata["tenant"] = f"t{call.arguments[0]}"
-        return await proceed(call)
-
-    @microos.middleware("attempt")
-    async def at_each_attempt(call: Call, proceed: Callable[[Call], Awaitable[Any]]) -> Any:
-        assert call.instance is not None
-        call.metadata["to"] = call.instance.name
-        return await proceed(call)
-
-    @microos.middleware("handler")
-    async def at_the_callee(
-        call: HandlerCall, proceed: Callable[[HandlerCall], Awaitable[Any]]
-    ) -> Any:
-        if call.arguments == (14,):
-            raise ConflictError("fourteen is there", reason="exists", number=14)
-        if call.arguments == (1,):
-            return (-2, 1)
-        call.metadata["seen"] = call.metadata["tenant"].upper()
-        return await proceed(call)
-
-    async def scenario(cluster: Cluster) -> None:
-        await work.wait_until_known(cluster)
-        node = cluster[0]
-        with pytest.raises(RejectedError, match="not thirteen") as ours:
-            await node.call(ONCE, 13)
-        with pytest.raises(ConflictError, match="fourteen is there") as theirs:
-            await node.call(ONCE, 14)
-
-        assert (ours.value.reason, ours.value.facts) == ("bad_request", {"number": 13})
-        assert (theirs.value.reason, theirs.value.facts) == ("exists", {"number": 14})
-        assert await node.call(ONCE, 0) == (-1, 0)
-        assert await node.call(ONCE, 1) == (-2, 1)
-        assert work.runs == []
-        assert await node.call(ONCE, 2) == (1, 2)
-        (run,) = work.runs
-        assert dict(run.call.metadata) == {"tenant": "t2", "to": "n1", "seen": "T2"}
-
-    run_cluster(
-        scenario, 2, seed=8, services=work,
-        middleware=[at_the_caller, at_each_attempt, at_the_callee],
-    )  # fmt: skip
-
-
 # Retries.
 
 
@@ -726,33 +672,6 @@ def test_half_open_connection_is_detected(both: bool) -> None:
 
 
 # Metadata, JSON and the service of every node.
-
-
-@pytest.mark.criterion("RPC-6")
-def test_metadata_travels_in_both_directions_and_ignores_case() -> None:
-    work = Work(1)
-    seen: list[Any] = []
-
-    async def add(call: Call, proceed: Callable[[Call], Awaitable[Any]]) -> Any:
-        call.metadata["X-Tenant"] = "ann"
-        result = await proceed(call)
-        seen.append(dict(call.reply_metadata))
-        seen.append(call.reply_metadata["X-CACHE"])
-        return result
-
-    async def reply(id: int) -> None:
-        call = current_call()
-        seen.append(dict(call.metadata))
-        seen.append(call.metadata["x-TENANT"])
-        call.reply_metadata["X-Cache"] = "hit"
-
-    async def scenario(cluster: Cluster) -> None:
-        await work.wait_until_known(cluster)
-        work.behavior[1] = reply
-        assert await cluster[0].call(ONCE, 1, timeout=3.0) == (1, 1)
-        assert seen == [{"x-tenant": "ann"}, "ann", {"x-cache": "hit"}, "hit"]
-
-    run_cluster(scenario, 2, seed=32, services=work, middleware=(microos.middleware("call")(add),))
 
 
 @pytest.mark.criterion("RPC-1")

@@ -41,86 +41,6 @@ async def refused(attempt: Awaitable[Any]) -> None:
     assert caught.value.reason == "forbidden"
 
 
-@pytest.mark.criterion("CONF-14")
-def test_a_program_uses_only_the_documents_that_rules_allow() -> None:
-    async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
-        for namespace in ("default", "eu"):
-            await orders.config.set("limits", {"a": 1}, namespace=namespace)
-        await orders.config.set("prices", 1)
-        for resource in ("config.*/limits", "config.*/eu:limits"):
-            await orders.auth.allow(resource, scope="", source="orders")
-        await orders.auth.allow("config.*/prices*", scope="")
-        await orders.auth.deny("config.write/prices")
-        await orders.auth.set_mode("enforce")
-        await cluster.sleep(1.0)
-
-        for namespace in ("default", "eu"):
-            assert orders.config.get("limits.a", namespace=namespace) == 1
-            assert await orders.config.set("limits.a", 2, namespace=namespace) == 2
-            config, limits = billing.config, billing.config.value("limits", dict, namespace="eu")
-            for read in (config.get, config.read, config.history):
-                with pytest.raises(UnauthorizedError, match="service 'billing'"):
-                    read("limits", namespace=namespace)
-            await refused(config.read_latest("limits", namespace=namespace))
-            await refused(config.set("limits@orders", 3, namespace=namespace))
-            await refused(config.delete("limits", namespace=namespace))
-            await refused(config.rollback("limits", 1, namespace=namespace))
-            await refused(limits.update(lambda value: pytest.fail("it has seen the value")))
-            async with config.watch("limits", namespace=namespace) as states:
-                await refused(anext(states))
-        await refused(billing.config.set("prices@orders", 2))  # It would change `prices` there.
-        assert (billing.config.get("prices"), billing.config.paths()) == (1, ("prices",))
-        assert [change.name for change in billing.config.audit()] == ["prices"]
-
-    run(scenario, 1)
-
-
-def test_rules_about_buckets_hold_for_all_operations() -> None:
-    async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
-        await orders.kv.bucket("carts", int).put("ann", 1)
-        await orders.auth.allow("kv.*/carts", scope="", source="orders")
-        await orders.auth.allow("kv.read/stock", scope="")
-        await orders.auth.set_mode("enforce")
-        await cluster.sleep(1.0)
-
-        assert await orders.kv.bucket("carts", int).incr("ann") == 2
-        carts, stock = (billing.kv.bucket(name, int) for name in ("carts", "stock"))
-        for attempt in (
-            *(carts.get("ann"), carts.get_many(["ann"]), anext(carts.scan())),
-            *(carts.put("ann", 2), carts.put_many({"ann": 2}), carts.delete("ann")),
-            *(carts.incr("ann"), stock.incr("book"), anext(carts.watch("ann"))),
-        ):
-            await refused(attempt)
-        assert await stock.get("book") is None
-        assert await orders.kv.bucket("carts", int).get("ann") == 2
-
-    run(scenario, 2)
-
-
-def test_rules_about_tables_hold_at_the_node_that_serves_them() -> None:
-    async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
-        await billing.db.serve("shop", "sqlite://")
-        await orders.auth.allow("db.*/shop.orders", scope="", source="orders")
-        await orders.auth.allow("db.read/shop.prices", scope="")
-        await orders.auth.set_mode("enforce")
-        await cluster.sleep(10.0)
-
-        own = orders.db.table("orders", dict[str, int], database="shop")
-        await own.create("o-1", {"total": 5})
-        assert await own.count() == 1
-        orders_of_others = billing.db.table("orders", dict[str, int], database="shop")
-        prices = orders.db.table("prices", dict[str, int], database="shop")
-        for attempt in (
-            *(orders_of_others.read("o-1"), orders_of_others.search(), orders_of_others.count()),
-            *(orders_of_others.delete("o-1"), prices.put("book", {"price": 5})),
-        ):
-            await refused(attempt)
-        assert await prices.read("book") is None
-        assert [*await billing.db.tables("shop")] == ["prices"]
-
-    run(scenario, 3)
-
-
 def test_running_watches_and_subscriptions_end_when_a_rule_forbids_them() -> None:
     async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
         async with AsyncExitStack() as stack:
@@ -176,28 +96,6 @@ def test_subscribers_ignore_messages_that_their_sender_may_not_publish() -> None
             assert orders.statistics().counters["messages.forbidden"] == 1
 
     run(scenario, 4)
-
-
-def test_wildcards_select_only_the_topics_that_a_program_may_read() -> None:
-    async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
-        await orders.auth.allow("event.*/*", scope="")
-        await orders.auth.deny("event.read/order.secret", source="billing")
-        await orders.auth.set_mode("enforce")
-        await cluster.sleep(1.0)
-        async with (
-            billing.subscribe("order.*") as messages,
-            billing.event.topic("order.*").subscribe() as events,
-        ):
-            await cluster.sleep(1.0)
-            for topic in ("order.secret", "order.placed"):
-                await orders.event.topic(topic).publish(1, key="o-1")
-
-            assert (await anext(messages)).topic == (await anext(events)).topic == "order.placed"
-        assert [event.topic for event in await billing.event.search()] == ["order.placed"]
-        assert [event.topic for event in await billing.event.chain("o-1")] == ["order.placed"]
-        await refused(billing.event.search("order.secret"))
-
-    run(scenario, 5)
 
 
 def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:

@@ -36,7 +36,8 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextvars import copy_context
 from functools import cache, partial
 from inspect import isawaitable
 from itertools import count
@@ -64,7 +65,8 @@ PATIENCE = 60.0
 SETTINGS = microos.Settings.local(
     secret=key_text(b"a" * 32),
     # No node fails in these tests, so a slow machine must not look like a failure.
-    gossip={"suspicion_factor": 100.0, "exchange_timeout": PATIENCE},
+    gossip={"suspicion_factor": 100.0, "exchange_timeout": PATIENCE, "gossip_interval": 0.01},
+    raft={"heartbeat_interval": 0.03},
     rpc={"timeout": PATIENCE},
     kv={"timeout": PATIENCE, "drop_grace": 2 * PATIENCE},
     sync={"wait": PATIENCE},
@@ -85,7 +87,7 @@ class App:
         self._stack: Any = None
 
     async def open(self, *services: microos.Service, **options: Any) -> microos.Node:
-        """Return a node that stays open until the test ends. Takes the arguments of `running`."""
+        """Return a node that stays open until the test ends. Takes the arguments of `opening`."""
         node: microos.Node = await self._stack.enter_async_context(
             self.running(*services, **options)
         )
@@ -93,22 +95,10 @@ class App:
 
     @asynccontextmanager
     async def running(
-        self, *services: microos.Service, middleware: Any = (), **settings: Any
+        self, *services: microos.Service, **options: Any
     ) -> AsyncIterator[microos.Node]:
-        """Run a node during the block. It is ready, and all nodes know each other's services.
-
-        Args:
-            settings: Changes to `SETTINGS`, such as `rpc={"threads": 2}`. The nodes are named n1,
-                n2 and so on. `client=False` opens a member regardless of the test's role.
-        """
-        settings = {"name": f"n{next(self._numbers)}", "client": self.role == "client", **settings}
-        front_end: Any = {"asyncio": aio, "threads": blocking, "trio": microos}[self.front_end]
-        async with front_end.open(
-            *services,
-            seeds=self.seeds,
-            settings=SETTINGS.replace(**settings),
-            middleware=middleware,
-        ) as node:
+        """Like `opening`, but wait until the node is ready and all nodes know all services."""
+        async with self.opening(*services, **options) as node:
             self._nodes.append(node)
             try:
                 await node.wait_ready(PATIENCE)
@@ -116,6 +106,24 @@ class App:
                 yield node
             finally:
                 self._nodes.remove(node)
+
+    def opening(
+        self, *services: microos.Service, middleware: Any = (), **settings: Any
+    ) -> AbstractAsyncContextManager[microos.Node]:
+        """Return the result of the front end's `open`, for a node that joins the test's cluster.
+
+        Args:
+            settings: Changes to `SETTINGS`, such as `rpc={"threads": 2}`. The nodes are named n1,
+                n2 and so on, and clients add a suffix. `client=False` opens a member in any role.
+        """
+        settings = {"name": f"n{next(self._numbers)}", "client": self.role == "client", **settings}
+        front_end: Any = {"asyncio": aio, "threads": blocking, "trio": microos}[self.front_end]
+        return front_end.open(  # type: ignore[no-any-return]
+            *services,
+            seeds=self.seeds,
+            settings=SETTINGS.replace(**settings),
+            middleware=middleware,
+        )
 
     def _have_same_catalog(self) -> bool:
         catalogs = [
@@ -200,7 +208,7 @@ def _gather_threads(*functions: Callable[[], T]) -> list[T]:
 
     futures: list[Future[T]] = [Future() for _ in functions]
     for arguments in zip(functions, futures, strict=True):
-        threading.Thread(target=run, args=arguments, daemon=True).start()
+        threading.Thread(target=copy_context().run, args=(run, *arguments), daemon=True).start()
     return [future.result() for future in futures]
 
 

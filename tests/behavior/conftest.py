@@ -21,7 +21,11 @@ from tests.behavior.app import App, make_app, run
         for role in ("client", "member")
     ]
 )
-def app(request: pytest.FixtureRequest) -> App:
+def app(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> App:
+    # These delays batch the rebalancing of large stores. They would add a second to each join and
+    # each departure of a member.
+    monkeypatch.setattr("microos.kv.driver.REPORT_GAP", 0.02)
+    monkeypatch.setattr("microos.ring.planner.SETTLE_GAP", 0.02)
     return make_app(*request.param)
 
 

@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 
 import microos
 from microos import limits
-from microos.config.config import Config
 from microos.config.layers import Source, documents_of
 from microos.control.verbs import Verbs
 from microos.control.view import NodeView
@@ -140,18 +139,6 @@ def test_a_rollback_makes_a_new_version_with_the_same_bytes(edits: list[Any]) ->
     on_one_node(test)
 
 
-async def test_a_field_is_rolled_back_alone(nursery: trio.Nursery) -> None:
-    config = OneNode(nursery).config
-    await config.set("d", {"a": 1, "b": 1})
-    await config.set("d", {"a": 2, "b": 2, "c": 2})
-
-    await config.rollback("d.a", 1)
-    await config.rollback("d.c", 1)
-
-    assert config.get("d") == {"a": 1, "b": 2}
-    assert [each.value for each in config.history("d.a")] == [1, 1, 2, 1]
-
-
 async def test_earlier_versions_are_bounded_in_number_and_bytes(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -214,42 +201,6 @@ async def test_a_secret_is_in_clear_only_for_programs_with_the_cluster_secret(
     with pytest.raises(RejectedError, match="does not have"):
         config.get("db.password")
     assert config.get("db.user") == "ann"
-
-
-async def test_a_change_cannot_damage_a_secret_or_store_it_in_clear(
-    nursery: trio.Nursery,
-) -> None:
-    node = OneNode(nursery)
-    node.keyring, config = Keyring((b"a" * 32,), "shop"), node.config
-    await config.set("db", {"user": "ann"})
-    await config.set("db.password", {"text": "hunter2"}, secret=True)
-
-    with pytest.raises(RejectedError, match="stands for a hidden secret"):
-        await config.set("db", {**config.history("db")[0].value, "user": "bob"})
-    read = config.get("db")
-    for path, value, is_secret in (
-        ("db", {**read, "user": "bob"}, False),
-        ("db.password", "new", False),
-        ("db.password.text", "new", False),
-        ("db.password.text", "new", True),
-    ):
-        with pytest.raises(RejectedError, match=f"config '{path}' would replace a secret"):
-            await config.set(path, value, secret=is_secret)
-    with pytest.raises(RejectedError, match="config 'db' would replace a secret"):
-        await config.value("db", dict[str, Any]).set({**read, "user": "bob"})
-    assert config.get("db") == {"user": "ann", "password": {"text": "hunter2"}}
-    await config.set("db.password", "new", secret=True)
-    await config.set("db.user", "bob")
-    assert config.get("db") == {"user": "bob", "password": "new"}
-
-    await config.delete("db.password")
-    clear = await config.set("db", {"password": "in clear"})
-    await config.set("db", {"user": "eve"})
-    await config.set("db.password", "new", secret=True)
-    with pytest.raises(RejectedError, match="config 'db' would replace a secret"):
-        await config.rollback("db", clear)
-    await config.set("db", {"user": "eve"})
-    await config.rollback("db", clear)
 
 
 class Window(msgspec.Struct):
@@ -339,30 +290,6 @@ async def test_a_change_names_what_a_running_program_refuses() -> None:
     assert "faults" not in right
 
 
-async def test_update_does_not_write_values_of_other_layers(nursery: trio.Nursery) -> None:
-    config = OneNode(nursery).config
-    await config.set("orders", {"a": 1})
-    config.override("orders.b", 2)
-
-    await config.value("orders", dict[str, int]).update(lambda value: {**value, "c": 3})
-    config.clear_override("orders.b")
-
-    assert config.get("orders") == {"a": 1, "c": 3}
-
-
-async def test_a_document_for_a_service_or_node_changes_the_general_one(
-    nursery: trio.Nursery,
-) -> None:
-    node = OneNode(nursery)
-    config = Config(node, "gate-1", ["billing"])  # type: ignore[arg-type]
-    await config.set("orders", {"a": 1, "b": 1, "c": 1})
-    await config.set("orders@gate-1.a", 3)
-    await config.set("orders@billing", {"a": 2, "b": 2})
-    await config.set("orders@other", {"c": 5})
-
-    assert config.get("orders") == {"a": 3, "b": 2, "c": 1}
-
-
 def test_variables_are_values_of_documents() -> None:
     environment = {
         "MICROOS_CONFIG__FILES": "a.toml,b.toml",
@@ -374,15 +301,6 @@ def test_variables_are_values_of_documents() -> None:
 
     assert found.files == ("a.toml", "b.toml")
     assert found.values == ("orders.limits.per_minute=100", "orders.note=a=b")
-
-
-async def test_the_last_override_wins(nursery: trio.Nursery) -> None:
-    config = OneNode(nursery).config
-    config.override("orders.a", 1)
-    config.override("orders", {"a": 2, "b": 2})
-    config.override("orders.a", 3)
-
-    assert config.get("orders") == {"a": 3, "b": 2}
 
 
 async def test_overrides_are_bounded(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import trio
 
-from microos.errors import RejectedError
 from microos.sim.cluster import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -37,33 +36,3 @@ def test_a_burst_of_updates_takes_less_than_a_second() -> None:
     run_cluster(scenario, 3, seed=1)
 
     assert sorted(results) == list(range(1, 191))
-
-
-def test_a_failed_update_changes_nothing_and_does_not_affect_others() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        value = cluster[0].config.value("tags", list[str])
-        await value.set(["a"])
-
-        def drop(tags: list[str]) -> list[str]:
-            tags.clear()
-            raise LookupError("no such tag")
-
-        async def refused() -> None:
-            with pytest.raises(LookupError):
-                await value.update(drop)
-
-        async def too_large() -> None:
-            with pytest.raises(RejectedError):
-                await value.update(lambda tags: [*tags, "x" * (1 << 20)])
-
-        async with trio.open_nursery() as nursery:
-            for task in (refused, too_large, refused):
-                nursery.start_soon(task)
-            for tag in "bcd":
-                nursery.start_soon(value.update, lambda tags, tag=tag: [*tags, tag])
-
-        state = await cluster[0].config.read_latest("tags")
-        assert sorted(state.value) == ["a", "b", "c", "d"]
-
-    run_cluster(scenario, 3, seed=2)

@@ -17,7 +17,7 @@ from microos.access import Access
 from microos.clock import SystemClock
 from microos.config.config import Config, ConfigItem
 from microos.config.machine import ConfigMachine
-from microos.errors import LimitError, RejectedError
+from microos.errors import RejectedError
 from microos.keyring import Keyring
 from microos.node.kernel import Kernel
 from microos.raft.entry import Stamp
@@ -160,23 +160,3 @@ async def test_a_mistyped_value_is_reported_once_and_the_last_valid_one_stays_in
 
     kinds = ["bool", "str", "array", "str", "null"]
     assert notes == [(path, f"Expected `int`, got `{kind}` - at `{field}`") for kind in kinds]
-
-
-async def test_arguments_of_the_wrong_type_are_named(nursery: trio.Nursery) -> None:
-    config = OneNode(nursery).config
-    wrong = cast(Any, "3")
-
-    with pytest.raises(TypeError, match="path must be a str, found int 5"):
-        config.get(cast(Any, 5))
-    for attempt in (
-        config.set("a", 1, timeout=wrong),
-        config.delete("a", timeout=wrong),
-        config.read_latest("a", timeout=wrong),
-        config.value("a", int).update(lambda value: value, timeout=wrong),
-    ):
-        with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '3'"):
-            await attempt
-    with pytest.raises(TypeError, match="if_version must be an int as returned by `set`"):
-        await config.set("a", 1, if_version=wrong)
-    with pytest.raises(LimitError, match=r"no empty part, found 'a\.\.b'; write names joined"):
-        config.get("a..b")

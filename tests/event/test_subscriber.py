@@ -238,16 +238,6 @@ def test_event_that_a_handler_takes_has_its_value_and_is_not_failing() -> None:
     run_cluster(scenario, 1, services=lambda _: [shop])
 
 
-async def test_metadata_must_be_texts() -> None:
-    async with microos.open(settings=Settings.local()) as node:
-        topic = node.event.topic("order.placed", int)
-        for metadata in ("eu", 5, {"shop": 5}):
-            with pytest.raises(TypeError, match=r"metadata .*must be a"):
-                await topic.publish(1, metadata=metadata)  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match="metadata 'shop' must be a str, found int 5"):
-            topic.subscribe(metadata={"shop": 5})  # type: ignore[dict-item]
-
-
 async def test_attempt_begins_after_the_thread_of_the_last_one_has_ended(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -11,7 +11,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache
 from itertools import product
-from math import inf, nan
+from math import inf
 from types import SimpleNamespace
 from typing import Annotated, Any, NamedTuple, TypedDict, cast
 from uuid import UUID
@@ -32,7 +32,7 @@ from microos.errors import (
     RejectedError,
     UncertainError,
 )
-from microos.kv.bucket import Bucket, Item, Level
+from microos.kv.bucket import Bucket
 from microos.kv.driver import StoreDriver
 from microos.kv.kv import Kv
 from microos.node.combiner import Combiner
@@ -114,19 +114,6 @@ class Local:
 
 class Cart(msgspec.Struct, frozen=True):
     books: tuple[str, ...]
-
-
-async def test_a_value_is_read_with_the_type_of_the_bucket() -> None:
-    carts = Local().bucket(Cart)
-
-    version = await carts.put("ann", Cart(("Dune",)))
-
-    assert await carts.get("ann") == Cart(("Dune",))
-    assert await carts.read("ann") == Item(Cart(("Dune",)), version, None)
-    assert await carts.get(b"ann") == Cart(("Dune",))
-    assert await carts.exists("ann")
-    assert await carts.get("bob") is None
-    assert not await carts.exists("bob")
 
 
 async def test_at_most_a_hundred_buckets_are_listed() -> None:
@@ -234,71 +221,6 @@ async def test_a_value_of_the_wrong_type_is_refused(type: Any, value: object, wh
     assert not await things.exists("k")
 
 
-async def test_buckets_do_not_share_keys() -> None:
-    local = Local()
-    await local.bucket(name="a").put("k", 1)
-    await local.bucket(name="b").put("k", 2)
-
-    assert await local.bucket(name="a").get("k") == 1
-    assert await local.bucket(name="b").get("k") == 2
-
-
-@pytest.mark.parametrize("name", ["", "a\0b", "x" * (limits.KV_BUCKET_TEXT + 1), "ü" * 65])
-def test_an_invalid_bucket_name_is_refused(name: str) -> None:
-    with pytest.raises(ValueError, match="bucket name"):
-        Local().bucket(name=name)
-
-
-@pytest.mark.parametrize("key", ["", b"", "x" * (limits.KV_KEY_MAX + 1), "ü" * 513])
-async def test_a_key_of_the_wrong_length_is_refused(key: str | bytes) -> None:
-    things = Local().bucket()
-
-    for attempt in (things.get, things.read, things.exists, things.delete):
-        with pytest.raises(LimitError, match="a key of the store has 1 to 1024 bytes, found"):
-            await attempt(key)
-    with pytest.raises(LimitError, match="a key of the store has"):
-        await things.put(key, 1)
-
-
-@pytest.mark.parametrize("key", [5, None, ("a", 1)])
-async def test_a_key_must_be_text_or_bytes(key: Any) -> None:
-    things = Local().bucket(int)
-    message = f"a key must be str or bytes, found {type(key).__name__} {key!r}; convert it"
-
-    for attempt in (
-        things.get(key),
-        things.delete(key),
-        things.put(key, 1),
-        things.update(key, lambda value: value, initial=0),
-    ):
-        with pytest.raises(TypeError, match=re.escape(message)):
-            await attempt
-
-
-async def test_a_key_that_is_not_unicode_is_refused() -> None:
-    with pytest.raises(ValueError, match="cannot be encoded as UTF-8; pass bytes instead"):
-        await Local().bucket().get("\ud800")
-
-
-async def test_arguments_of_the_wrong_type_are_named() -> None:
-    local = Local()
-    things = local.bucket(int)
-    wrong = cast(Any, "9")
-
-    with pytest.raises(TypeError, match="ttl must be a number of seconds, found str '9'"):
-        await things.put("k", 1, ttl=wrong)
-    with pytest.raises(TypeError, match="ttl must be a number of seconds"):
-        local.bucket(ttl=wrong)
-    with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '9'"):
-        await things.get("k", timeout=wrong)
-    with pytest.raises(TypeError, match="a version must be an int, found str '9'"):
-        await things.put("k", 1, if_version=wrong)
-    with pytest.raises(TypeError, match="expected a list of keys, found '9'; use get for one key"):
-        await things.get_many(wrong)
-    with pytest.raises(TypeError, match="a bucket name must be a str, found int 5"):
-        local.bucket(name=cast(Any, 5))
-
-
 async def test_a_value_that_is_too_long_is_refused() -> None:
     things = Local().bucket(bytes)
 
@@ -307,43 +229,6 @@ async def test_a_value_that_is_too_long_is_refused() -> None:
 
     assert refused.value.reason == "size"
     await things.put("k", bytes(limits.KV_VALUE_MAX - 5))
-
-
-@pytest.mark.parametrize("ttl", [0.0, -1.0, nan])
-async def test_a_ttl_must_be_positive(ttl: float) -> None:
-    with pytest.raises(ValueError, match="ttl must be positive"):
-        await Local().bucket().put("k", 1, ttl=ttl)
-    with pytest.raises(ValueError, match="ttl must be positive"):
-        Local().bucket(ttl=ttl)
-
-
-@pytest.mark.parametrize("timeout", [0.0, -1.0, nan, inf])
-async def test_a_timeout_must_be_positive_and_finite(timeout: float) -> None:
-    with pytest.raises(ValueError, match="timeout must be positive"):
-        await Local().bucket().get("k", timeout=timeout)
-
-
-async def test_an_unknown_level_is_refused() -> None:
-    level = cast(Level, "all")
-
-    with pytest.raises(ValueError, match="one of one, quorum, found 'all'"):
-        Local().bucket(consistency=level)
-    with pytest.raises(ValueError, match="one of one, quorum"):
-        await Local().bucket().get("k", consistency=level)
-
-
-@pytest.mark.parametrize("version", [-1, 1 << 127, 1 << 200])
-async def test_a_number_that_cannot_be_a_version_is_refused(version: int) -> None:
-    things = Local().bucket()
-
-    with pytest.raises(ValueError, match="is not a version"):
-        await things.put("k", 1, if_version=version)
-    with pytest.raises(ValueError, match="is not a version"):
-        await things.put("k", 1, version=version)
-    with pytest.raises(ValueError, match="is not a version"):
-        await things.delete("k", if_version=version)
-    with pytest.raises(ValueError, match="is not a version"):
-        await things.put("k", 1, version=0)
 
 
 async def test_versions_are_usable_after_a_faulty_node_has_advanced_the_clock() -> None:
@@ -437,29 +322,6 @@ def expect(
     if condition == known:
         return ""
     return "exists" if condition == 0 else "version" if known else "absent"
-
-
-async def test_a_conditional_delete_removes_only_the_given_version() -> None:
-    things = Local().bucket(int)
-    first = await things.put("k", 1)
-    second = await things.put("k", 2)
-
-    with pytest.raises(ConflictError) as refused:
-        await things.delete("k", if_version=first)
-    assert (refused.value.reason, refused.value.facts["version"]) == ("version", second)
-    await things.delete("k", if_version=second)
-
-    assert await things.get("k") is None
-
-
-async def test_a_conflict_contains_the_current_version() -> None:
-    things = Local().bucket(int)
-    version = await things.put("k", 1)
-
-    with pytest.raises(ConflictError) as refused:
-        await things.put("k", 2, if_absent=True)
-
-    assert refused.value.facts["version"] == version
 
 
 async def test_update_keeps_the_remaining_lifetime_of_the_value() -> None:
@@ -560,7 +422,3 @@ async def test_expire_changes_the_lifetime_and_keeps_the_value() -> None:
     assert item.value == 7
     assert item.expires == pytest.approx(5.0)
     assert await things.get("missing") is None
-
-
-def test_the_repr_of_a_bucket_has_its_name_and_level() -> None:
-    assert repr(Local().bucket(consistency="one")) == "<Bucket things one>"

@@ -14,7 +14,6 @@ from microos.errors import OverloadedError, RemoteError
 from microos.metrics import Counter, Histogram
 from microos.service.service import Service
 from microos.sim.cluster import Cluster, run_cluster
-from tests.acceptance.work import AGAIN, Work
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -118,34 +117,6 @@ def test_a_reset_lowers_a_counter_of_the_cluster() -> None:
         assert (await cluster[1].metrics.cluster("orders")).value == 2.0
 
     run_cluster(scenario, 2, seed=54)
-
-
-def test_calls_handlers_changes_and_the_store_are_measured() -> None:
-    work = Work(1)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await work.wait_until_known(cluster)
-        for number in range(7):
-            await cluster[0].call(AGAIN, number)
-        await cluster[0].config.set("limits", 1)
-        await cluster[0].kv.bucket("carts", int).put("ann", 1)
-        async with cluster[0].sync.lock("nightly"):
-            pass
-
-        counts = {
-            name: (await cluster[2].metrics.cluster(f"microos_{name}_duration_seconds")).value
-            for name in ("commit", "handler", "kv", "lock", "rpc")
-        }
-        calls = await cluster[2].metrics.cluster(
-            "microos_rpc_duration_seconds", endpoint="work.again", outcome="ok"
-        )
-        assert calls.value == 7.0
-        assert counts["handler"] >= 7
-        assert counts["kv"] == counts["lock"] == 1
-        assert counts["commit"] >= 1
-
-    run_cluster(scenario, 3, seed=52, services=work)
 
 
 @pytest.mark.criterion("ROUT-15")

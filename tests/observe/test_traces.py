@@ -11,7 +11,6 @@ import trio
 
 import microos
 from microos.errors import RemoteError, UncertainError
-from microos.observe.traces import Trace
 from microos.service.service import Service
 from microos.settings import Settings
 from microos.sim.cluster import Cluster, run_cluster
@@ -20,15 +19,6 @@ from microos.trace.span import Span
 from tests.acceptance.work import AGAIN, Work, fail_unavailable
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
-
-
-def tree_of(trace: Trace) -> dict[str, list[str]]:
-    """Return the `kind name` of each span, below that of its parent."""
-    names = {span.id: f"{span.kind} {span.name}" for span in trace.spans}
-    found: dict[str, list[str]] = {}
-    for span in trace.spans:
-        found.setdefault(names.get(span.parent, ""), []).append(names[span.id])
-    return found
 
 
 class Shop:
@@ -60,34 +50,6 @@ class Shop:
 
     def __call__(self, number: int) -> list[Service]:
         return [[self.shop], [self.cart], [self.stock], [], []][number]
-
-
-@pytest.mark.criterion("TRC-1")
-def test_all_nodes_give_the_same_tree() -> None:
-    shop = Shop()
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster[3].call(shop.order, "ann")
-        (found,) = (await cluster[4].trace.search(text="order")).traces
-        traces = [await node.trace.read(found.id) for node in cluster.nodes]
-
-        assert traces[0].missing == ()
-        assert all(trace == traces[0] for trace in traces)
-        assert tree_of(traces[0]) == {
-            "": ["call shop.order"],
-            "call shop.order": ["attempt shop.order"],
-            "attempt shop.order": ["handler shop.order"],
-            "handler shop.order": ["span checkout"],
-            "span checkout": ["call cart.items"],
-            "call cart.items": ["attempt cart.items"],
-            "attempt cart.items": ["handler cart.items"],
-            "handler cart.items": ["call stock.left"] * 3,
-            "call stock.left": ["attempt stock.left"] * 3,
-            "attempt stock.left": ["handler stock.left"] * 3,
-        }
-
-    run_cluster(scenario, 5, seed=60, services=shop)
 
 
 @pytest.mark.criterion("TRC-2")

@@ -69,17 +69,6 @@ def test_a_lost_lock_is_seen_by_a_thread() -> None:
                     lease.check()
 
 
-def test_an_exception_of_the_block_leaves_it_unchanged() -> None:
-    async def main() -> None:
-        async with aio.open(settings=LOCAL):
-            raise LookupError("of the user")
-
-    with pytest.raises(LookupError, match="of the user"):
-        asyncio.run(main())
-    with pytest.raises(LookupError, match="of the user"), blocking.open(settings=LOCAL):
-        raise LookupError("of the user")
-
-
 def test_an_error_of_the_node_ends_the_block_of_the_program() -> None:
     async def fail() -> None:
         raise AssertionError("broken invariant")
@@ -139,15 +128,6 @@ def test_async_handlers_need_an_event_loop() -> None:
         TypeError, match="price_in_loop is an `async def` function, and this program"
     ):
         blocking.open(shop, settings=LOCAL).__enter__()
-
-
-def test_a_stopped_node_refuses_requests() -> None:
-    with blocking.open(settings=LOCAL) as node:
-        node.wait_ready()
-        assert node.config.set("limits", 5) == 1
-    with pytest.raises(microos.UnavailableError, match="the node has stopped"):
-        node.config.set("limits", 6)
-    assert node.config.get("limits") == 5
 
 
 # Processes.

@@ -19,6 +19,7 @@ from microos.sim.cluster import Cluster, run_cluster
 from microos.sim.world import SECOND
 from microos.sync.leader_task import LeaderTaskEnded, LeaderTaskStarted
 from microos.sync.lock import Lease
+from tests.acceptance.test_client import start_client
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -185,3 +186,22 @@ def test_a_node_that_stops_resigns_first() -> None:
         assert others[0].time - began < 0.2
 
     run_cluster(scenario, 3, seed=2, settings=SETTINGS, services=ledger)
+
+
+@pytest.mark.seeds(1)
+def test_a_client_that_stops_waits_until_its_resignation_is_committed(seed: int) -> None:
+    """Otherwise it would close its links first, and its successor would wait for the TTL."""
+    ledger = Ledger()
+
+    async def scenario(cluster: Cluster) -> None:
+        ledger.cluster = cluster
+        await cluster.ready()
+        await start_client(cluster, 1)
+        await cluster.wait_until(lambda: bool(ledger.writes), 5.0, "the task runs")
+        await start_client(cluster, 2)
+        await cluster.sleep(1.0)
+        cluster.pause(0, 0.7)
+        await cluster.stop(1)
+        await cluster.wait_until(partial(ledger.has_left, 1), 1.0, "the task moves")
+
+    run_cluster(scenario, 3, seed=seed, seeds=1, first=1, services=lambda n: ledger(n) if n else ())

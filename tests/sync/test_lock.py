@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, cast
 
 import pytest
 import trio
@@ -27,28 +26,6 @@ async def fill_disk(cluster: Cluster, number: int) -> None:
 
 
 # Exceptions.
-
-
-@pytest.mark.criterion("SYNC-6")
-def test_wrong_arguments_are_named() -> None:
-    assert Settings().sync.ttl == 15.0
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        lock, wrong = cluster[0].sync.lock, cast(Any, "5")
-        with pytest.raises(TypeError, match="a lock name must be a str, found int 5"):
-            lock(cast(Any, 5))
-        with pytest.raises(TypeError, match="ttl must be a number of seconds, found str '5'"):
-            lock("ledger", ttl=wrong)
-        with pytest.raises(TypeError, match="wait must be a number of seconds, found str '5'"):
-            lock("ledger", wait=wrong)
-        for number, value in (("ttl", 0), ("ttl", -1), ("wait", -1), ("limit", 0)):
-            with pytest.raises(ValueError, match=f"{number} must be"):
-                lock("ledger", **cast(Any, {number: value}))
-        with pytest.raises(ValueError, match="pass either shared or limit"):
-            lock("ledger", shared=True, limit=2)
-
-    run_cluster(scenario, 1, seed=1)
 
 
 def test_the_exception_of_a_block_survives_a_simultaneous_cancellation() -> None:

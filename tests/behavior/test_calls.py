@@ -1,0 +1,187 @@
+"""Unary calls, middleware and metadata."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, cast
+
+import pytest
+from pydantic import BaseModel
+
+import microos
+from microos import ConflictError, NoMemberError, RejectedError, Service, UncertainError, blocking
+from tests.behavior.app import App
+
+
+class Order(BaseModel):
+    item: str
+    count: int = 1
+
+
+class Receipt(BaseModel):
+    order: Order
+    total: int
+
+
+async def test_local_remote_and_nested_calls_return_the_result(app: App) -> None:
+    shop, prices = Service("shop"), Service("prices")
+
+    @prices.rpc
+    async def price(item: str, count: int = 1) -> int:
+        return len(item) * count
+
+    @shop.rpc
+    async def place(order: Order) -> Receipt:
+        total = await microos.current_node().call(price, order.item, order.count)
+        return Receipt(order=order, total=total)
+
+    nodes = [await app.open(prices), await app.open(shop)]
+    orders = [Order(item="book", count=count) for count in range(20)]
+
+    for node in nodes:
+        receipts = await app.gather(*(partial(node.call, place, order) for order in orders))
+        assert receipts == [Receipt(order=order, total=4 * order.count) for order in orders]
+        assert await node.call(microos.remote("prices.price", returns=int), "book") == 4
+
+
+async def test_a_def_handler_uses_its_node_from_a_worker_thread(app: App) -> None:
+    shop = Service("shop")
+
+    @shop.rpc
+    def reserve(order: Order) -> int:
+        node = blocking.current_node()
+        with node.sync.lock(order.item):
+            return node.kv.bucket("reserved", int).incr(order.item, order.count)
+
+    node = await app.open(shop)
+
+    totals = await app.gather(*[partial(node.call, reserve, Order(item="book", count=2))] * 5)
+
+    assert sorted(totals) == [2, 4, 6, 8, 10]
+
+
+async def test_a_node_accepts_calls_and_writes_as_soon_as_it_is_open(app: App) -> None:
+    shop = Service("shop")
+
+    @shop.rpc
+    async def count(item: str) -> int:
+        return len(item)
+
+    async with app.opening(shop) as node:
+        assert await node.call(count, "book") == 4
+        await node.kv.bucket("shelves", int).put("book", 1)
+
+
+async def test_an_exception_leaves_the_block_of_a_node_unchanged(app: App) -> None:
+    with pytest.raises(LookupError, match="of the application"):
+        async with app.opening():
+            raise LookupError("of the application")
+
+
+async def test_a_call_ends_at_its_deadline_and_the_instance_keeps_working(app: App) -> None:
+    shop, released = Service("shop"), [False]
+
+    @shop.rpc
+    async def wait() -> None:
+        await app.eventually(lambda: released[0])
+
+    await app.open(shop)
+    node = await app.open()
+
+    with pytest.raises(UncertainError) as late:
+        await node.call(wait, timeout=0.2)
+    released[0] = True
+
+    assert late.value.reason == "deadline"
+    await node.call(wait)
+
+
+async def test_invalid_calls_are_rejected(app: App) -> None:
+    node, wrong = await app.open(), cast(Any, "5")
+    place = microos.remote("orders.place", returns=int)
+
+    with pytest.raises(NoMemberError, match="orders"):
+        await node.call(place, timeout=0.2)
+    with pytest.raises(TypeError, match="print"):
+        await node.call(print)
+    with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '5'"):
+        await node.call(place, timeout=wrong)
+    with pytest.raises(TypeError, match="key must be a str, found int 5"):
+        await node.call(place, key=cast(Any, 5))
+    with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '5'"):
+        await node.wait_ready(wrong)
+
+
+@pytest.mark.criterion("RPC-4")
+async def test_middleware_can_raise_respond_and_change_metadata(app: App) -> None:
+    shop = Service("shop")
+    seen: list[dict[str, str]] = []
+
+    @shop.rpc
+    async def echo(number: int) -> int:
+        seen.append(dict(microos.current_call().metadata))
+        return number
+
+    @microos.middleware("call")
+    async def at_the_caller(call: Any, proceed: Any) -> Any:
+        if call.arguments == (13,):
+            raise RejectedError("not thirteen", reason="bad_request", number=13)
+        if call.arguments == (0,):
+            return -1
+        call.metadata["tenant"] = f"t{call.arguments[0]}"
+        return await proceed(call)
+
+    @microos.middleware("attempt")
+    async def at_each_attempt(call: Any, proceed: Any) -> Any:
+        call.metadata["to"] = call.instance.name
+        return await proceed(call)
+
+    @microos.middleware("handler")
+    async def at_the_callee(call: Any, proceed: Any) -> Any:
+        if call.arguments == (14,):
+            raise ConflictError("fourteen exists", reason="exists", number=14)
+        if call.arguments == (1,):
+            return -2
+        call.metadata["seen"] = call.metadata["tenant"].upper()
+        return await proceed(call)
+
+    middleware = [at_the_caller, at_each_attempt, at_the_callee]
+    server = await app.open(shop, middleware=middleware)
+    node = await app.open(middleware=middleware)
+
+    with pytest.raises(RejectedError, match="not thirteen") as ours:
+        await node.call(echo, 13)
+    with pytest.raises(ConflictError, match="fourteen exists") as theirs:
+        await node.call(echo, 14)
+    assert (ours.value.reason, ours.value.facts) == ("bad_request", {"number": 13})
+    assert (theirs.value.reason, theirs.value.facts) == ("exists", {"number": 14})
+    assert await node.call(echo, 0) == -1
+    assert await node.call(echo, 1) == -2
+    assert seen == []
+    assert await node.call(echo, 2) == 2
+    assert seen == [{"tenant": "t2", "to": server.name, "seen": "T2"}]
+
+
+@pytest.mark.criterion("RPC-6")
+async def test_metadata_travels_in_both_directions_and_ignores_case(app: App) -> None:
+    shop = Service("shop")
+    seen: list[object] = []
+
+    @shop.rpc
+    async def reply(value: Any) -> None:
+        call = microos.current_call()
+        seen.extend([dict(call.metadata), call.metadata["x-TENANT"]])
+        call.reply_metadata["X-Cache"] = value
+
+    @microos.middleware("call")
+    async def add(call: Any, proceed: Any) -> None:
+        call.metadata["X-Tenant"] = "ann"
+        await proceed(call)
+        seen.extend([dict(call.reply_metadata), call.reply_metadata["X-CACHE"]])
+
+    await app.open(shop)
+    node = await app.open(middleware=[add])
+
+    await node.call(reply, "hit")
+
+    assert seen == [{"x-tenant": "ann"}, "ann", {"x-cache": "hit"}, "hit"]

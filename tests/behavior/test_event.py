@@ -1,0 +1,137 @@
+"""Messages and durable events."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any, cast
+
+import pytest
+from pydantic import BaseModel
+
+import microos
+from microos import Event, Service
+from tests.behavior.app import App
+
+
+class Order(BaseModel):
+    id: int
+
+
+@pytest.mark.criterion("RPC-8")
+async def test_every_subscriber_and_one_member_of_each_group_get_a_message(app: App) -> None:
+    watcher = Service("watcher")
+    received: list[tuple[str, int]] = []
+    shared: list[tuple[int, str]] = []
+
+    @watcher.on("order.placed", "order.paid")
+    async def read(order: Order) -> None:
+        received.append((microos.current_node().name, order.id))
+
+    @watcher.on("order.**", group="pool")
+    async def share(order: Order, topic: str) -> None:
+        shared.append((order.id, topic))
+
+    node, other = await app.open(watcher), await app.open(watcher)
+    names = [node.name, other.name]
+
+    for id in range(100):
+        assert await node.publish("order.placed", Order(id=id)) == 3
+    assert await node.publish("order.placed.eu", Order(id=100)) == 1
+    assert await node.publish("payment.failed", Order(id=101)) == 0
+    await app.eventually(lambda: len(received) >= 200 and len(shared) >= 101)
+
+    assert Counter(received) == {(name, id): 1 for name in names for id in range(100)}
+    assert sorted(shared) == [(id, "order.placed") for id in range(100)] + [
+        (100, "order.placed.eu")
+    ]
+
+
+async def test_a_subscription_receives_messages_during_its_block(app: App) -> None:
+    publisher, node = await app.open(), await app.open()
+
+    async def reaches(count: int) -> bool:
+        return await publisher.publish("order.paid", Order(id=7)) == count
+
+    async with node.subscribe("order.*", type=Order) as messages:
+        await app.eventually(lambda: reaches(1))
+        message = await anext(messages)
+    await app.eventually(lambda: reaches(0))
+
+    assert (message.topic, message.value) == ("order.paid", Order(id=7))
+
+
+async def test_a_misused_subscription_fails_and_spoils_no_other(app: App) -> None:
+    node = await app.open()
+
+    with pytest.raises(ValueError, match=r"has 1\.\.64 topics, .* found 65"):
+        node.subscribe(*map(str, range(65)))
+    with pytest.raises(RuntimeError, match=r"enter the subscription .*`async with`, or `with` in"):
+        await anext(node.subscribe("order.*"))
+    with pytest.raises(TypeError):
+        async with node.subscribe("order.*", group="x" * 129):
+            pass
+    async with node.subscribe("order.*"):
+        pass
+
+
+async def test_events_are_stored_once_searched_and_replayed(app: App) -> None:
+    publisher, node = await app.open(), await app.open()
+    topic = publisher.event.topic("order.placed", Order)
+
+    assert await topic.publish(Order(id=0), key="ann", id="a", metadata={"shop": "paris"}) == "a"
+    assert await topic.publish(Order(id=9), key="ann", id="a") == "a"
+    await topic.publish_many([Order(id=1), Order(id=2)], keys=["bob", "ann"])
+
+    async with node.event.topic("order.*", Order).subscribe(since=0) as reader:
+        events = [await anext(reader) for _ in range(3)]
+    assert [event.value for event in events] == [Order(id=id) for id in range(3)]
+    assert (events[0].origin, events[0].metadata["shop"]) == (publisher.name, "paris")
+    newest = await node.event.search("order.*", reverse=True, limit=2)
+    assert [event.value for event in newest] == [{"id": 2}, {"id": 1}]
+    assert [event.id for event in await node.event.chain("ann")] == ["a", events[2].id]
+    for metadata in ("eu", 5, {"shop": 5}):
+        with pytest.raises(TypeError, match=r"metadata .*must be a"):
+            await topic.publish(Order(id=3), metadata=cast(Any, metadata))
+    with pytest.raises(TypeError, match="metadata 'shop' must be a str, found int 5"):
+        topic.subscribe(metadata=cast(Any, {"shop": 5}))
+
+
+async def test_a_durable_subscriber_resumes_after_a_restart(app: App) -> None:
+    mails = Service("mails")
+    handled: list[int] = []
+
+    @mails.on("order.placed", durable=True)
+    async def mail(order: Order, event: Event[Order]) -> None:
+        assert (event.value, event.key) == (order, "ann")
+        handled.append(order.id)
+
+    node = await app.open()
+    topic = node.event.topic("order.placed", Order)
+    async with app.running(mails):
+        await topic.publish(Order(id=0), key="ann")
+        await app.eventually(lambda: handled)
+    await topic.publish_many([Order(id=1), Order(id=2)], keys=["ann"] * 2)
+    await app.open(mails)
+    await app.eventually(lambda: 2 in handled)
+
+    assert list(dict.fromkeys(handled)) == [0, 1, 2]  # Delivery is at least once.
+    assert [group.name for group in await node.event.groups()] == ["mails.mail"]
+
+
+async def test_a_failed_event_becomes_a_dead_letter_and_can_be_retried(app: App) -> None:
+    mails = Service("mails")
+    attempts: list[Order] = []
+
+    @mails.on("order.placed", durable=True, attempts=1)
+    async def mail(order: Order) -> None:
+        attempts.append(order)
+        if len(attempts) == 1:
+            raise ValueError("the customer has no address")
+
+    node = await app.open(mails)
+    await node.event.topic("order.placed", Order).publish(Order(id=7))
+
+    (letter,) = await app.eventually(lambda: node.event.search("order.placed.dlq"))
+    assert "the customer has no address" in letter.metadata["microos.reason"]
+    assert await node.event.retry("order.placed") == 1
+    await app.eventually(lambda: attempts == [Order(id=7)] * 2)

@@ -1,0 +1,173 @@
+"""Buckets of the key-value store."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from math import inf, nan
+from typing import Any, cast
+
+import pytest
+from pydantic import BaseModel
+
+from microos import ConflictError, LimitError, NoQuorumError, limits
+from microos.kv.bucket import Item
+from tests.behavior.app import App
+
+
+class Cart(BaseModel):
+    books: list[str] = []
+
+
+async def test_every_node_reads_a_value_until_it_is_deleted(app: App) -> None:
+    writer, reader = await app.open(), await app.open()
+    carts, cart = reader.kv.bucket("carts", Cart), Cart(books=["Dune"])
+
+    version = await writer.kv.bucket("carts", Cart).put("ann", cart)
+    await writer.kv.bucket("wishes", Cart).put("ann", Cart())
+
+    assert await carts.get("ann") == await carts.get(b"ann") == cart
+    assert await carts.read("ann") == Item(cart, version, None)
+    assert await carts.exists("ann")
+    assert await carts.get("bob") is None
+    assert not await carts.exists("bob")
+    assert await reader.kv.buckets() == ["carts", "wishes"]
+    await writer.kv.bucket("carts", Cart).delete("ann")
+    assert await carts.get("ann") is None
+    assert await reader.kv.bucket("wishes", Cart).get("ann") == Cart()
+    assert repr(reader.kv.bucket("carts", consistency="one")) == "<Bucket carts one>"
+
+
+async def test_many_keys_are_written_read_and_scanned(app: App) -> None:
+    carts = (await app.open()).kv.bucket("carts", Cart)
+    values = {f"user:{number:03}": Cart(books=[str(number)]) for number in range(300)}
+
+    assert (await carts.put_many({**values, "other": Cart()})).keys() == {*values, "other"}
+
+    assert await carts.get_many([*values, "missing"]) == values
+    assert await carts.get_many(cast(Any, iter(values))) == values
+    assert [item async for item in carts.scan("user:")] == list(values.items())
+    assert [key async for key, _ in carts.scan("user:", after="user:298")] == ["user:299"]
+
+
+async def test_conditional_writes_apply_only_to_the_given_version(app: App) -> None:
+    counts = (await app.open()).kv.bucket("counts", int)
+    first = await counts.put("k", 1)
+    second = await counts.put("k", 2, if_version=first)
+
+    with pytest.raises(ConflictError) as exists:
+        await counts.put("k", 3, if_absent=True)
+    with pytest.raises(ConflictError) as stale:
+        await counts.delete("k", if_version=first)
+    await counts.delete("k", if_version=second)
+
+    assert (exists.value.reason, exists.value.facts["version"]) == ("exists", second)
+    assert (stale.value.reason, stale.value.facts["version"]) == ("version", second)
+    assert await counts.get("k") is None
+
+
+async def test_concurrent_updates_and_increments_are_not_lost(app: App) -> None:
+    nodes = [await app.open(), await app.open()]
+
+    async def add(number: int) -> int:
+        kv = nodes[number % 2].kv
+        await kv.bucket("carts", Cart).update(
+            "ann", lambda cart: Cart(books=[*cart.books, f"{number:02}"]), initial=Cart()
+        )
+        return await kv.bucket("counts", int).incr("ann")
+
+    counts = await app.gather(*(partial(add, number) for number in range(20)))
+
+    assert sorted(counts) == list(range(1, 21))
+    cart = await nodes[0].kv.bucket("carts", Cart).get("ann")
+    assert cart is not None
+    assert sorted(cart.books) == [f"{number:02}" for number in range(20)]
+
+
+async def test_a_key_watch_follows_writes_and_expiry(app: App) -> None:
+    carts = (await app.open()).kv.bucket("carts", Cart)
+    states = carts.watch("ann")
+
+    assert await anext(states) is None
+    version = await carts.put("ann", Cart(books=["Dune"]))
+    assert await anext(states) == Item(Cart(books=["Dune"]), version, None)
+    assert await carts.expire("ann", 0.01)
+    while await anext(states) is not None:
+        pass
+    assert not await carts.exists("ann")
+
+
+async def test_a_stopped_node_rejects_operations(app: App) -> None:
+    async with app.running() as node:
+        counts = node.kv.bucket("counts", int)
+        await counts.put("book", 1)
+        assert await node.config.set("limits", 5) == 1
+
+    with pytest.raises(NoQuorumError, match="the node has stopped") as store:
+        await counts.put("book", 2)
+    with pytest.raises(NoQuorumError, match="the node has stopped") as config:
+        await node.config.set("limits", 6)
+    assert store.value.reason == config.value.reason == "stopped"
+    assert node.config.get("limits") == 5
+
+
+async def test_invalid_names_and_keys_are_rejected(app: App) -> None:
+    kv = (await app.open()).kv
+    things = kv.bucket("things", int)
+    operations: list[Any] = [things.get, things.read, things.exists, things.delete]
+    operations += [lambda key: things.put(key, 1), lambda key: things.update(key, int, initial=0)]
+
+    for name in ("", "a\0b", "x" * (limits.KV_BUCKET_TEXT + 1), "ü" * 65):
+        with pytest.raises(ValueError, match="bucket name"):
+            kv.bucket(name)
+    for operation in operations:
+        for key in ("", b"", "x" * (limits.KV_KEY_MAX + 1), "ü" * 513):
+            with pytest.raises(LimitError, match="a key of the store has 1 to 1024 bytes, found"):
+                await operation(key)
+        for other in (5, None, ("a", 1)):
+            message = f"a key must be str or bytes, found {type(other).__name__} {other!r}; convert"
+            with pytest.raises(TypeError, match=re.escape(message)):
+                await operation(other)
+        with pytest.raises(ValueError, match="cannot be encoded as UTF-8; pass bytes instead"):
+            await operation("\ud800")
+
+
+async def test_invalid_options_are_rejected(app: App) -> None:
+    kv = (await app.open()).kv
+    things, wrong = kv.bucket("things", int), cast(Any, "9")
+
+    with pytest.raises(TypeError, match="ttl must be a number of seconds, found str '9'"):
+        await things.put("k", 1, ttl=wrong)
+    with pytest.raises(TypeError, match="ttl must be a number of seconds"):
+        kv.bucket("things", ttl=wrong)
+    with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '9'"):
+        await things.get("k", timeout=wrong)
+    with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '9'"):
+        await kv.declare_gone("n3", timeout=wrong)
+    with pytest.raises(TypeError, match="a version must be an int, found str '9'"):
+        await things.put("k", 1, if_version=wrong)
+    with pytest.raises(TypeError, match="expected a list of keys, found '9'; use get for one key"):
+        await things.get_many(wrong)
+    with pytest.raises(TypeError, match="a bucket name must be a str, found int 5"):
+        kv.bucket(cast(Any, 5))
+    with pytest.raises(ValueError, match="one of one, quorum, found '9'"):
+        kv.bucket("things", consistency=wrong)
+    with pytest.raises(ValueError, match="one of one, quorum"):
+        await things.get("k", consistency=wrong)
+    for ttl in (0.0, -1.0, nan):
+        with pytest.raises(ValueError, match="ttl must be positive"):
+            await things.put("k", 1, ttl=ttl)
+        with pytest.raises(ValueError, match="ttl must be positive"):
+            kv.bucket("things", ttl=ttl)
+    for timeout in (0.0, -1.0, nan, inf):
+        with pytest.raises(ValueError, match="timeout must be positive"):
+            await things.get("k", timeout=timeout)
+    for version in (-1, 1 << 127, 1 << 200):
+        with pytest.raises(ValueError, match="is not a version"):
+            await things.put("k", 1, if_version=version)
+        with pytest.raises(ValueError, match="is not a version"):
+            await things.put("k", 1, version=version)
+        with pytest.raises(ValueError, match="is not a version"):
+            await things.delete("k", if_version=version)
+    with pytest.raises(ValueError, match="is not a version"):
+        await things.put("k", 1, version=0)
