@@ -132,15 +132,15 @@ class App:
         ]
         return all(catalog == catalogs[0] for catalog in catalogs)
 
-    async def eventually(self, condition: Callable[[], Awaitable[T | None] | T | None]) -> T:
+    async def eventually(self, condition: Callable[[], Any]) -> Any:
         """Poll a function, which may be async, until its result is true; return that result."""
         deadline = time.monotonic() + PATIENCE
         while True:
-            result: Any = condition()
+            result = condition()
             if isawaitable(result):
                 result = await result
             if result:
-                return result  # type: ignore[no-any-return]
+                return result
             assert time.monotonic() < deadline, f"the condition is still {result!r}"
             await self.sleep(0.005)
 

@@ -45,7 +45,7 @@ async def test_a_token_is_valid_on_every_node_until_it_is_revoked(app: App) -> N
     token = await issuer.issue("billing", secret, scopes=["write"], lifetime=600)
     identity = await verifier.verify(token.access_token)
 
-    assert (identity.name, identity.scopes, token.expires_in) == ("billing", {"write"}, 600)
+    assert (identity.name, {*identity.scopes}, token.expires_in) == ("billing", {"write"}, 600)
     assert [account.name for account in verifier.accounts()] == ["billing"]
     with pytest.raises(UnauthorizedError) as wrong:
         await issuer.issue("billing", "wrong")
