@@ -161,6 +161,7 @@ class StoreDriver:
                 nursery.start_soon(self._send_begun)
         finally:
             self._has_stopped = True
+            self._watches.close()
 
     def _begin_anew(self) -> None:
         """Forget the ring of a cluster that is gone, and fail the operations on it."""

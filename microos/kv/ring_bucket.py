@@ -209,6 +209,8 @@ class RingBucket(Bucket[T]):
         return Page([name[cut:] for name in page.names], page.is_last)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
+        if self._access.guards_data:  # The rules may have changed since the last read.
+            self._access.require("kv.read", self.name)
         slot, name = slot_of(self._seed, key), self._prefix + key
         return await self._driver.wait_for_newer(slot, name, known)
 

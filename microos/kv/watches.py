@@ -94,6 +94,7 @@ class KeyWatches:
         self._expiring: dict[bytes, None] = {}
         """Keys whose last wait ended before that."""
         self._is_sweep_scheduled = False
+        self._is_closed = False
 
     async def wait_for_newer(self, slot: int, name: bytes, known: bytes) -> bytes:
         """Wait until a key should be read again.
@@ -115,7 +116,7 @@ class KeyWatches:
         self._expiring.pop(name, None)
         key.waiters += 1
         try:
-            while True:
+            while not self._is_closed:
                 for head in key.heads.values():
                     if head is not None and is_newer(head, known):
                         return head
@@ -126,16 +127,24 @@ class KeyWatches:
                 with self._clock.timeout_at(until) as scope:
                     await key.reported.park()
                 if scope.cancelled_caught:
-                    return known
+                    break
+            return known
         finally:
             key.waiters -= 1
             if not key.waiters:
                 self._idle[name] = None
                 self._schedule_sweep()
 
+    def close(self) -> None:
+        """End all waits and streams, because the node has stopped."""
+        self._is_closed = True
+        self._streams.clear()
+        for key in self._keys.values():
+            key.reported.unpark_all()
+
     def reroute(self) -> None:
         """Move the watches to the current owners, after the ring or the members have changed."""
-        if not self._keys:
+        if not self._keys or self._is_closed:
             self._owners.clear()
             return
         before, self._owners = self._owners, {slot: self._owners_up(slot) for slot in self._owners}
@@ -165,12 +174,14 @@ class KeyWatches:
                 self._streams[owner].names[name] = self._streams[owner].unsent[name] = None
 
     def _schedule_sweep(self) -> None:
-        if not self._is_sweep_scheduled and (self._idle or self._expiring):
+        if not self._is_sweep_scheduled and (self._idle or self._expiring) and not self._is_closed:
             self._is_sweep_scheduled = True
             self._clock.call_at(self._clock.now() + LINGER, self._sweep)
 
     def _sweep(self) -> None:
         """Stop watching the keys that nobody has waited for since the last sweep."""
+        if self._is_closed:
+            return
         expired, self._expiring, self._idle = self._expiring, self._idle, {}
         for name in expired:
             key = self._keys.pop(name)

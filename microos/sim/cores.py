@@ -402,7 +402,7 @@ class CoresWorld(Layer):
             elif channel is Channel.GOSSIP and gossip is not None:
                 gossip._send_frame(to, channel, body)
             elif channel is Channel.RPC and calls is not None:
-                calls._send_frames(to, [body], False)
+                calls._send_frames(to, [body])
 
         driver = self._store_drivers.get(Owner(host.id, host.boot_id))
         return FaultyMember(

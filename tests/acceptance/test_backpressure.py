@@ -283,3 +283,17 @@ def test_keys_that_an_owner_has_no_room_to_watch_are_polled(
         assert item.value == 1
 
     run(scenario)
+
+
+def test_an_idle_watch_ends_when_its_node_stops() -> None:
+    async def scenario(cluster: Cluster, client: microos.Node) -> None:
+        async def stop() -> None:
+            await cluster.sleep(0.5)
+            await cluster.stop(CLIENT)
+
+        states = client.kv.bucket("carts", int).watch("ann")
+        assert await anext(states) is None
+        error, _ = await gather([states.__anext__, stop])
+        assert error.reason == "stopped"
+
+    run(scenario)
