@@ -117,6 +117,7 @@ class Node(Handle):
         self.router = Router(
             lifecycle,
             self.discovery,
+            run_function=adapter.run_function,
             middleware=middleware,
             timeout=settings.rpc.timeout,
             zone=settings.ring.zone,

@@ -226,9 +226,9 @@ def about_request(error: E) -> E:
 
 def causes(error: MicroosError) -> Iterator[MicroosError]:
     """Yield an error and, if it is the failure of a handler, the errors that led to it."""
-    seen = set()
-    while id(error) not in seen:
-        seen.add(id(error))
+    seen: list[MicroosError] = []
+    while not any(error is each for each in seen):  # Causes can form a cycle.
+        seen.append(error)
         yield error
         if not (isinstance(error, RemoteError) and isinstance(error.__cause__, MicroosError)):
             return

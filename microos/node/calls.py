@@ -685,7 +685,7 @@ class Calls:
             case Failed():
                 done = peer.waiting.pop(event.id, None)
                 if done is not None:
-                    vars(event.error)["load"] = event.load  # It may be a frozen dataclass.
+                    event.error.load = event.load
                     done(event.error)
             case CallSent():
                 peer.on_sent.pop(event.id, _nothing)()

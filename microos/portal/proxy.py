@@ -42,6 +42,9 @@ class Adapter(Protocol):
     def wrap(self, handle: Any) -> Any:
         """Return a handle as functions of the program can use it."""
 
+    async def run_function(self, function: Callable[[], Any]) -> Any:
+        """Run a synchronous function in the application's thread and return its result."""
+
 
 class OwnLoop:
     """The program runs in the event loop of its node, so nothing needs to be adapted."""
@@ -56,6 +59,9 @@ class OwnLoop:
 
     def wrap(self, handle: Any) -> Any:
         return handle
+
+    async def run_function(self, function: Callable[[], Any]) -> Any:
+        return function()
 
 
 def adapt_middleware(function: Callable[..., Any], adapter: Adapter) -> Callable[..., Any]:
@@ -85,9 +91,6 @@ class Bridge(Adapter, Protocol):
 
     def to_node(self, argument: Any) -> Any:
         """Return an argument as the node can use it. Streams of the program need a conversion."""
-
-    async def run_function(self, function: Callable[[], Any]) -> Any:
-        """Run a function in a thread of the program. Called in the node's thread."""
 
 
 def to_program(value: Any, bridge: Bridge) -> Any:

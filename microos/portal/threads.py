@@ -290,22 +290,28 @@ async def _run_in_thread(
     """
     job = _Job()
 
-    def run() -> Any:
+    def run() -> tuple[Any, Exception | None]:
         _job.set(job)
         try:
-            return job.run(function)
-        except Exception:
-            raise
+            return job.run(function), None
+        except Exception as error:  # trio would assign its traceback, which a frozen class forbids.
+            return None, error
         except BaseException as error:  # It would end the node.
             raise RuntimeError(f"a function in a thread raised {error!r}") from error
 
     try:
-        return await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)
+        value, error = await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)
     except trio.Cancelled:
         job.abandon()
         _abandoned.set(job)
         on_abandoned(job)
         raise
+    if error is None:
+        return value
+    try:
+        raise error
+    finally:
+        del error  # Its traceback refers to this frame.
 
 
 async def _read(items: Iterator[Any]) -> AsyncIterator[Any]:

@@ -14,7 +14,7 @@ extends beyond it, and middleware is cancelled `MIDDLEWARE_GRACE` after it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
 from math import inf
@@ -29,6 +29,7 @@ from microos.router.hedges import Hedgeable, Hedges
 from microos.router.middleware import Call, CallMiddleware, Contract, compose, of_kind
 from microos.router.retry import Tries, lacks_endpoint, never_started
 from microos.router.selection import Selection
+from microos.router.subclasses import has_application_errors, restore
 from microos.router.view import Attempt, EndpointView
 from microos.rpc.messages import COMMAND, Answer
 from microos.rpc.metadata import Metadata
@@ -59,6 +60,9 @@ HEDGE_INTERVAL = 0.05
 """How often the requests in flight are checked for late ones [s]."""
 
 
+RunFunction = Callable[[Callable[[], Any]], Awaitable[Any]]
+
+
 class Caller:
     """Makes logical calls.
 
@@ -66,6 +70,7 @@ class Caller:
         endpoint: Returns the view of an endpoint, by name.
         middleware: Of all kinds; only `call` and `attempt` are used.
         timeout: For endpoints without one [s].
+        run_function: Runs a function in the application's thread.
     """
 
     def __init__(
@@ -75,7 +80,9 @@ class Caller:
         endpoint: Callable[[str], EndpointView],
         middleware: Sequence[CallMiddleware],
         timeout: float,
+        run_function: RunFunction,
     ) -> None:
+        self._run_function = run_function
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._recorder = kernel.recorder
@@ -292,6 +299,9 @@ class Caller:
             call.started -= never_started(error)
             found = _reported(call, attempt, error, now)
             span.attempted(number, attempt.instance.name, now - attempt.since, span.describe(found))
+            if isinstance(found, MicroosError) and has_application_errors(found):
+                restored = await self._run_function(partial(restore, found))
+                raise restored from restored.__cause__
             if found is error:
                 raise
             raise found from error

@@ -1,9 +1,9 @@
 """Encode the errors of a callee for its caller, and decode them.
 
-An error of `microos.errors` arrives as the same class, with its reason, message and facts.
-A `RemoteError` also brings its chain of causes, and `subclasses.py` handles the application's
-own classes. Facts of types that the protocol does not support arrive as strings. Long strings
-are truncated rather than rejected, because the caller needs an error in any case.
+An error of `microos.errors` arrives as the same class, with its reason, message and facts. A
+`RemoteError` also brings its chain of causes, and `router/subclasses.py` handles the application's
+own classes. Facts of types that the protocol does not support arrive as strings. Long strings are
+truncated rather than rejected, because the caller needs an error in any case.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from msgspec.structs import astuple
 from microos import errors
 from microos.codec import encode
 from microos.errors import MicroosError
-from microos.rpc import subclasses
 from microos.rpc.messages import (
     CAUSES_MAX,
     ERROR_TEXT,
@@ -25,10 +24,17 @@ from microos.rpc.messages import (
     Fact,
     Failure,
     Load,
+    Subclass,
 )
 
 RETRY_AFTER = "retry_after"
 """The fact that `Failure` has a field for: how long to wait before a retry [s]."""
+
+CAPTURED = "_captured"
+"""The attribute in which an error keeps its own `Subclass` until it is sent."""
+
+RECEIVED = "_received"
+"""The attribute in which a base class keeps the `Subclass` that it stands in for."""
 
 RETRY_AFTER_MAX = 1e9
 CAUSE_MESSAGE_BYTES = MESSAGE_BYTES // 2
@@ -49,7 +55,7 @@ def error_of(failure: Failure) -> MicroosError:
     """Return the error in a frame, with its causes. An unknown class becomes a `MicroosError`."""
     error = outer = _unpack(failure)
     for cause in map(_unpack, failure.causes):
-        object.__setattr__(outer, "__cause__", cause)  # It may be a frozen dataclass.
+        outer.__cause__ = cause
         outer = cause
     return error
 
@@ -68,7 +74,7 @@ def _pack(error: MicroosError, room: int, message_bytes: int) -> Cause:
         after,
         {name: fact for name, fact in sendable.items() if not isinstance(fact, bytes)} or None,
         {name: fact for name, fact in sendable.items() if isinstance(fact, bytes)} or None,
-        subclasses.describe(error, room - len(encode(sendable))),
+        _subclass_of(error, room - len(encode(sendable))),
     )
 
 
@@ -78,7 +84,24 @@ def _unpack(packed: Failure | Cause) -> MicroosError:
     error.facts.update(packed.blobs or {})
     if packed.retry_after >= 0.0:
         error.facts[RETRY_AFTER] = packed.retry_after
-    return error if packed.subclass is None else subclasses.restore(error, packed.subclass)
+    if packed.subclass is not None:
+        vars(error)[RECEIVED] = packed.subclass
+    return error
+
+
+def _subclass_of(error: MicroosError, room: int) -> Subclass | None:
+    """Return the class and attributes of an application's error in at most `room` bytes."""
+    whole: Subclass | None = vars(error).get(RECEIVED) or vars(error).get(CAPTURED)
+    if whole is None:
+        return None
+    fields = dict.fromkeys(whole.fields, b"")
+    room -= len(encode(Subclass(whole.names, fields)))
+    # Smallest first, so that one huge value doesn't displace all the others.
+    for name, value in sorted(whole.fields.items(), key=lambda field: len(field[1])):
+        if len(value) + 3 <= room:  # A longer value also has a longer header.
+            fields[name] = value
+            room -= len(value) + 3
+    return Subclass(whole.names, fields) if room >= 0 else None
 
 
 def _sendable(facts: dict[str, object], room: int) -> dict[str, Fact | bytes]:

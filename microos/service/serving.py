@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, closing
 from contextvars import Context
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -46,9 +46,9 @@ from microos.node.items import ItemReceiver, ItemSender
 from microos.observe.checks import BoundCheck, Check
 from microos.portal.proxy import Adapter, OwnLoop
 from microos.router.middleware import compose
+from microos.router.subclasses import capture, has_application_errors, is_application_error
 from microos.rpc.messages import JSON, Reply
 from microos.rpc.metadata import Metadata
-from microos.rpc.subclasses import is_application_error
 from microos.service.current import Call, call_context
 from microos.service.endpoint import Endpoint
 from microos.service.protection import LoadLimiter, RateLimiter
@@ -292,7 +292,10 @@ def _bind(
                     arguments = endpoint.arguments(incoming.body)
                     body = endpoint.result(await run(call, arguments, handler))
             except (Exception, SystemExit) as error:  # A call must not end the process.
-                boundary.raise_for_caller(endpoint, error)
+                failure = boundary.error_for_caller(endpoint, error)
+                if has_application_errors(failure):
+                    await runner.adapter.run_function(partial(capture, failure))
+                raise failure  # noqa: B904 - it has its cause
         return Reply(body, call.reply_metadata) if call.reply_metadata else body
 
     return answer
@@ -412,12 +415,14 @@ class _ErrorBoundary(NamedTuple):
     remote_traceback: bool
     has_exact_errors: bool
 
-    def raise_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> NoReturn:
-        """Raise the error that tells the caller the truth about what a handler has raised."""
+    def error_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> MicroosError:
+        """Return the error that tells the caller the truth about what a handler has raised."""
         found = without_groups(error)  # A nursery puts exceptions into groups.
         if isinstance(found, MicroosError) and (self.has_exact_errors or _is_for_caller(found)):
-            raise found
-        raise self.remote_error(called, error) from _microos_error_in(error) or error
+            return found
+        failure = self.remote_error(called, error)
+        failure.__cause__ = _microos_error_in(error) or error
+        return failure
 
     def remote_error(self, called: Endpoint, error: Exception | SystemExit) -> RemoteError:
         """Report that a handler raised `error`; return the error for its caller."""

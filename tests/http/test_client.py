@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from types import SimpleNamespace
@@ -159,6 +159,18 @@ def test_a_client_finds_a_service_and_repeats_idempotent_requests_elsewhere(
         assert client.get(f"http://127.0.0.1:{ports[0]}/x").json()["path"] == "/x"
         with pytest.raises(NoMemberError, match="'biling'"):
             client.get("http://biling/")
+
+
+@pytest.mark.parametrize(("status", "opens"), [(502, False), (503, True), (504, False)])
+def test_only_a_status_about_the_instance_itself_opens_its_circuit(
+    status: int, opens: bool
+) -> None:
+    with testing.nodes(1) as [node], with_httpx(node) as client, server("", status) as port:
+        announce([node], [port])
+
+        with pytest.raises(microos.CircuitOpenError) if opens else nullcontext():
+            for _ in range(20):
+                assert client.post("http://billing/pay").status_code == status
 
 
 def test_a_program_with_asyncio_uses_the_router_for_its_requests(ports: list[int]) -> None:

@@ -20,6 +20,7 @@ from microos.metrics.registry import Registry
 from microos.node.calls import Outcome
 from microos.node.kernel import Kernel
 from microos.node.runtime import Runtime
+from microos.portal.proxy import OwnLoop
 from microos.router.middleware import CallMiddleware
 from microos.router.policy import Policy
 from microos.router.router import Router
@@ -261,7 +262,13 @@ def router_on(
 ) -> Router:
     """Return a router on a fake kernel."""
     fake = cast(Kernel, kernel)
-    router = Router(fake, Discovery(fake), middleware=middleware, timeout=5.0)
+    router = Router(
+        fake,
+        Discovery(fake),
+        run_function=OwnLoop().run_function,
+        middleware=middleware,
+        timeout=5.0,
+    )
     if policy is not None:
         router.apply("*", policy)
     return router

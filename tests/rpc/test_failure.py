@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import sys
+from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,16 +18,18 @@ from microos.errors import (
     RemoteError,
     SettingsError,
 )
+from microos.router.subclasses import capture, restore
 from microos.rpc.failure import error_of, failure_of
-from microos.rpc.messages import FACT_BYTES, Failure, Load, decode_frame
+from microos.rpc.messages import CAUSES_MAX, FACT_BYTES, Failure, Load, Subclass, decode_frame
 from microos.types import Address
 
 
 def sent_and_decoded(error: MicroosError) -> MicroosError:
+    capture(error)
     frame = decode_frame(encode(failure_of(7, error, Load(1, 2))))
     assert isinstance(frame, Failure)
     assert (frame.id, frame.load) == (7, Load(1, 2))
-    return error_of(frame)
+    return restore(error_of(frame))
 
 
 def test_an_error_arrives_as_its_class_with_reason_message_and_facts() -> None:
@@ -80,6 +85,56 @@ class OutOfStock(RejectedError):
 
 def test_a_users_subclass_arrives_as_itself() -> None:
     assert type(sent_and_decoded(OutOfStock("none left", reason="stock"))) is OutOfStock
+
+
+def naming(*names: str) -> Failure:
+    subclass = Subclass(list(names), {"shelf": b"u\x07", "load": b"u\x01", "add_note": b"u\x01"})
+    return Failure(1, None, "RejectedError", "stock", "none left", subclass=subclass)
+
+
+def test_a_class_that_is_not_imported_arrives_as_its_nearest_base_and_is_forwarded() -> None:
+    sent = naming("this:SoldOut", f"{__name__}:OutOfStock")
+
+    arrived = restore(error_of(sent))
+
+    assert "this" not in sys.modules
+    assert type(arrived) is OutOfStock
+    assert (str(arrived), vars(arrived)["shelf"], arrived.load) == ("none left", 7, None)
+    assert callable(arrived.add_note)
+    capture(arrived)
+    assert failure_of(1, arrived, None).subclass == sent.subclass
+
+
+@pytest.mark.parametrize(
+    "name", ["elsewhere:OutOfStock", "builtins:SystemExit", "microos.errors:UnavailableError"]
+)
+def test_a_peer_cannot_choose_an_unrelated_class(name: str) -> None:
+    assert type(restore(error_of(naming(name)))) is RejectedError
+
+
+def test_a_class_of_a_script_matches_that_of_its_module(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__="/srv/shop.py"))
+    in_script = type("Closed", (RejectedError,), {"__module__": "__main__"})
+
+    assert type(restore(error_of(naming("shop:Closed")))) is in_script
+    error = in_script("until Monday")
+    capture(error)
+    assert failure_of(1, error, None).subclass.names[:2] == ["__main__:Closed", "shop:Closed"]  # type: ignore[union-attr]
+
+
+def test_a_long_chain_of_large_causes_fits_into_a_frame_and_keeps_its_root() -> None:
+    error: MicroosError = OutOfStock("none left")
+    vars(error).update(small=1, huge="x" * 99_999)
+    for _ in range(3 * CAUSES_MAX):
+        cause, error = error, RemoteError("é" * 9999, traceback="x" * 99_999, id="x" * 3000)
+        error.__cause__ = cause
+
+    *outer, root = errors.causes(sent_and_decoded(error))
+
+    assert len(encode(failure_of(1, error, None))) <= limits.RPC_FRAME_MAX
+    assert len(outer) == CAUSES_MAX
+    assert (type(root), vars(root)["small"]) == (OutOfStock, 1)
+    assert "'huge' was lost" in root.__notes__[0]
 
 
 def test_an_unknown_class_arrives_as_microos_error() -> None:
