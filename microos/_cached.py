@@ -11,10 +11,12 @@ from typing import Any, TypeVar, cast, get_type_hints
 from weakref import WeakKeyDictionary
 
 from microos import blocking, limits
-from microos.codec import ENCODE_ERRORS, VALUES, encode_value
+from microos.codec import ENCODE_ERRORS
 from microos.errors import require_seconds
 from microos.hashing import xxh3
 from microos.service.current import current_node
+from microos.values import UNTYPED
+from microos.values.errors import SUPPORTED
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -117,11 +119,11 @@ class _Results:
         bound = self._signature.bind(*arguments, **named)
         bound.apply_defaults()
         try:
-            key = encode_value(list(bound.arguments.values()))
+            key = UNTYPED.encode(list(bound.arguments.values()))
         except ENCODE_ERRORS as error:
             raise TypeError(
                 f"{self._name}: an argument of a cached function cannot be encoded: {error}; "
-                f"{VALUES}"
+                f"{SUPPORTED}"
             ) from error
         if len(key) < limits.KV_KEY_MAX:  # `Cache` adds one byte.
             return key

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import (
-    AsyncIterable,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -36,7 +35,7 @@ from microos.event.log import EventLog
 from microos.event.messages import MessageReader, Messages, Subscriber
 from microos.event.record import Event
 from microos.gossip.members import Member
-from microos.handle import Handle, any_thread
+from microos.handle import Handle, any_thread, in_caller, in_node
 from microos.kv.driver import StoreDriver
 from microos.kv.kv import Kv
 from microos.node.calls import CallerStreams, Handler, Incoming
@@ -54,7 +53,7 @@ from microos.observe.traces import Traces
 from microos.portal.portal import Portal
 from microos.portal.proxy import Adapter, OwnLoop, adapt_middleware
 from microos.portal.threads import ThreadBridge
-from microos.router.middleware import of_kind
+from microos.router.middleware import Contract, of_kind
 from microos.router.router import Router
 from microos.router.selection import Fallback, Selection, select
 from microos.rpc.messages import Reply
@@ -66,6 +65,7 @@ from microos.service.serving import Runner, bind_checks, bind_leader_tasks, serv
 from microos.service.stream import Stream, call_with_arguments
 from microos.sync.leader_task import LeaderTasks
 from microos.sync.lock import Sync
+from microos.values import UNTYPED, Codec, codec_of
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -117,15 +117,16 @@ class Node(Handle):
         self.router = Router(
             lifecycle,
             self.discovery,
-            run_function=adapter.run_function,
             middleware=middleware,
             timeout=settings.rpc.timeout,
             zone=settings.ring.zone,
+            executor=adapter.run_function,
         )
+        self._has_middleware = bool(of_kind("call", middleware) or of_kind("attempt", middleware))
         names = [service.name for service in services]
         # The name of a client has a random suffix, which no config document could anticipate.
         scopes = [*names, settings.name] if settings.name else names
-        self.config = Config(lifecycle, lifecycle.name, scopes)
+        self.config = Config(lifecycle, lifecycle.name, scopes, adapter.run_function)
         self.sync = Sync(lifecycle, settings.sync, lifecycle.name)
         in_program = Runner(adapter, self._for_program)
         in_threads = Runner(threads, self._for_threads)
@@ -328,35 +329,31 @@ class Node(Handle):
         only = select(node, version, labels, fallback)
         contract = contract_of(callee)
         values, stream = contract.without_stream(arguments)
-        if stream is None and not contract.yields:
-            return self.router.call(contract, values, timeout=timeout, key=key, only=only)
-        if timeout is None and contract.timeout is None:
+        if timeout is None and contract.timeout is None and (stream is not None or contract.yields):
             timeout = math.inf
-        call = partial(self.router.call, contract, values, timeout=timeout, key=key, only=only)
-        return self._call_with_streams(contract, stream, call)
+        # Middleware works with the values themselves, so then the router encodes and decodes them.
+        routed: Contract = contract
+        if not self._has_middleware:
+            routed, values = contract.encoded, (contract.encode(values),)
+        call: Callable[..., Any]
+        call = partial(self.router.call, routed, values, timeout=timeout, key=key, only=only)
+        if stream is not None:
+            call = partial(call_with_arguments, contract.name, stream, contract.encode_item, call)
+        if contract.yields:
+            return self._stream(contract.name, contract.result_codec, call)
+        return call() if self._has_middleware else _decoded(contract, call)
 
-    def _call_with_streams(
-        self,
-        contract: TypedContract | JsonContract,
-        stream: AsyncIterable[Any] | None,
-        call: Callable[..., Awaitable[Any]],
-    ) -> Any:
-        """Return the coroutine of a call that sends a stream, or the `Stream` of its results."""
-
-        def begin(results: ItemReceiver[Any] | None) -> Awaitable[Any]:
-            if stream is None:
-                return call(streams=CallerStreams(None, results))
-            return call_with_arguments(contract.name, stream, call, results)
-
-        if not contract.yields:
-            return begin(None)
-        results = ItemReceiver[Any](
-            contract.name,
-            contract.returns,
+    def _stream(self, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]) -> Stream[T]:
+        """Return the results of a call, which `call(streams=...)` makes."""
+        results = ItemReceiver[T](
+            name,
+            codec.hint,
             clock=self._lifecycle.runtime.clock,
             idle=self._lifecycle.settings.rpc.idle,
             at_caller=True,
+            decode=codec.decode,
         )
+        begin = partial(call, streams=CallerStreams(None, results))
         return Stream(begin, results, self._lifecycle.spawn)
 
     @any_thread
@@ -382,9 +379,9 @@ class Node(Handle):
         if not yields:
             return self.router.call(contract, arguments, timeout=timeout, only=only)
         call = partial(self.router.call, contract, arguments, timeout=lasts, only=only)
-        stream: Stream[bytes] = self._call_with_streams(contract, None, call)
-        return stream
+        return self._stream(endpoint, codec_of(bytes, endpoint), call)
 
+    @in_caller
     async def publish(self, topic: str, message: Any) -> int:
         """Send a message to all subscribers of a topic; return how many there are.
 
@@ -393,14 +390,15 @@ class Node(Handle):
 
         Args:
             topic: Words joined by dots, e.g. `order.placed`.
-            message: Up to 1 MiB, in any form that msgspec can encode.
+            message: Up to 1 MiB, of any supported type.
 
         Raises:
-            TypeError: MessagePack cannot carry the message.
+            TypeError: The message cannot be encoded.
             ValueError: The topic is invalid.
             LimitError: The message is too long.
         """
-        return await self._messages.publish(topic, message)
+        data = UNTYPED.encode(message, f"cannot publish to {topic!r}")
+        return await in_node(self._messages.publish(topic, data))
 
     @overload
     def subscribe(self, *patterns: str, type: type[T], group: str = ...) -> MessageReader[T]: ...
@@ -581,6 +579,11 @@ class Node(Handle):
 
     def __repr__(self) -> str:
         return f"<Node {self.name} {self.address} {self._lifecycle.reason() or 'ready'}>"
+
+
+@in_caller
+async def _decoded(contract: TypedContract, call: Callable[[], Coroutine[Any, Any, bytes]]) -> Any:
+    return contract.decode(await in_node(call()))
 
 
 def current_node() -> Node:

@@ -1,8 +1,8 @@
-"""MessagePack encoding, and decoding with validation.
+"""The codec for protocol messages: canonical MessagePack, and decoding with validation.
 
-All messages and stored values are msgspec Structs in plain MessagePack, which any language can
-read. Decoding untrusted bytes can raise three kinds of exceptions in msgspec. This module converts
-them to `RemoteProtocolError`.
+All messages are msgspec Structs in plain MessagePack, which any language can read. Decoding
+untrusted bytes can raise three kinds of exceptions in msgspec, which this module converts to
+`RemoteProtocolError`. Application values have a codec of their own in `microos.values`.
 """
 
 from __future__ import annotations
@@ -17,86 +17,14 @@ from microos.errors import RemoteProtocolError
 T = TypeVar("T")
 
 
-def to_plain(value: Any) -> Any:
-    """Return a pydantic model as plain data. msgspec calls this for types that it does not know.
+encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order="deterministic").encode
+"""Return the MessagePack encoding of a message; equal messages give equal bytes."""
 
-    Raises:
-        TypeError: It is another object, or a model that would be read back with other values.
-    """
-    if not hasattr(type(value), "__pydantic_validator__"):
-        hint = "; is an `await` missing?" if hasattr(value, "cr_frame") else ""
-        raise TypeError(f"objects of type {type(value).__name__} are not supported{hint}")
-    try:
-        plain = value.model_dump(mode="json", by_alias=True, round_trip=True)
-    except UnicodeDecodeError:  # MessagePack can carry bytes that are no text.
-        plain = value.model_dump(by_alias=True, round_trip=True)
-    _check_model(value, plain)
-    return plain
-
-
-def _check_model(value: Any, plain: Any) -> None:
-    """Refuse a pydantic model that masks, excludes or renames fields when it is written."""
-    advice = "declare it so that it can be read again, or write a dataclass"
-    kind = type(value)
-    try:
-        read = from_plain(kind, plain)
-    except ValueError as error:
-        raise TypeError(f"{error}: pydantic cannot read what it writes; {advice}") from None
-    for name in kind.model_fields:
-        before, after = getattr(value, name), getattr(read, name)
-        if before != after and before == before:  # NaN differs from itself.
-            raise TypeError(
-                f"{kind.__name__}.{name} would change: pydantic writes {before!r} so that it is "
-                f"read as {after!r}; {advice}"
-            )
-
-
-def from_plain(of: Any, value: Any) -> Any:
-    """Return plain data as a pydantic model. msgspec calls this for types that it does not know.
-
-    Raises:
-        ValueError: The data does not fit the model.
-        TypeError: `of` is another type.
-    """
-    if not hasattr(of, "__pydantic_validator__"):
-        raise TypeError(f"values of type {type_name(of)} are not supported")
-    try:
-        return of.model_validate(value, from_attributes=True)
-    except ValueError as error:
-        faults: list[dict[str, Any]] = getattr(error, "errors", list)()
-        if not faults:
-            raise
-        # The text of pydantic has several lines for each fault.
-        places = (f"{'.'.join(map(str, fault['loc'])) or '$'}: {fault['msg']}" for fault in faults)
-        raise ValueError(f"{type_name(of)}: {'; '.join(places)}") from None
-
-
-_encoder = msgspec.msgpack.Encoder(order="deterministic", enc_hook=to_plain)
-encode: Callable[[Any], bytes] = _encoder.encode
-"""Return the MessagePack encoding of a value; equal values give equal bytes."""
-
-_unordered = msgspec.msgpack.Encoder(enc_hook=to_plain)
-
-VALUES = "use dataclasses, TypedDicts, msgspec Structs, pydantic models and built-in types"
-"""Advice for values and types that cannot be encoded."""
+encode_in_order: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
+"""Like `encode`, but keep the order of dicts, for messages that contain application data."""
 
 ENCODE_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
-"""The exceptions that encoding a user's value may raise."""
-
-
-def encode_value(value: Any) -> bytes:
-    """Return the MessagePack encoding of a user's value; equal values give equal bytes.
-
-    Maps with keys that are not text, and sets next to them, are encoded in iteration order.
-
-    Raises:
-        TypeError, ValueError, OverflowError, RecursionError: MessagePack cannot represent the
-            value.
-    """
-    try:
-        return encode(value)
-    except TypeError:
-        return _unordered.encode(value)
+"""The exceptions that encoding an arbitrary object may raise."""
 
 
 def type_name(of: Any) -> str:
@@ -104,23 +32,8 @@ def type_name(of: Any) -> str:
     return of.__name__ if isinstance(of, type) else str(of)
 
 
-def wrong_type(where: str, of: Any, value: object, error: Exception) -> TypeError:
-    """Return the error for a value that cannot be written because it is not of type `of`."""
-    found = type(value).__name__
-    if found == type_name(of):
-        return TypeError(f"{where}: invalid {found}: {error}")
-    if value is None:
-        found = "None (if it comes from a function given to `update`, that must return a value)"
-    return TypeError(f"{where}: expected {type_name(of)}, found {found}: {error}")
-
-
 DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """The exceptions that decoding arbitrary bytes may raise."""
-
-
-def decoder_of(of: Any) -> msgspec.msgpack.Decoder[Any]:
-    """Return a decoder for values of a type that the user has chosen."""
-    return msgspec.msgpack.Decoder(of, dec_hook=from_plain)
 
 
 class Decoder(Generic[T]):
@@ -138,7 +51,7 @@ class Decoder(Generic[T]):
             RemoteProtocolError: The bytes are not a value of this type.
         """
         if self._decoder is None:
-            self._decoder = decoder_of(self._type)
+            self._decoder = msgspec.msgpack.Decoder(self._type)
         try:
             return self._decoder.decode(data)
         except DECODE_ERRORS as error:

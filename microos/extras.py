@@ -16,7 +16,7 @@ REQUIREMENTS = {
     "opensearch": ["opensearch-py>=2.8"],
     "otel": ["opentelemetry-sdk>=1.27", "opentelemetry-exporter-otlp-proto-http>=1.27"],
     "postgresql": ["psycopg[binary]>=3.2"],
-    "pydantic": ["pydantic>=2"],
+    "pydantic": ["pydantic>=2.11"],
     "redis": ["redis>=5.3"],
     "yaml": ["pyyaml>=6"],
 }

@@ -4,18 +4,27 @@ A node runs in one thread. Its *handles* (`Node`, `Config`, `Bucket`, `Lease`, â
 thread. A program in another thread uses proxies of them (`portal/proxy.py`), which run each method
 in the node's thread. Methods marked with `any_thread` run in the caller's thread instead.
 
-A parameter named `change` is a function of the program, so it runs in the program's thread.
+Encoding and validation run application code, which must never block the node. A coroutine marked
+with `in_caller` therefore runs in the caller's thread, and hands only its I/O to the node:
+
+    @in_caller
+    async def get(self, key):
+        data = await in_node(self._read(key))
+        return self._codec.decode(data)
+
+For a trio application, which shares its thread with the node, these markers have no effect.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import ContextVar
-from typing import Any, Generic, TypeVar
+from types import coroutine
+from typing import Any, TypeVar
 
 F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R")
-T = TypeVar("T")
 
 MARK = "__any_thread__"
 
@@ -67,28 +76,64 @@ def is_for_any_thread(method: Callable[..., Any]) -> bool:
     return hasattr(method, MARK)
 
 
-class ProgramFunction(Generic[T]):
-    """A function that a program in another thread has passed to a method.
+Executor = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Runs a function in the application's thread on behalf of a task of the node."""
 
-    Args:
-        run: Runs a function of that program in one of its threads; called in the node's thread.
-    """
+_in_caller: set[int] = set()
+"""The ids of the marked code objects, because a coroutine does not refer to its function."""
 
-    def __init__(
-        self, function: Callable[[T], T], run: Callable[[Callable[[], Any]], Awaitable[Any]]
-    ) -> None:
-        self._function = function
-        self.run = run
 
-    def __call__(self, value: T) -> T:
-        return self._function(value)
+class _Caller(threading.local):
+    bridge: Any = None
+    """The bridge of the proxy whose method is executing in this thread right now."""
+
+
+_caller = _Caller()
+
+
+def in_caller(function: F) -> F:
+    """Mark a coroutine function that runs in the caller's thread. It may only await `in_node`."""
+    _in_caller.add(id(function.__code__))
+    return function
+
+
+def runs_in_caller(call: Coroutine[Any, Any, Any]) -> bool:
+    """Return whether a coroutine belongs to a function marked with `in_caller`."""
+    return id(getattr(call, "cr_code", None)) in _in_caller
+
+
+def through(bridge: Any, function: Callable[..., R], /, *arguments: Any, **options: Any) -> R:
+    """Call a function in this thread, and let it reach the node through a bridge."""
+    previous, _caller.bridge = _caller.bridge, bridge
+    try:
+        return function(*arguments, **options)
+    finally:
+        _caller.bridge = previous
+
+
+def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
+    """Run a coroutine in the node's thread, from a coroutine marked with `in_caller`."""
+    return call if _caller.bridge is None else _hand_to_bridge(call)
+
+
+@coroutine
+def _hand_to_bridge(call: Coroutine[Any, Any, R]) -> Generator[Any, R, R]:
+    return (yield call)
+
+
+def in_node_now(function: Callable[[], object]) -> None:
+    """Run a short function in the node's thread, and block until it has returned."""
+    if _caller.bridge is None:
+        function()
+    else:
+        _caller.bridge.run_now(function)
 
 
 async def run_here(function: Callable[[], R]) -> R:
-    """Run a function in the thread of the node."""
+    """The executor of an application that shares its thread with the node."""
     return function()
 
 
-def runner_of(function: Callable[..., Any]) -> Callable[[Callable[[], Any]], Awaitable[Any]]:
-    """Return what runs a function of the program in the right thread."""
-    return function.run if isinstance(function, ProgramFunction) else run_here
+def caller_executor() -> Executor:
+    """Return the executor for the callbacks of the application that has called this method."""
+    return run_here if _caller.bridge is None else _caller.bridge.run_function

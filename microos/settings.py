@@ -256,9 +256,10 @@ class ConfigSettings(Section, frozen=True, kw_only=True):
     """Time between two requests to `url` [s]."""
 
     values: _Assignments = None
-    """Values that win over the cluster's, such as `orders.limits.per_minute=100`. They are JSON, or
-    else texts. Best set with variables such as MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE. They are
-    not printed with the settings, but `microos config get` prints them."""
+    """Values that win over the cluster's, such as `orders.limits.per_minute=100`. The type given to
+    `config.value` decides how each is parsed; without one, it is JSON or else a string. Best set
+    with variables such as MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE. They are not printed with the
+    settings, but `microos config get` prints them."""
 
 
 class SyncSettings(Section, frozen=True, kw_only=True):

@@ -15,7 +15,7 @@ import pytest
 
 import microos
 from microos import wire
-from microos.codec import BatchDecoder, Decoder, encode_value
+from microos.codec import BatchDecoder, Decoder, encode_in_order
 from microos.errors import RemoteProtocolError
 from microos.sim.nonsense import Nonsense, changed
 from microos.types import BootId
@@ -51,7 +51,7 @@ def test_changed_messages_raise_only_protocol_errors(seed: int) -> None:
     rng = random.Random(seed)
     nonsense = Nonsense(rng)
     for decode, kind in decoders():
-        data = encode_value(nonsense.of(kind))
+        data = encode_in_order(nonsense.of(kind))
         for _ in range(5):
             try:
                 value = decode(data)
@@ -59,7 +59,7 @@ def test_changed_messages_raise_only_protocol_errors(seed: int) -> None:
                 pass
             else:
                 # A node can also send each message that it accepts.
-                decode(encode_value(value[0] if isinstance(decode, BatchDecoder) else value))
+                decode(encode_in_order(value[0] if isinstance(decode, BatchDecoder) else value))
             data = changed(rng, data)
 
 

@@ -40,6 +40,7 @@ NODE_MODULES = (
 
 
 OPTIONAL = (
+    "microos.values._pydantic",
     *("microos.cli.", "microos.http.", "microos.metrics.otlp", "microos.pytest_plugin"),
     *("microos.trace.otel", "microos.db.postgresql", "microos.db.mysql"),
     *("microos.db.cassandra", "microos.db.opensearch"),

@@ -50,7 +50,16 @@ BANNED = {
     *("asyncio", "logging", "os", "random", "secrets", "socket"),
     *("ssl", "subprocess", "threading", "time", "trio"),
 }
-CORES_USE = {"codec", "deadlines", "errors", "hashing", "hlc", "limits", "settings", "types"}
+CORES_USE = {
+    "codec",
+    "deadlines",
+    "errors",
+    "hashing",
+    "hlc",
+    "limits",
+    "settings",
+    "types",
+}
 
 # The required distributions. All others are optional.
 REQUIRED = {"cryptography", "msgspec", "sortedcontainers", "trio", "xxhash"}

@@ -17,23 +17,14 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
 from math import inf
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar
 
 import msgspec
 import trio
 
 from microos import limits
 from microos.access import actor
-from microos.codec import (
-    ENCODE_ERRORS,
-    VALUES,
-    Decoder,
-    encode,
-    from_plain,
-    to_plain,
-    type_name,
-    wrong_type,
-)
+from microos.codec import Decoder, encode, encode_in_order, type_name
 from microos.config.layers import (
     ConfigSource,
     Reader,
@@ -41,7 +32,7 @@ from microos.config.layers import (
     documents_of,
     merge,
     nested,
-    parse_assignment,
+    with_changes,
 )
 from microos.config.machine import ConfigMachine
 from microos.config.messages import Changed, Delete, Patch, Put, Written, decode_answer
@@ -56,9 +47,18 @@ from microos.config.secrets import (
     seal,
     sealed_again,
 )
-from microos.config.typed import converted
+from microos.config.typed import converted, parse_assignments
 from microos.errors import LimitError, RejectedError, by_name, require_seconds, require_text
-from microos.handle import Handle, any_thread, runner_of
+from microos.handle import (
+    Executor,
+    Handle,
+    any_thread,
+    caller_executor,
+    in_caller,
+    in_node,
+    in_node_now,
+    run_here,
+)
 from microos.hlc import HybridClock, seconds
 from microos.node.broadcast import call_all
 from microos.node.calls import Incoming
@@ -70,6 +70,8 @@ from microos.raft.composite import Restored
 from microos.raft.machine import Refused
 from microos.settings import ConfigSettings
 from microos.types import Version
+from microos.values import UNTYPED, Codec, InvalidValueError, codec_of
+from microos.values.tags import MARKER
 
 T = TypeVar("T")
 
@@ -159,9 +161,13 @@ class Config(Handle):
         name: The node's name. It is the author of changes.
         services: The services of this process. A document `orders@billing` changes `orders` on
             nodes with the service or the name `billing`.
+        executor: Runs validators when another node asks whether a value is acceptable.
     """
 
-    def __init__(self, kernel: Kernel, name: str, services: Sequence[str] = ()) -> None:
+    def __init__(
+        self, kernel: Kernel, name: str, services: Sequence[str] = (), executor: Executor = run_here
+    ) -> None:
+        self._executor = executor
         self._kernel = kernel
         self._name = name
         self._suffixes = ("", *dict.fromkeys(f"@{scope}" for scope in (*services, name)))
@@ -195,10 +201,15 @@ class Config(Handle):
         if settings.files or settings.url:
             self._add_readers(settings)
         if settings.values:
-            environment = Source("environment")
-            values = map(parse_assignment, settings.values)
-            environment.replace(documents_of(nested(values)), self._clock.now())
-            self._above.append(environment)
+            self._above.append(self._environment())
+
+    def _environment(self, path: str = "", codec: Codec[Any] = UNTYPED) -> Source:
+        """Return the environment's layer, with the values at `path` parsed by their type."""
+        assignments = self._kernel.settings.config.values or ()
+        values = parse_assignments(assignments, path.split("."), codec.shape)
+        source = Source("environment")
+        source.replace(documents_of(nested(values)), self._clock.now())
+        return source
 
     # Reads.
 
@@ -223,15 +234,27 @@ class Config(Handle):
         """
         return self._item(path, namespace, self._documents_of(path, namespace), secrets)
 
-    def _documents_of(self, path: str, namespace: str) -> list[bytes]:
-        """Return the document in each layer that has it, lowest first."""
+    def _documents_of(
+        self, path: str, namespace: str, environment: Source | None = None
+    ) -> list[bytes]:
+        """Return the document in each layer that has it, lowest first.
+
+        Args:
+            environment: Replaces the layer of the environment.
+        """
         name = _parse(path)[0]
         if self._access.guards_data:
             self._require("config.read", namespace, name)
         documents = self._in_cluster(namespace, name)
         if namespace == DEFAULT and (self._below or self._above):
-            return [*_in(self._below, name), *documents, *_in(self._above, name)]
+            return [*_in(self._below, name), *documents, *self._in_above(name, environment)]
         return documents
+
+    def _in_above(self, name: str, environment: Source | None) -> list[bytes]:
+        sources = (
+            environment if environment and s.layer == "environment" else s for s in self._above
+        )
+        return _in(sources, name)
 
     def _in_cluster(self, namespace: str, name: str) -> list[bytes]:
         """Return the cluster's document, and those that change it on this node."""
@@ -257,14 +280,19 @@ class Config(Handle):
 
     def _value_at(self, path: str, documents: list[bytes], secrets: Secrets) -> Any:
         """Return the value at a path in these documents, lowest first."""
+        plain = self._plain_at(path, documents, secrets)
+        if not any(MARKER in document or may_contain_secrets(document) for document in documents):
+            return plain
+        return UNTYPED.convert(plain, "document")
+
+    def _plain_at(self, path: str, documents: list[bytes], secrets: Secrets) -> Any:
+        """Like `_value_at`, but return the data as it is stored, with its tags."""
         if not documents:
             return None
         value, has_secrets = None, False
         for document in documents:
             has_secrets = has_secrets or may_contain_secrets(document)
-            decoded = msgspec.msgpack.decode(document)
-            # A document that is in one layer only may contain nulls.
-            value = decoded if len(documents) == 1 else merge(value, decoded)
+            value = merge(value, msgspec.msgpack.decode(document))
         fields = path.split(".")[1:]
         if has_secrets:
             return resolve(value, fields, opener(secrets, self._kernel.keyring, path))
@@ -320,13 +348,24 @@ class Config(Handle):
             path, namespace, lambda: self.read(path, namespace=namespace, secrets=secrets)
         )
 
-    def _watch(self, path: str, namespace: str, current: Callable[[], T]) -> Watch[T]:
-        return self._watches.watch(f"{namespace}/{_parse(path)[0]}", current)
+    def _watch(
+        self,
+        path: str,
+        namespace: str,
+        current: Callable[[], Any],
+        convert: Callable[[Any], T] | None = None,
+    ) -> Watch[T]:
+        return self._watches.watch(f"{namespace}/{_parse(path)[0]}", current, convert)
 
     @any_thread
     def value(self, path: str, of: type[T], *, namespace: str = DEFAULT) -> Value[T]:
-        """Return a typed handle to `path`. No I/O."""
+        """Return a typed handle to `path`. No I/O.
+
+        Raises:
+            TypeError: The type is not supported.
+        """
         _parse(path)
+        codec_of(of, f"config {path!r}")
         try:
             return self._values(path, of, namespace)
         except TypeError:  # Annotations of a type may have no hash.
@@ -338,6 +377,7 @@ class Config(Handle):
             self._declared.append(value)
         return value
 
+    @in_caller
     async def check(
         self, name: str, value: Any, *, timeout: float = CHECK_TIMEOUT
     ) -> tuple[ConfigFault, ...]:
@@ -354,7 +394,9 @@ class Config(Handle):
             TypeError: It cannot be encoded.
         """
         require_seconds("timeout", timeout)
-        data = _encoded(name, value)
+        return await in_node(self._check(name, _encoded(name, value), timeout))
+
+    async def _check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigFault, ...]:
         self._protect_secrets(name, data, DEFAULT, is_secret=False)
         answers, _ = await call_all(
             self._kernel, FAULTS, encode((name, data)), tuple[ConfigFault, ...], timeout
@@ -373,16 +415,18 @@ class Config(Handle):
                 documents.append(document)
             elif item := self._machine.get(DEFAULT, base + suffix):
                 documents.append(item.document)
-        documents += _in(self._above, base)
         found = []
         for declared in tuple(self._declared):
             if declared._path.partition(".")[0] == base:
-                fault = declared._fault_of(self._value_at(declared._path, documents, "open"))
+                above = self._in_above(base, declared._environment)
+                plain = self._plain_at(declared._path, documents + above, "open")
+                fault = await self._executor(partial(declared._fault_of, plain))
                 found += [fault] if fault else []
         return encode(found)
 
     # Changes of the cluster's documents.
 
+    @in_caller
     async def set(
         self,
         path: str,
@@ -398,8 +442,7 @@ class Config(Handle):
 
         Args:
             path: Name of a document, or of a field in it: names joined by dots.
-            value: Anything that MessagePack can encode. Dataclasses and Structs become maps. The
-                keys of maps become text.
+            value: A value of any supported type. Dataclasses and models become maps.
             if_version: Change the document only if it has this version. 0 means that it does not
                 exist.
             reason: Appears in the history.
@@ -416,8 +459,20 @@ class Config(Handle):
             OverloadedError: Earlier commands left no room until the deadline.
             TypeError: The value cannot be encoded, or an argument has the wrong type.
         """
-        name, *fields = _parse(path)
         data = _encoded(path, value)
+        return await in_node(self._set(path, data, if_version, reason, secret, namespace, timeout))
+
+    async def _set(
+        self,
+        path: str,
+        data: bytes,
+        if_version: int | None,
+        reason: str,
+        secret: bool,
+        namespace: str,
+        timeout: float,
+    ) -> int:
+        name, *fields = _parse(path)
         self._protect_secrets(path, data, namespace, is_secret=secret)
         if secret:
             keyring = self._kernel.keyring
@@ -450,7 +505,7 @@ class Config(Handle):
             return
 
         def stored(path: str) -> Any:
-            return self._value_at(path, [item.document], "sealed")
+            return self._plain_at(path, [item.document], "sealed")
 
         is_part = bool(fields) and is_sealed(stored(path.rpartition(".")[0]))
         if is_part or not (is_secret or keeps_secrets(stored(path), msgspec.msgpack.decode(data))):
@@ -488,7 +543,7 @@ class Config(Handle):
             new = sealed_again(old, keyring, entropy)
             if new != old:
                 about = item.version, self._author(), self._stamp(), "seal with the new secret"
-                command = Put(namespace, name, encode(new), *about)
+                command = Put(namespace, name, encode_in_order(new), *about)
                 # A document that has changed meanwhile is refused, and sealed with the new secret.
                 await self._kernel.submit(self._machine.number, encode(command), timeout=TIMEOUT)
 
@@ -577,8 +632,10 @@ class Config(Handle):
         about = if_version, self._author(), self._stamp(), reason
         document = item.document
         if fields and document:
-            value = self._value_at(path, [document], "sealed")
-            document = b"" if value is None else encode(value)
+            value = self._plain_at(path, [document], "sealed")
+            parent = self._plain_at(path.rpartition(".")[0], [document], "sealed")
+            exists = value is not None or (isinstance(parent, dict) and fields[-1] in parent)
+            document = encode_in_order(value) if exists else b""
         if document:
             self._protect_secrets(path, document, namespace, is_secret=False)
         command: Put | Patch | Delete
@@ -635,17 +692,20 @@ class Config(Handle):
 
     # Layers outside the cluster.
 
+    @any_thread
     def override(self, path: str, value: Any) -> None:
         """Use another value at `path` in this process alone, until `clear_override(path)`. No I/O.
 
-        It wins over the cluster's value and over all other sources. None removes their value.
+        It wins over the cluster's value and over all other sources.
 
         Raises:
             LimitError: There are too many overrides.
             TypeError: The value cannot be encoded.
         """
         _parse(path)
-        data = _encoded(path, value)
+        in_node_now(partial(self._override, path, _encoded(path, value)))
+
+    def _override(self, path: str, data: bytes) -> None:
         if path not in self._overrides and len(self._overrides) >= limits.CONFIG_OVERRIDES:
             raise LimitError(
                 f"config {path!r} cannot be overridden: there are already "
@@ -795,22 +855,18 @@ class _UpdateTarget:
         # Values of other layers must not be written to the cluster.
         document = config._machine.get(namespace, path.partition(".")[0])
         documents = [] if document is None else [document.document]
-        state = config._item(path, namespace, documents, "sealed")
-        data = encode(state.value)
+        data = encode_in_order(config._plain_at(path, documents, "sealed"))
         if may_contain_secrets(data):
             raise RejectedError(
                 f"config {path!r} contains a secret, which `update` would store in clear; "
                 "use `set` with secret=True"
             )
-        return _Snapshot(data, state.version)
+        return _Snapshot(data, config._machine.version_of(namespace, path.partition(".")[0]))
 
     async def write(self, before: _Snapshot, after: _Snapshot, deadline: float) -> None:
-        await self._config.set(
-            self._path,
-            msgspec.msgpack.decode(after.data),
-            if_version=before.version,
-            namespace=self._namespace,
-            timeout=self._left(deadline),
+        timeout = self._left(deadline)
+        await self._config._set(
+            self._path, after.data, before.version, "", False, self._namespace, timeout
         )
 
     async def release(self) -> None:
@@ -830,6 +886,8 @@ class Value(Handle, Generic[T]):
         self._config = config
         self._path = path
         self._of = of
+        self._codec: Codec[T] = codec_of(of, f"config {path!r}")
+        self._environment = config._environment(path, self._codec)
         self._namespace = namespace
         self._valid = b""
         """The last value that fitted the type, encoded; empty before the first one."""
@@ -847,7 +905,14 @@ class Value(Handle, Generic[T]):
             RejectedError: The value does not fit the type, and this program has not read a valid
                 one before; or none is set, and the type has no defaults.
         """
-        plain = self._config.get(self._path, namespace=self._namespace)
+        return self._valid_value(self._plain())
+
+    def _plain(self) -> Any:
+        documents = self._config._documents_of(self._path, self._namespace, self._environment)
+        return self._config._plain_at(self._path, documents, "open")
+
+    def _valid_value(self, plain: Any) -> T:
+        """Return plain data as the declared type, or else the last valid value."""
         try:
             value = self._typed(plain)
         except RejectedError as error:
@@ -858,7 +923,7 @@ class Value(Handle, Generic[T]):
             if why != before:
                 self._config._kernel.runtime.observe("config", ValueIgnored(self._path, why))
             return self._typed(msgspec.msgpack.decode(self._valid))
-        self._valid, self._fault = encode(plain), ""
+        self._valid, self._fault = encode_in_order(plain), ""
         return value
 
     @property
@@ -866,6 +931,7 @@ class Value(Handle, Generic[T]):
         """Version of the document as this node knows it. No I/O."""
         return self._config.read(self._path, namespace=self._namespace).version
 
+    @in_caller
     async def set(
         self, value: T, *, if_version: int | None = None, timeout: float = TIMEOUT
     ) -> int:
@@ -874,16 +940,18 @@ class Value(Handle, Generic[T]):
         Raises:
             TypeError: The value is not of the declared type.
         """
-        self._encoded(value)
-        return await self._config.set(
-            self._path, value, if_version=if_version, namespace=self._namespace, timeout=timeout
+        path, data = self._path, self._encoded(value)
+        return await in_node(
+            self._config._set(path, data, if_version, "", False, self._namespace, timeout)
         )
 
+    @in_caller
     async def update(self, change: Callable[[T], T], *, timeout: float = TIMEOUT) -> T:
         """Replace the cluster's value by `change(value)` atomically; return the new value.
 
         Updates that wait on one node are written together, as one change of the document. If
-        `change` raises, the value stays the same and the exception is passed on.
+        `change` raises, the value stays the same and the exception is passed on. Only the fields
+        that `change` modifies are written, so those that this type does not declare survive.
 
         Args:
             change: Returns the new value for the current one. May be called several times.
@@ -896,36 +964,41 @@ class Value(Handle, Generic[T]):
             TypeError: `change` returned a value that is not of the declared type.
         """
         require_seconds("timeout", timeout)
+        return await in_node(self._update(change, timeout, caller_executor()))
+
+    async def _update(self, change: Callable[[T], T], timeout: float, run: Executor) -> T:
         # `change` sees the present value, so this cannot wait until the new one is written.
         self._config._require("config.write", self._namespace, self._path.partition(".")[0])
         results: list[T] = []
 
         def apply_change(before: _Snapshot) -> _Snapshot:
-            value = change(self._typed(msgspec.msgpack.decode(before.data)))
-            results.append(value)
-            return _Snapshot(self._encoded(value), before.version)
+            stored = msgspec.msgpack.decode(before.data)
+            value = self._typed(stored)
+            old = msgspec.msgpack.decode(self._encoded(value))
+            results.append(change(value))
+            new = msgspec.msgpack.decode(self._encoded(results[-1]))
+            return _Snapshot(encode_in_order(with_changes(stored, old, new)), before.version)
 
         target = _UpdateTarget(self._config, self._path, self._namespace)
         key = (self._namespace, self._path)
-        run = runner_of(change)
         await self._config._updates.update(key, target, apply_change, timeout, run=run)
         return results[-1]
 
     @any_thread
     def watch(self) -> Watch[T]:
         """Yield the value now and after each change: `async with` it, then `async for`."""
-        return self._config._watch(self._path, self._namespace, lambda: self.current)
+        return self._config._watch(self._path, self._namespace, self._plain, self._valid_value)
 
     def _typed(self, plain: Any) -> T:
         try:
             return self._converted(plain)
-        except msgspec.ValidationError as error:
+        except InvalidValueError as error:
             if plain is not None:
                 raise RejectedError(
                     f"config {self._path!r} is not a valid {type_name(self._of)}: {error}; "
                     "set a value of this type"
                 ) from error
-            with suppress(msgspec.ValidationError):
+            with suppress(InvalidValueError):
                 return self._converted({})
             raise RejectedError(
                 f"config {self._path!r} is not set, and {type_name(self._of)} has no defaults; "
@@ -939,28 +1012,17 @@ class Value(Handle, Generic[T]):
         except RejectedError as error:
             if plain is None:
                 return ConfigFault(self._path, f"is missing, and {type_name(self._of)} needs it")
-            message, _, path = str(error.__cause__).partition(" - at `")
-            return ConfigFault(path.strip("`") or self._path, message)
+            cause = error.__cause__
+            if isinstance(cause, InvalidValueError):
+                return ConfigFault(cause.path, cause.problem)
+            return ConfigFault(self._path, str(error))
         return None
 
     def _encoded(self, value: T) -> bytes:
-        """Return the encoded value after checking that it decodes to the declared type.
-
-        Raises:
-            TypeError: It does not.
-        """
-        data = _encoded(self._path, value)
-        try:
-            # Strict: a number as a text would be stored as a text.
-            msgspec.convert(
-                msgspec.msgpack.decode(data), self._of, str_keys=True, dec_hook=from_plain
-            )
-        except msgspec.ValidationError as error:
-            raise wrong_type(f"config {self._path!r}", self._of, value, error) from error
-        return data
+        return self._codec.encode(value, f"config {self._path!r}", "document")
 
     def _converted(self, plain: Any) -> T:
-        return cast(T, converted(self._path, plain, self._of))
+        return converted(self._path, plain, self._codec)
 
 
 def _resource(namespace: str, name: str) -> str:
@@ -970,19 +1032,7 @@ def _resource(namespace: str, name: str) -> str:
 
 
 def _encoded(path: str, value: Any) -> bytes:
-    """Return a value as MessagePack of plain data; the keys of maps become text.
-
-    Raises:
-        TypeError: The value cannot be encoded.
-    """
-    try:
-        return encode(
-            msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True, enc_hook=to_plain)
-        )
-    except ENCODE_ERRORS as error:
-        raise TypeError(
-            f"config {path!r}: the value cannot be stored ({error}); {VALUES}"
-        ) from error
+    return UNTYPED.encode(value, f"config {path!r}", "document")
 
 
 def _parse(path: str) -> list[str]:

@@ -2,9 +2,9 @@
 
     file  <  url  <  cluster  <  environment  <  override          later wins
 
-Maps are merged field by field. Other values replace the lower one, and null removes it. These are
-the rules of JSON Merge Patch (RFC 7396). Layers contain encoded documents, as the cluster does, so
-no reader can modify them.
+Maps are merged field by field. Every other value replaces the lower one. That includes null, unlike
+in JSON Merge Patch (RFC 7396), where removing a field would bring back its default. Layers contain
+encoded documents, as the cluster does, so no reader can modify them.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from typing import Any, Literal, Protocol
 import msgspec
 
 from microos import limits
-from microos.codec import encode, to_plain
+from microos.codec import encode_in_order
 from microos.config.machine import is_plain
 from microos.config.secrets import is_sealed
+from microos.values.tags import UNSET, is_tag, mark_as_set
 
 Layer = Literal["file", "url", "cluster", "environment", "override"]
 
@@ -81,15 +82,40 @@ class Source:
 
 def merge(lower: Any, upper: Any) -> Any:
     """Return `lower` changed by `upper`. Neither is modified."""
-    if not isinstance(upper, dict) or is_sealed(upper):
+    if not (is_map(lower) and is_map(upper)):
         return upper
-    merged = dict(lower) if isinstance(lower, dict) and not is_sealed(lower) else {}
+    merged = dict(lower)
     for key, value in upper.items():
-        if value is None:
-            merged.pop(key, None)
-        else:
+        if key != UNSET:
             merged[key] = merge(merged.get(key), value)
+            mark_as_set(merged, key)
+    if UNSET in upper:
+        merged[UNSET] = merged.get(UNSET, {}) | upper[UNSET]
     return merged
+
+
+def is_map(plain: Any) -> bool:
+    """Return whether plain data has fields, unlike a sealed or tagged value."""
+    return isinstance(plain, dict) and not is_sealed(plain) and not is_tag(plain)
+
+
+def with_changes(stored: Any, before: Any, after: Any) -> Any:
+    """Return `stored` with only those fields replaced in which `after` differs from `before`.
+
+    `before` is `stored` as a declared type sees it. The fields that this type lacks, fills in or
+    spells differently therefore stay as they are stored.
+    """
+    if not (is_map(before) and is_map(after) and (is_map(stored) or stored is None)):
+        return after
+    if [key for key in before if key in after] != [key for key in after if key in before]:
+        return after  # A dict has been reordered.
+    changed = {k: v for k, v in (stored or {}).items() if k in after or k not in before}
+    for key, value in after.items():
+        is_assigned = key in before.get(UNSET, ()) and key not in after.get(UNSET, ())
+        if key != UNSET and (is_assigned or key not in before or repr(before[key]) != repr(value)):
+            changed[key] = with_changes(changed.get(key), before.get(key), value)
+            mark_as_set(changed, key)
+    return changed
 
 
 def documents_of(found: Any) -> dict[str, bytes]:
@@ -99,7 +125,7 @@ def documents_of(found: Any) -> dict[str, bytes]:
         ValueError: It is not a map of documents.
     """
     try:
-        plain = msgspec.to_builtins(found, builtin_types=(bytes,), str_keys=True, enc_hook=to_plain)
+        plain = msgspec.to_builtins(found, builtin_types=(bytes,), str_keys=True)
         if not isinstance(plain, dict):
             raise ValueError(f"expected a map of documents, found {type(found).__name__}")
         for name, value in plain.items():
@@ -107,7 +133,7 @@ def documents_of(found: Any) -> dict[str, bytes]:
                 raise ValueError(f"document {name!r}: expected a name without dots; nest maps")
             if not is_plain(value):
                 raise ValueError(f"document {name!r} is nested too deep")
-        documents = {name: encode(value) for name, value in plain.items()}
+        documents = {name: encode_in_order(value) for name, value in plain.items()}
     except (TypeError, OverflowError, RecursionError) as error:
         raise ValueError(f"expected plain data, found {error}") from error
     for name, data in documents.items():
@@ -131,12 +157,3 @@ def nested(values: Iterable[tuple[str, Any]]) -> dict[str, Any]:
             parent = parent[field]
         parent[last] = value
     return root
-
-
-def parse_assignment(text: str) -> tuple[str, Any]:
-    """Return path and value of `orders.per_minute=100`. The value is JSON, or else a text."""
-    path, _, value = text.partition("=")
-    try:
-        return path, msgspec.json.decode(value.encode("utf-8", "surrogateescape"))
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return path, value

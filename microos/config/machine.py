@@ -1,10 +1,12 @@
 """State machine 2: the cluster's configuration, as documents by (namespace, name).
 
-Documents are stored as canonical MessagePack (sorted keys, shortest encoding), so their
-checksums are the same on every node. `version` counts the changes of a document. It continues
-after a delete and a new creation, so a compare-and-set never mistakes a new document for an old
-one. `revision` is the position of a change in the log. Patches are applied here and not by the
-client, so nodes can change different fields of one document at the same time.
+Documents are stored as MessagePack in its shortest encoding, with keys in the order written, so
+their checksums are the same on every node.
+
+`version` counts the changes of a document. It continues after a delete and a new creation, so a
+compare-and-set never mistakes a new document for an old one. `revision` is the position of a change
+in the log. Patches are applied here and not by the client, so nodes can change different fields of
+one document at the same time.
 
 Each change adds an audit record. Each record contains a hash of the previous one, so altered or
 missing records are detected. The newest `AUDIT_RECORDS_MAX` records are kept. The versions of
@@ -25,7 +27,7 @@ from typing import Any
 import msgspec
 
 from microos import limits
-from microos.codec import Decoder, encode
+from microos.codec import Decoder, encode, encode_in_order
 from microos.config.messages import (
     AuditRecord,
     Changed,
@@ -42,6 +44,7 @@ from microos.errors import RemoteProtocolError
 from microos.raft.entry import Stamp
 from microos.raft.machine import Outcome, RefusedError
 from microos.types import Revision, SessionId, Version, packed
+from microos.values.tags import is_tag, mark_as_set
 
 NUMBER = 2
 
@@ -395,7 +398,7 @@ def _with(present: Document | None, path: tuple[str, ...], value: Any) -> bytes:
     root = {} if root is None else root
     parent = root
     for depth, field in enumerate(path[1:], 1):
-        if not isinstance(parent, dict):
+        if not isinstance(parent, dict) or is_tag(parent):
             upper = ".".join(path[:depth])
             raise RefusedError(
                 "RejectedError",
@@ -403,11 +406,12 @@ def _with(present: Document | None, path: tuple[str, ...], value: Any) -> bytes:
                 f"config {upper!r} is {_kind(parent)}, so {'.'.join(path)!r} cannot be set; "
                 f"set {upper!r} to a map first",
             )
+        mark_as_set(parent, field)
         if depth == len(path) - 1:
             parent[field] = value
         else:
             parent = _child(parent, field)
-    return _canonical(encode(root))
+    return _canonical(encode_in_order(root))
 
 
 def _child(parent: dict[str, Any], field: str) -> Any:
@@ -428,6 +432,8 @@ def _kind(value: object) -> str:
             return "a text"
         case bytes():
             return "a byte string"
+        case dict():
+            return "a single value"
         case _:
             return "a list"
 
@@ -438,11 +444,11 @@ def _without(document: bytes, path: tuple[str, ...]) -> bytes:
         parent = parent.get(field) if isinstance(parent, dict) else None
     if isinstance(parent, dict):
         parent.pop(path[-1], None)
-    return encode(root)
+    return encode_in_order(root)
 
 
 def _canonical(data: bytes) -> bytes:
-    return encode(_value(data))
+    return encode_in_order(_value(data))
 
 
 def _value(data: bytes) -> Any:

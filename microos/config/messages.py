@@ -81,7 +81,7 @@ class Changed(msgspec.Struct, frozen=True):
     version: Version
     revision: Revision
     document: bytes | None
-    """Canonical MessagePack, or None if it was deleted."""
+    """MessagePack, or None if it was deleted."""
     author: str = ""
 
 
@@ -92,7 +92,7 @@ class Document(msgspec.Struct, frozen=True):
     """One version of a document."""
 
     document: bytes
-    """Canonical MessagePack: equal values have equal bytes. Empty if it was deleted."""
+    """MessagePack, identical on every node. Empty if it was deleted."""
     version: Version
     revision: Revision
     author: str = ""

@@ -1,50 +1,47 @@
-"""Conversion of plain config values to the type that a program has declared.
+"""Conversion of plain config values to the type that an application has declared.
 
-Values from files and variables are often texts. So `"100"` is accepted as a number, `"true"` as a
-boolean, and `"1m30s"`, `"PT1M30S"` or 90 as a `timedelta`.
+Files and environment variables often contain strings where the type has something else. `"100"` is
+therefore accepted as a number, `"true"` as a boolean, and `"1m30s"`, `"PT1M30S"` or 90 as a
+`timedelta`.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
+from enum import Enum
+from types import NoneType
+from typing import Any, TypeVar
 
 import msgspec
 
-from microos.codec import from_plain
+from microos.codec import DECODE_ERRORS
+from microos.values import Codec, InvalidValueError
+from microos.values.shapes import ANY, Field, Shape, members_of, union_of
+
+T = TypeVar("T")
 
 UNITS = {"d": 86_400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
 _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|us|d|h|m|s)")
 _DURATION = re.compile(rf"(?:{_PART.pattern})+")
 
-# msgspec names the place of a text that is not an ISO 8601 duration: `$.limits.pause`. It has no
-# hook for built-in types.
-_NOT_ISO = re.compile(r"Invalid ISO8601 duration(?: - at `\$(.*)`)?")
 
-
-def converted(path: str, plain: Any, of: Any) -> Any:
-    """Return a plain value as a value of type `of`.
+def converted(path: str, plain: Any, codec: Codec[T]) -> T:
+    """Return plain data as a value of the declared type.
 
     Raises:
-        msgspec.ValidationError: It does not fit. The message contains the full path.
+        InvalidValueError: It is not valid. The error's path starts with `path`.
     """
+    plain = _with_durations(plain, codec.shape)
     try:
-        return msgspec.convert(plain, of, str_keys=True, dec_hook=from_plain)
-    except msgspec.ValidationError as error:
-        fault = error
-    while True:
-        try:
-            return msgspec.convert(plain, of, strict=False, str_keys=True, dec_hook=from_plain)
-        except msgspec.ValidationError as error:
-            place = _NOT_ISO.fullmatch(str(error))
-            before = plain
-            if place is not None:
-                steps = re.findall(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]", place[1] or "")
-                plain = _with_seconds(plain, [name or index for name, index in steps])
-            if place is None or plain == before:
-                text = str(fault)
-                where = text.replace("`$", f"`{path}") if "`$" in text else f"{text} - at `{path}`"
-                raise msgspec.ValidationError(where) from None
+        return codec.convert(plain, "document")
+    except InvalidValueError as error:
+        located = InvalidValueError(error.problem, path + error.path[1:])
+    try:
+        return codec.convert(plain, "document", strict=False)
+    except InvalidValueError:
+        raise located from None
 
 
 def seconds_of(text: str) -> float | None:
@@ -54,15 +51,72 @@ def seconds_of(text: str) -> float | None:
     return sum(float(number) * UNITS[unit] for number, unit in _PART.findall(text))
 
 
-def _with_seconds(value: Any, steps: list[str]) -> Any:
-    """Return a copy in which the durations at a place, such as `1m30s`, are seconds."""
-    if not steps:
-        seconds = seconds_of(value) if isinstance(value, str) else None
-        return value if seconds is None else seconds
-    step, *rest = steps
-    if isinstance(value, list):
-        return [_with_seconds(item, rest) for item in value]
-    return {
-        key: _with_seconds(item, rest) if step in (key, "...") else item
-        for key, item in value.items()
-    }
+def _with_durations(plain: Any, shape: Shape) -> Any:
+    """Return a copy in which strings such as `1m30s` are durations where the type expects them."""
+    if isinstance(plain, dict):
+        return {key: _with_durations(item, _inner(shape, key)[1]) for key, item in plain.items()}
+    if isinstance(plain, list):
+        items = union_of(part for member in members_of(shape) for part in member.parts)
+        return [_with_durations(item, items) for item in plain]
+    if isinstance(plain, str) and (seconds := seconds_of(plain)) is not None:
+        classes = {member.cls for member in members_of(shape)}
+        if timedelta in classes and str not in classes and seconds < timedelta.max.total_seconds():
+            return timedelta(seconds=seconds)
+    return plain
+
+
+def _inner(shape: Shape, name: str) -> tuple[str, Shape]:
+    """Return the key and the shape of a field. Its name may be in lowercase, as in a variable."""
+    for member in members_of(shape):
+        if member.kind == "dict":
+            return name, member.parts[1]
+        fields: Iterable[Field] = [member.fields[name]] if name in member.fields else ()
+        for field in fields or member.fields.values():
+            if name in (field.key, field.key.lower(), field.name):
+                return field.key, field.shape
+    return name, ANY
+
+
+def parse_assignments(
+    assignments: Iterable[str], root: Sequence[str] = (), shape: Shape = ANY
+) -> Iterator[tuple[str, Any]]:
+    """Yield the path and the value of assignments such as `orders.per_minute=100`.
+
+    Args:
+        root: The path at which `shape` is declared. Values outside it have no declared type.
+    """
+    for assignment in assignments:
+        path, _, text = assignment.partition("=")
+        names, declared = path.split("."), ANY
+        if names[: len(root)] == list(root):
+            declared = shape
+            for index in range(len(root), len(names)):
+                names[index], declared = _inner(declared, names[index])
+        yield ".".join(names), _parsed(text, declared)
+
+
+def _parsed(text: str, shape: Shape) -> Any:
+    """Return a string from the environment as JSON, unless its type is written as a string."""
+    try:
+        value = msgspec.json.decode(text.encode("utf-8", "surrogateescape"))
+    except DECODE_ERRORS:
+        return text
+    members = members_of(shape)
+    takes_text = [_takes_text(member) for member in members]
+    if value is None:
+        return None if shape.is_nullable or not all(takes_text) else text
+    if all(takes_text):
+        return text
+    # Without a type that settles it, "1.10" and "1234e56" must not turn into other numbers.
+    is_open = any(takes_text) or any(member.kind == "any" for member in members)
+    is_respelled = isinstance(value, int | float) and msgspec.json.encode(value) != text.encode()
+    is_too_large = isinstance(value, int) and not -(1 << 63) <= value < 1 << 64
+    return text if is_too_large or (is_open and is_respelled) else value
+
+
+def _takes_text(shape: Shape) -> bool:
+    if shape.kind not in ("scalar", "custom"):
+        return False
+    if issubclass(shape.cls, Enum):
+        return all(isinstance(member.value, str) for member in shape.cls)
+    return not issubclass(shape.cls, int | float | timedelta | NoneType)

@@ -26,7 +26,7 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from microos import limits, wire
-from microos.codec import encode
+from microos.codec import encode_in_order
 from microos.control.messages import (
     CHANGING,
     SILENCE,
@@ -173,7 +173,7 @@ class Client:
 
     def _send_message(self, message: Request | Cancel) -> None:
         try:
-            body = encode(message)
+            body = encode_in_order(message)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             raise RejectedError(
                 f"the request cannot be encoded as MessagePack ({error}); "

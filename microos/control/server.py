@@ -20,7 +20,7 @@ import trio
 from microos import limits, wire
 from microos.access import ADMIN, LEARNING, Access, Actor, Identity, actor, user
 from microos.clock import Clock
-from microos.codec import encode
+from microos.codec import encode_in_order
 from microos.control.messages import (
     BEAT,
     SCOPES,
@@ -413,7 +413,7 @@ def _encoded(message: Answer | Failure | Item | End | Beat) -> bytes:
     """
     bound = limits.CONTROL_FRAME_MAX
     if not isinstance(message, Answer):
-        body = encode(message)
+        body = encode_in_order(message)
         if isinstance(message, Item) and len(body) > bound:
             raise LimitError(
                 f"an item has {len(body)} bytes, and the command line takes at most {bound}; "
@@ -421,13 +421,13 @@ def _encoded(message: Answer | Failure | Item | End | Beat) -> bytes:
             )
         return body
     try:
-        body = encode(message)
+        body = encode_in_order(message)
         if len(body) <= bound:
             return body
         why = f"the answer has {len(body)} bytes, and at most {bound} are allowed; ask for less"
     except (TypeError, RecursionError) as error:
         why = f"the answer cannot be encoded as MessagePack ({error})"
-    return encode(Failure(message.id, "LimitError", "size", why))
+    return encode_in_order(Failure(message.id, "LimitError", "size", why))
 
 
 def _failure(request: Request, error: MicroosError) -> Failure:

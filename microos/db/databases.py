@@ -17,7 +17,7 @@ from typing import Any, TypeVar, overload
 import msgspec
 
 from microos.access import actor, user
-from microos.codec import Decoder
+from microos.codec import Decoder, encode
 from microos.config.config import Config
 from microos.db.backend import Kind
 from microos.db.table import Table
@@ -35,7 +35,6 @@ from microos.handle import Handle, any_thread
 from microos.node.kernel import Kernel
 from microos.router.router import Router
 from microos.service.service import Service
-from microos.service.types import packed
 
 T = TypeVar("T")
 
@@ -60,7 +59,7 @@ class _Endpoint(msgspec.Struct, frozen=True):
     flags: int = 0
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
-        return packed(arguments, self.name)
+        return encode(arguments)
 
 
 class ServedBy(msgspec.Struct, frozen=True):
@@ -112,7 +111,7 @@ class Databases(Handle):
 
         Args:
             name: Letters, digits and underscores, at most 60. It is also the name in the database.
-            type: Of the records, in any form that msgspec supports, or a pydantic model. Default:
+            type: Of the records, such as a dataclass or a pydantic model. Default:
                 any. The table must exist then.
             database: The name under which nodes serve it (`serve`).
         """

@@ -7,16 +7,18 @@ The serving node checks all values, because databases compare values of differen
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from math import copysign, isinf
 from typing import Annotated, Any
 
 import msgspec
 
 from microos import limits
-from microos.codec import DECODE_ERRORS
 from microos.db.backend import Condition, Fields, Kind, Value
 from microos.errors import LimitError, RejectedError
+from microos.values import Codec, InvalidValueError
 
 TYPES: Mapping[Kind, Any] = {
     "text": str,
@@ -41,9 +43,7 @@ class TableFields:
         members = [
             (attribute, TYPES[kinds[name]] | None, None) for attribute, name in attributes.items()
         ]
-        self._decoder = msgspec.json.Decoder(
-            msgspec.defstruct("Fields", members, rename=attributes)
-        )
+        self._codec = Codec[Any](msgspec.defstruct("Fields", members, rename=attributes))
 
     def kind(self, field: str) -> Kind:
         """Return the kind of a field.
@@ -71,14 +71,14 @@ class TableFields:
         if not self.kinds:
             return {}
         try:
-            found = msgspec.structs.astuple(self._decoder.decode(data))
-        except DECODE_ERRORS as error:
+            found = msgspec.structs.astuple(self._codec.decode(data.encode(), "json"))
+        except InvalidValueError as error:
             raise RejectedError(
                 f"{self._where}: the record does not fit the fields of the table: {error}"
             ) from error
         values: dict[str, Value] = {}
         for field, value in zip(self.kinds, found, strict=True):
-            if value is not None:
+            if value is not None and value == value:  # No condition can match NaN.
                 value = self._indexed(field, value)
                 values[field] = value[: limits.DB_TEXT] if isinstance(value, str) else value
         return values
@@ -119,7 +119,7 @@ class TableFields:
                     found.append(Condition(field, "lt", end))
             else:
                 raise RejectedError(
-                    f"{self._where}: {name}={value!r} is no condition; use {field}, or {field}__ "
+                    f"{self._where}: {name} is not a valid condition; use {field}, or {field}__ "
                     f"with {', '.join(COMPARISONS)}, in with a list, or prefix for texts"
                 )
         return tuple(found)
@@ -129,11 +129,11 @@ class TableFields:
         kind = self.kinds[field]
         try:
             found = self._indexed(field, msgspec.convert(value, TYPES[kind]))
-        except msgspec.ValidationError as error:
+        except msgspec.ValidationError:
             raise RejectedError(
                 f"{self._where}: the field {field!r} has values of kind {kind}, and the search has "
-                f"{value!r}"
-            ) from error
+                f"a {type(value).__name__}"
+            ) from None
         if isinstance(found, str) and len(found) >= limits.DB_TEXT:
             raise LimitError(
                 f"{self._where}: only the first {limits.DB_TEXT} characters of {field!r} are "
@@ -150,9 +150,11 @@ class TableFields:
                 return value.astimezone(UTC)
             except OverflowError as error:
                 raise RejectedError(
-                    f"{self._where}: the field {field!r} has the time {value}, which is outside "
+                    f"{self._where}: the field {field!r} has a time outside "
                     "the years 1 to 9999 in UTC; use None for unknown times"
                 ) from error
+        if isinstance(value, float) and isinf(value):  # MySQL and OpenSearch lack infinity.
+            return copysign(sys.float_info.max, value)
         if isinstance(value, str) and "\0" in value:
             raise RejectedError(
                 f"{self._where}: the field {field!r} has a text with a zero character, which "

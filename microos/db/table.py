@@ -11,29 +11,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
+from datetime import date, datetime
+from enum import Enum
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
+from uuid import UUID
 
 import msgspec
 
 from microos import limits
-from microos.codec import (
-    DECODE_ERRORS,
-    ENCODE_ERRORS,
-    Decoder,
-    from_plain,
-    to_plain,
-    type_name,
-    wrong_type,
-)
+from microos.codec import Decoder, type_name
 from microos.db.backend import NEVER, Kind, Row
 from microos.db.messages import NAME, Found, Mode, Schema, Search
 from microos.errors import LimitError, RejectedError, require_seconds, require_text
 from microos.event.events import Events
 from microos.event.record import Record as EventRecord
 from microos.event.topic import check_own_topic
-from microos.handle import Handle, any_thread
+from microos.handle import Handle, any_thread, in_caller, in_node
 from microos.kv.iterators import Scan
+from microos.values import UNTYPED, Codec, InvalidValueError, codec_of
+from microos.values.shapes import Shape, members_of
 
 T = TypeVar("T")
 
@@ -44,8 +41,6 @@ _row: Decoder[Row | None] = Decoder(Row | None)
 _integer: Decoder[int] = Decoder(int)
 _nothing: Decoder[None] = Decoder(None)
 _found: Decoder[Found] = Decoder(Found)
-
-_encode = msgspec.json.Encoder(enc_hook=to_plain).encode
 
 
 class Record(msgspec.Struct, Generic[T], frozen=True):
@@ -84,12 +79,12 @@ class Table(Handle, Generic[T]):
         self.name = name
         self._call = call
         self._events = events
-        self._type = type
-        self._decode = msgspec.json.Decoder(type, dec_hook=from_plain).decode
-        self._schema = Schema(name, None if type is Any else fields_of(type))
+        self._codec: Codec[T] = codec_of(type, f"table {name!r}")
+        self._schema = Schema(name, None if type is Any else fields_of(self._codec))
 
     # Reading.
 
+    @in_caller
     async def read(self, id: str, *, timeout: float | None = None) -> Record[T] | None:
         """Return a record, or None if there is none.
 
@@ -102,9 +97,10 @@ class Table(Handle, Generic[T]):
             UnavailableError: The database does not answer.
             RejectedError: The stored record is not of this table's type.
         """
-        row = await self._call("read", _row, (self._schema, _checked(id)), timeout)
+        row = await in_node(self._call("read", _row, (self._schema, _checked(id)), timeout))
         return None if row is None else self._record(row)
 
+    @in_caller
     async def search(
         self,
         *,
@@ -142,8 +138,8 @@ class Table(Handle, Generic[T]):
             RejectedError: A field is not indexed, or a value does not fit it.
             NoMemberError, UnavailableError: As `read`.
         """
-        search = Search(where, order_by, reverse, after, limit)
-        found = await self._call("search", _found, (self._schema, search), timeout)
+        search = Search(self._conditions(where), order_by, reverse, after, limit)
+        found = await in_node(self._call("search", _found, (self._schema, search), timeout))
         page, unreadable = Page[T](), dict[str, RejectedError]()
         for row in found.rows:
             try:
@@ -166,33 +162,25 @@ class Table(Handle, Generic[T]):
 
         If some are not of the table's type, it raises a `RejectedError` after the others.
         """
-        failure: RejectedError | None = None
+        conditions = self._conditions(where)
 
-        async def read_page(after: bytes) -> tuple[list[tuple[str, T]], bytes, bool]:
-            nonlocal failure
-            if failure is not None and not after:
-                raise failure
-            page = await self.search(
-                order_by=order_by,
-                reverse=reverse,
-                limit=limits.DB_PAGE_MAX,
-                after=after.decode(),
-                timeout=timeout,
-                **where,
-            )
-            failure = failure or next(iter(page.unreadable.values()), None)
-            is_last = not page.next and failure is None
-            return [(each.id, each.value) for each in page], page.next.encode(), is_last
+        async def read_page(after: bytes) -> tuple[list[tuple[str, Row]], bytes, bool]:
+            search = Search(conditions, order_by, reverse, after.decode(), limits.DB_PAGE_MAX)
+            found = await self._call("search", _found, (self._schema, search), timeout)
+            return [(row.id, row) for row in found.rows], found.next.encode(), not found.next
 
-        return Scan(read_page, b"")
+        return Scan(read_page, b"", lambda _, row: self._record(row).value, defers_errors=True)
 
+    @in_caller
     async def count(self, *, timeout: float | None = None, **where: Any) -> int:
         """Return the number of records that fulfil the conditions of a `search`."""
-        count: int = await self._call("count", _integer, (self._schema, where), timeout)
+        arguments = (self._schema, self._conditions(where))
+        count: int = await in_node(self._call("count", _integer, arguments, timeout))
         return count
 
     # Writing.
 
+    @in_caller
     async def create(
         self,
         id: str,
@@ -221,6 +209,7 @@ class Table(Handle, Generic[T]):
         """
         return await self._write("create", id, value, None, ttl, publish, timeout)
 
+    @in_caller
     async def update(
         self,
         id: str,
@@ -238,6 +227,7 @@ class Table(Handle, Generic[T]):
         """
         return await self._write("update", id, value, if_version, ttl, publish, timeout)
 
+    @in_caller
     async def put(
         self,
         id: str,
@@ -291,7 +281,7 @@ class Table(Handle, Generic[T]):
         data = self._encoded(id, value)
         events = [self._event(topic, each, id) for topic, each in (publish or {}).items()]
         arguments = (self._schema, _checked(id), data, mode, if_version, ttl, events)
-        version: int = await self._call("write", _integer, arguments, timeout)
+        version: int = await in_node(self._call("write", _integer, arguments, timeout))
         return version
 
     def _event(self, topic: str, value: Any, id: str) -> EventRecord:
@@ -301,14 +291,13 @@ class Table(Handle, Generic[T]):
 
     # Encoding.
 
+    def _conditions(self, where: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values of search conditions in the form that they have in JSON records."""
+        return {name: msgspec.json.decode(UNTYPED.render(v, name)) for name, v in where.items()}
+
     def _encoded(self, id: str, value: T) -> str:
         """Return a value as JSON, after checking that this table can read it."""
-        try:
-            data = _encode(value)
-            self._decode(data)
-        except (*ENCODE_ERRORS, *DECODE_ERRORS) as error:
-            where = f"table {self.name!r}, record {id!r}"
-            raise wrong_type(where, self._type, value, error) from error
+        data = self._codec.encode(value, f"table {self.name!r}, record {id!r}", "json")
         if len(data) > limits.DB_DATA_MAX:
             raise LimitError(
                 f"table {self.name!r}, record {id!r}: it has {len(data)} bytes as JSON, and at "
@@ -318,12 +307,12 @@ class Table(Handle, Generic[T]):
 
     def _record(self, row: Row) -> Record[T]:
         try:
-            value = self._decode(row.data)
-        except DECODE_ERRORS as error:
+            value = self._codec.decode(row.data.encode(), "json")
+        except InvalidValueError as error:
             raise RejectedError(
                 f"table {self.name!r}, record {row.id!r}: it is not a valid "
-                f"{type_name(self._type)}: {error}; use the type it was written with, and give "
-                "later fields a default"
+                f"{type_name(self._codec.hint)}: {error}; use the type it was written with, and "
+                "give later fields a default"
             ) from error
         expires = None if row.expires == NEVER else row.expires / 1e6
         return Record(row.id, value, row.version, row.created / 1e6, row.version / 1e6, expires)
@@ -343,53 +332,44 @@ def _is_name(name: str) -> bool:
     return re.match(NAME, name) is not None and len(name) <= limits.DB_NAME_TEXT
 
 
-def fields_of(of: Any) -> dict[str, Kind]:
+def fields_of(codec: Codec[Any]) -> dict[str, Kind]:
     """Return the fields of a type by which records can be found, by their names in JSON."""
     fields: dict[str, Kind] = {}
-    for name, info in _members(of):
-        kind = _kind_of(info)
-        if kind is not None and _is_name(name):
-            fields[name] = kind
+    match members_of(codec.shape):
+        case [Shape(kind="record") as record]:
+            for key, field in record.fields.items():
+                match list({kind for each in members_of(field.shape) for kind in _kinds_of(each)}):
+                    case [str() as kind] if _is_name(key):
+                        fields[key] = kind
     return fields
 
 
-def _members(of: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the fields of a class with their types, as msgspec describes them."""
-    from msgspec import inspect  # Only programs that use databases need it.
+def _kinds_of(shape: Shape) -> Iterator[Kind | None]:
+    """Yield the kinds of a type's values, or None for those that cannot be indexed."""
+    classes = [shape.cls]
+    if shape.kind == "custom":  # Such as AwareDatetime, EmailStr or HttpUrl.
+        from microos.values._pydantic import json_format
 
-    model: Mapping[str, Any] | None = getattr(of, "model_fields", None)
-    if model is not None:  # pydantic
-        for name, field in model.items():
-            yield field.serialization_alias or name, inspect.type_info(field.annotation)
-        return
-    omits = getattr(getattr(of, "__struct_config__", None), "omit_defaults", False)
-    for member in getattr(inspect.type_info(of), "fields", ()):
-        # A default that is left out of the JSON could not be found.
-        if member.required or not omits:
-            yield member.encode_name, member.type
+        classes = [_CLASSES_OF_FORMATS.get(json_format(shape), object)]
+    elif issubclass(shape.cls, Enum):
+        classes = [type(member.value) for member in shape.cls]
+    for cls in classes:
+        yield next((kind for base, kind in _KINDS.items() if issubclass(cls, base)), None)
 
 
-def _kind_of(info: Any) -> Kind | None:
-    """Return the kind of a type, or None if its values cannot be indexed."""
-    from msgspec import inspect
-
-    match info:
-        case inspect.StrType() | inspect.UUIDType() | inspect.DateType():
-            return "text"
-        case inspect.BoolType():
-            return "boolean"
-        case inspect.IntType():
-            return "integer"
-        case inspect.FloatType():
-            return "float"
-        case inspect.DateTimeType():
-            return "time"
-        case inspect.UnionType(types):
-            kinds = [_kind_of(each) for each in types if not isinstance(each, inspect.NoneType)]
-        case inspect.EnumType(cls):
-            kinds = [_kind_of(inspect.type_info(type(member.value))) for member in cls]
-        case inspect.LiteralType(values):
-            kinds = [_kind_of(inspect.type_info(type(v))) for v in values if v is not None]
-        case _:
-            return None
-    return kinds[0] if kinds and all(kind == kinds[0] for kind in kinds) else None
+_KINDS: Mapping[type, Kind] = {
+    bool: "boolean",
+    int: "integer",
+    float: "float",
+    datetime: "time",
+    **dict.fromkeys((str, date, UUID), "text"),
+}
+_CLASSES_OF_FORMATS: Mapping[str, type] = {
+    "boolean": bool,
+    "integer": int,
+    "number": float,
+    "date-time": datetime,
+    **dict.fromkeys(("string", "date", "email", "uri", "path", "ipv4", "ipv6"), str),
+    **dict.fromkeys(("uuid", "uuid1", "uuid4", "uuid7"), UUID),
+}
+"""The JSON Schema formats that can be indexed. `password` is deliberately absent."""

@@ -11,21 +11,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Any, Generic, TypeVar, overload
 
 import msgspec
 
 from microos import limits
-from microos.codec import (
-    DECODE_ERRORS,
-    ENCODE_ERRORS,
-    VALUES,
-    decoder_of,
-    encode,
-    encode_value,
-    wrong_type,
-)
+from microos.codec import encode
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -64,10 +57,11 @@ from microos.event.topic import (
     check_topic,
     require_read,
 )
-from microos.handle import Handle, any_thread
+from microos.handle import Handle, any_thread, in_caller, in_node, in_node_now
 from microos.node.durations import Durations
 from microos.node.kernel import Kernel
 from microos.raft.machine import Refused
+from microos.values import UNTYPED, Codec, codec_of
 
 T = TypeVar("T")
 
@@ -188,11 +182,13 @@ class Events(Handle):
         metadata: Mapping[str, str],
         content_type: str,
         origin: str = "",
+        codec: Codec[Any] = UNTYPED,
     ) -> Record:
         """Return the record of a new event. `store` sets its time.
 
         Args:
             origin: Default: the service of this node, or its name.
+            codec: Encodes the value unless there is a content type.
 
         Raises:
             TypeError, ValueError, LimitError: An argument is invalid.
@@ -228,13 +224,7 @@ class Events(Handle):
                     f"str; found {type(value).__name__}"
                 )
         else:
-            try:
-                data = encode_value(value)
-            except ENCODE_ERRORS as error:
-                raise TypeError(
-                    f"cannot publish to {topic!r}: MessagePack cannot carry the value: {error}; "
-                    f"{VALUES}"
-                ) from error
+            data = codec.encode(value, f"topic {topic!r}")
         if len(data) > limits.EVENT_MAX:
             raise LimitError(
                 f"an event of {topic!r} has {len(data)} bytes, and the limit is "
@@ -351,7 +341,7 @@ class Events(Handle):
             raise ValueError("search: `after` excludes `offset` and `reverse`; leave them out")
         else:
             page = await self._read(after, selection)
-        reader = Reader[Any](Any)
+        reader = Reader(UNTYPED)
         return [reader.event(found) for found in self._readable(page.events[:limit])]
 
     async def chain(self, key: str) -> list[Event[Any]]:
@@ -359,7 +349,7 @@ class Events(Handle):
         require_text("key", key)
         if not key:
             raise ValueError("chain: the key is empty; events without a key have no chain")
-        reader = Reader[Any](Any)
+        reader = Reader(UNTYPED)
         pages = self._pages(Selection(key=key))
         return [reader.event(found) async for page in pages for found in self._readable(page)]
 
@@ -487,9 +477,9 @@ class Topic(Handle, Generic[T]):
     def __init__(self, events: Events, name: str, type: Any) -> None:
         self.name = name
         self._events = events
-        self._type = type
-        self._decoder = decoder_of(type)
+        self._codec: Codec[T] = codec_of(type, f"topic {name!r}")
 
+    @in_caller
     async def publish(
         self,
         value: T,
@@ -503,7 +493,7 @@ class Topic(Handle, Generic[T]):
         """Store an event on a majority of the voters; return its id.
 
         Args:
-            value: Up to 1 MiB, in any form that msgspec can encode.
+            value: Up to 1 MiB, of any supported type.
             key: Events with the same key are handled in order.
             id: An event with an id that its topic has had in the last ten minutes is not stored
                 again. So publishing with an id can be repeated.
@@ -516,7 +506,7 @@ class Topic(Handle, Generic[T]):
             UncertainError: It may have been stored. If it has an `id`, publish it again with the
                 same one.
             LimitError: It is too large, or the topic has reached its quota.
-            TypeError: The value is not of the topic's type, or MessagePack cannot carry it.
+            TypeError: The value is not of the topic's type, or cannot be encoded.
         """
         (found,) = await self.publish_many(
             [value],
@@ -528,6 +518,7 @@ class Topic(Handle, Generic[T]):
         )
         return found
 
+    @in_caller
     async def publish_many(
         self,
         values: Sequence[T],
@@ -550,7 +541,6 @@ class Topic(Handle, Generic[T]):
         """
         check_own_topic(self.name)
         require_seconds("timeout", timeout)
-        self._events.require_write(self.name)
         pairs = [metadata or {}] * len(values) if isinstance(metadata, Mapping | None) else metadata
         for name, given in (("keys", keys), ("ids", ids), ("metadata", pairs)):
             if given and len(given) != len(values):
@@ -565,20 +555,15 @@ class Topic(Handle, Generic[T]):
                 ids[i] if ids else "",
                 pairs[i],
                 content_type,
+                codec=self._codec,
             )
             for i, value in enumerate(values)
         ]
-        if not content_type and self._type is not Any:
-            for value, record in zip(values, records, strict=True):
-                self._check_type(value, record)
-        return await self._events.store(self.name, records, timeout)
+        return await in_node(self._store(records, timeout))
 
-    def _check_type(self, value: T, record: Record) -> None:
-        """Refuse a value that no reader of this topic could decode."""
-        try:
-            self._decoder.decode(record.data)
-        except DECODE_ERRORS as error:
-            raise wrong_type(f"topic {self.name!r}", self._type, value, error) from error
+    async def _store(self, records: Sequence[Record], timeout: float) -> list[str]:
+        self._events.require_write(self.name)
+        return await self._events.store(self.name, records, timeout)
 
     @any_thread
     def subscribe(
@@ -612,7 +597,7 @@ class Topic(Handle, Generic[T]):
         selection = Selection(
             (self.name,), origin=origin, since=since or 0.0, metadata=dict(metadata or {})
         )
-        return EventReader(self._events, selection, self._type, since, after)
+        return EventReader(self._events, selection, self._codec, since, after)
 
 
 class EventReader(Handle, Generic[T]):
@@ -622,13 +607,13 @@ class EventReader(Handle, Generic[T]):
         self,
         events: Events,
         selection: Selection,
-        type: Any,
+        codec: Codec[T],
         since: float | None,
         after: int | None,
     ) -> None:
         self._events = events
         self._selection = selection
-        self._reader = Reader[T](type)
+        self._reader = Reader(codec)
         self._since = since
         self._after = after
         self._position: int | None = None
@@ -650,20 +635,25 @@ class EventReader(Handle, Generic[T]):
     def __aiter__(self) -> EventReader[T]:
         return self
 
+    @in_caller
     async def __anext__(self) -> Event[T]:
         """Return the next event. Those of another type are left out and logged."""
         while True:
-            if self._position is None:
-                raise RuntimeError(
-                    "enter the subscription before reading: `async with`, or `with` in threads"
-                )
-            while not self._next:
-                found, self._position = await self._events.next(self._position, self._selection)
-                self._next.extend(found)
+            found = await in_node(self._receive())
             try:
-                return self._reader.event(self._next.popleft())
+                return self._reader.event(found)
             except RejectedError as error:
-                self._events.failed(self._selection.patterns[0], str(error))
+                in_node_now(partial(self._events.failed, self._selection.patterns[0], str(error)))
+
+    async def _receive(self) -> Found:
+        if self._position is None:
+            raise RuntimeError(
+                "enter the subscription before reading: `async with`, or `with` in threads"
+            )
+        while not self._next:
+            found, self._position = await self._events.next(self._position, self._selection)
+            self._next.extend(found)
+        return self._next.popleft()
 
 
 class _Pages:

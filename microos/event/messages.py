@@ -27,15 +27,7 @@ import msgspec
 import trio
 
 from microos import limits
-from microos.codec import (
-    ENCODE_ERRORS,
-    VALUES,
-    Decoder,
-    decoder_of,
-    encode,
-    encode_value,
-    type_name,
-)
+from microos.codec import Decoder, encode, type_name
 from microos.discovery.discovery import Discovery
 from microos.discovery.record import Subscription
 from microos.errors import (
@@ -55,12 +47,13 @@ from microos.event.topic import (
     require_read,
     selects,
 )
-from microos.handle import Handle
+from microos.handle import Handle, in_caller, in_node, in_node_now
 from microos.node.calls import NO_METADATA, Handler, Incoming, Later, Outcome
 from microos.node.durations import Durations
 from microos.node.kernel import Kernel
 from microos.trace.recorder import is_in_trace
 from microos.types import NodeId
+from microos.values import InvalidValueError, codec_of
 
 T = TypeVar("T")
 
@@ -204,20 +197,14 @@ class Messages:
 
     # Publishing.
 
-    async def publish(self, topic: str, value: Any) -> int:
+    async def publish(self, topic: str, data: bytes) -> int:
         """Send a message; return the number of subscribers and groups that it was sent to."""
         receivers = self._targets.get(topic)
         if receivers is None or topic.startswith(OWN):
             check_own_topic(topic)
         if self.access.guards_data:
             self.access.require("event.write", topic)
-        try:
-            packed = msgspec.Raw(encode_value(value))
-        except ENCODE_ERRORS as error:
-            raise TypeError(
-                f"cannot publish to {topic!r}: MessagePack cannot carry the value: {error}; "
-                f"{VALUES}"
-            ) from error
+        packed = msgspec.Raw(data)
         if len(packed) > limits.MESSAGE_MAX:
             raise LimitError(
                 f"a message to {topic!r} has {len(packed)} bytes, and the limit is "
@@ -486,7 +473,7 @@ class MessageReader(Handle, Generic[T]):
         self._messages = messages
         self._access = messages.access
         self._type = type
-        self._decoder = decoder_of(type)
+        self._codec = codec_of(type, f"subscription to {subscription.patterns[0]!r}")
         self._waiting: deque[Sent] = deque()
         self._waiting_bytes = 0
         self._changed = trio.lowlevel.ParkingLot()
@@ -534,8 +521,18 @@ class MessageReader(Handle, Generic[T]):
     def __aiter__(self) -> MessageReader[T]:
         return self
 
+    @in_caller
     async def __anext__(self) -> Message[T]:
         """Return the next message. Those of another type are dropped and logged."""
+        while True:
+            sent = await in_node(self._receive())
+            try:
+                return Message(sent.topic, self._codec.decode(sent.value))
+            except (InvalidValueError, MicroosError) as error:
+                why = f"the message is not of type {type_name(self._type)}: {error}"
+                in_node_now(partial(self._messages.failed, sent, RejectedError(why)))
+
+    async def _receive(self) -> Sent:
         if not self._has_begun:
             raise RuntimeError(
                 "enter the subscription before reading: `async with`, or `with` in threads"
@@ -548,13 +545,8 @@ class MessageReader(Handle, Generic[T]):
                 await self._changed.park()
             sent = self._waiting.popleft()
             self._waiting_bytes -= len(sent.value)
-            if self._access.guards_data and not self._access.allows("event.read", sent.topic):
-                continue
-            try:
-                return Message(sent.topic, self._decoder.decode(sent.value))
-            except Exception as error:  # The type may run the user's code, e.g. `__post_init__`.
-                why = f"the message is not of type {type_name(self._type)}: {error}"
-                self._messages.failed(sent, RejectedError(why, reason="bad_request"))
+            if not self._access.guards_data or self._access.allows("event.read", sent.topic):
+                return sent
 
 
 def _overloaded(name: str) -> OverloadedError:

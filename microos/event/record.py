@@ -5,10 +5,11 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 
 from microos import limits
-from microos.codec import DECODE_ERRORS, Decoder, decoder_of, encode_value, from_plain, type_name
+from microos.codec import DECODE_ERRORS, Decoder, encode, encode_in_order, type_name
 from microos.errors import RejectedError
 from microos.event.topic import DEAD_LETTERS
 from microos.hashing import xxh3
+from microos.values import Codec
 
 T = TypeVar("T")
 
@@ -115,36 +116,34 @@ def packed_value(record: Record, of: Any = Any) -> bytes:
     """Return the value in MessagePack, as handlers get it.
 
     Args:
-        of: The type of the value.
+        of: The type of the value. `bytes` keeps text from being decoded.
 
     Raises:
-        ValueError: It is not what its content type says, or not of this type, or MessagePack cannot
-            carry it.
+        ValueError: It is not what its content type says, or MessagePack cannot carry it.
     """
     if not record.content_type:
         return record.data
+    kind = media_type(record.content_type)
     try:
-        return encode_value(_decoded(record, of))
+        if is_json(kind):
+            return encode_in_order(msgspec.json.decode(record.data))
+        is_text = kind.startswith("text/") and of is not bytes
+        return encode(record.data.decode() if is_text else record.data)
     except (*DECODE_ERRORS, OverflowError) as error:  # JSON may have integers of any size.
-        kind = media_type(record.content_type)
         raise ValueError(f"cannot read it as {kind}: {error}") from error
 
 
-def _decoded(record: Record, of: Any) -> Any:
-    """Return the value of a record that has a content type: JSON and text are decoded."""
-    kind = media_type(record.content_type)
-    if is_json(kind):
-        return msgspec.json.decode(record.data, type=of, dec_hook=from_plain)
-    is_text = kind.startswith("text/") and of is not bytes
-    return msgspec.convert(record.data.decode() if is_text else record.data, of)
+def has_json(record: Record) -> bool:
+    """Return whether the publisher has encoded the value of a record as JSON."""
+    return is_json(media_type(record.content_type))
 
 
 class Reader(Generic[T]):
     """Turns records into events with values of one type."""
 
-    def __init__(self, of: Any) -> None:
-        self._of = of
-        self._decoder = decoder_of(of)
+    def __init__(self, codec: Codec[T]) -> None:
+        self._of = codec.hint
+        self._codec = codec
 
     def event(self, found: Found, attempt: int = 1) -> Event[T]:
         """Return an event. If any type is allowed, a value that is damaged is returned as bytes.
@@ -154,12 +153,11 @@ class Reader(Generic[T]):
         """
         record = decode_record(found.record)
         try:
-            value = (
-                _decoded(record, self._of)
-                if record.content_type
-                else self._decoder.decode(record.data)
-            )
-        except DECODE_ERRORS as error:
+            if has_json(record):
+                value = self._codec.decode(record.data, "json")
+            else:
+                value = self._codec.decode(packed_value(record, self._of))
+        except ValueError as error:
             if self._of is Any:
                 return event_of(record, found.position, record.data, attempt)
             raise RejectedError(

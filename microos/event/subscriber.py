@@ -48,6 +48,7 @@ from microos.event.record import (
     Record,
     decode_record,
     event_of,
+    has_json,
     id_of,
     packed_value,
 )
@@ -60,6 +61,7 @@ from microos.node.sessions import Session
 from microos.portal.threads import wait_for_abandoned
 from microos.raft.composite import Restored
 from microos.raft.machine import Refused
+from microos.rpc.messages import JSON
 
 REPORT_INTERVAL = 0.1
 """Shortest time between two reports of progress, unless one is urgent [s].
@@ -424,7 +426,7 @@ class GroupMember:
             return None
         deadline = self._clock.now() + subscriber.timeout
         try:
-            arguments = _arguments(record, found, delivery.attempt, subscriber, name)
+            arguments, flags = _arguments(record, found, delivery.attempt, subscriber, name)
             incoming = Incoming(
                 name,
                 arguments,
@@ -432,7 +434,7 @@ class GroupMember:
                 deadline,
                 delivery.attempt,
                 NO_METADATA,
-                0,
+                flags,
                 record.span,
                 is_own=True,
             )
@@ -487,17 +489,22 @@ class GroupMember:
 
 def _arguments(
     record: Record, found: Found, attempt: int, subscriber: Subscriber, endpoint: str
-) -> bytes:
-    """Return the encoded arguments of a handler.
+) -> tuple[bytes, int]:
+    """Return the encoded arguments of a handler, and the flags of its call.
 
     Raises:
         RejectedError: The value cannot be decoded.
     """
+    is_json = has_json(record)
     try:
-        value = msgspec.Raw(packed_value(record, subscriber.value_type))
-    except ValueError as error:
+        if is_json:  # Only the handler's type can tell how to read JSON, such as base64 for bytes.
+            value = msgspec.json.decode(record.data, type=msgspec.Raw)
+        else:
+            value = msgspec.Raw(packed_value(record, subscriber.value_type))
+    except (ValueError, RecursionError) as error:
         why = f"{endpoint} cannot get the value of the event: {error}"
         raise RejectedError(why, endpoint=endpoint) from error
+    arguments: tuple[object, ...] = (value, record.topic) if subscriber.takes_topic else (value,)
     if subscriber.takes_event:
-        return encode((value, event_of(record, found.position, None, attempt)))
-    return encode((value, record.topic) if subscriber.takes_topic else (value,))
+        arguments = (value, event_of(record, found.position, None, attempt))
+    return (msgspec.json.encode(arguments), JSON) if is_json else (encode(arguments), 0)

@@ -29,7 +29,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from microos import limits
-from microos.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_value
+from microos.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order
 from microos.control.verbs import plain
 from microos.errors import UnavailableError, UncertainError
 from microos.event.record import Event, media_type
@@ -177,7 +177,7 @@ def _value(data: Any, kind: str) -> Any:
     if kind in ("", JSON):
         value = _from_json("data", data) if kind and isinstance(data, bytes) else data
         try:
-            encode_value(value)
+            encode_in_order(value)
         except ENCODE_ERRORS as error:
             raise ValueError(f"data: MessagePack cannot carry it: {error}") from error
         return value

@@ -25,14 +25,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 import msgspec
 
 from microos import limits
-from microos.codec import (
-    DECODE_ERRORS,
-    ENCODE_ERRORS,
-    decoder_of,
-    encode_value,
-    type_name,
-    wrong_type,
-)
+from microos.codec import type_name
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -41,7 +34,7 @@ from microos.errors import (
     require_seconds,
     require_text,
 )
-from microos.handle import Handle, any_thread, runner_of
+from microos.handle import Handle, any_thread, caller_executor, in_caller, in_node, run_here
 from microos.kv.iterators import KeyWatch, Scan
 from microos.ring.entry import (
     NO_VERSION,
@@ -55,13 +48,14 @@ from microos.ring.entry import (
 )
 from microos.ring.find import Page
 from microos.types import Version
+from microos.values import Codec, InvalidValueError, codec_of
 
 K = TypeVar("K", bound=str | bytes)
 R = TypeVar("R")
 T = TypeVar("T")
 
 Run = Callable[[Callable[[], R]], Awaitable[R]]
-"""Runs a function of the program in the right thread (`handle.runner_of`)."""
+"""Runs a function of the program in the right thread (`handle.Executor`)."""
 
 Level = Literal["one", "quorum"]
 LEVELS = ("one", "quorum")
@@ -108,10 +102,11 @@ class Bucket(Handle, Generic[T]):
         self._ttl = _checked_ttl(ttl)
         self._level = _checked_level(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
-        self._decoder: msgspec.msgpack.Decoder[T] = decoder_of(type)
+        self._codec: Codec[T] = codec_of(type, f"bucket {name!r}")
 
     # Reading.
 
+    @in_caller
     async def get(
         self,
         key: str | bytes,
@@ -131,11 +126,13 @@ class Bucket(Handle, Generic[T]):
             RejectedError: The stored value is not of this bucket's type.
             TypeError: An argument has the wrong type.
         """
-        entry = await self._read(_key(key), self._is_one(consistency), self._wait(timeout))
+        one, wait = self._is_one(consistency), self._wait(timeout)
+        entry = await in_node(self._read(_key(key), one, wait))
         if entry is None or is_tombstone(entry):
             return None
         return self._decoded(key, value_of(entry))
 
+    @in_caller
     async def read(
         self,
         key: str | bytes,
@@ -147,7 +144,8 @@ class Bucket(Handle, Generic[T]):
 
         Raises the same errors as `get`.
         """
-        entry = await self._read(_key(key), self._is_one(consistency), self._wait(timeout))
+        one, wait = self._is_one(consistency), self._wait(timeout)
+        entry = await in_node(self._read(_key(key), one, wait))
         if entry is None or is_tombstone(entry):
             return None
         return self._item(key, entry)
@@ -163,6 +161,7 @@ class Bucket(Handle, Generic[T]):
         entry = await self._read(_key(key), self._is_one(consistency), self._wait(timeout))
         return entry is not None and not is_tombstone(entry)
 
+    @in_caller
     async def get_many(
         self,
         keys: Collection[K],
@@ -182,15 +181,19 @@ class Bucket(Handle, Generic[T]):
             raise TypeError(f"expected a list of keys, found {keys!r}; use get for one key")
         names = {key: _key(key) for key in keys}
         one, wait = self._is_one(consistency), self._wait(timeout)
+        found = await in_node(self._read_values(names, one, wait))
+        return {key: self._decoded(key, data) for key, data in found}
+
+    async def _read_values(
+        self, names: Mapping[K, bytes], one: bool, wait: float
+    ) -> list[tuple[K, bytes]]:
+        """Return the keys that have a value, each with its encoded value."""
         entries = await self._read_all(list(names.values()), one, wait)
-        values, decode = {}, self._decoder.decode
-        try:
-            for key, entry in zip(names, entries, strict=True):
-                if entry is not None and not is_tombstone(entry):
-                    values[key] = decode(value_of(entry))
-        except DECODE_ERRORS as error:
-            raise self._wrong_value(key, error) from error
-        return values
+        return [
+            (key, value_of(entry))
+            for key, entry in zip(names, entries, strict=True)
+            if entry is not None and not is_tombstone(entry)
+        ]
 
     @overload
     def scan(self, prefix: str = "", *, after: str | None = None) -> Scan[str, T]: ...
@@ -213,18 +216,19 @@ class Bucket(Handle, Generic[T]):
 
         page = Page([], False)
 
-        async def read_page(last: bytes) -> tuple[list[tuple[Any, T]], bytes, bool]:
+        async def read_page(last: bytes) -> tuple[list[tuple[Any, bytes]], bytes, bool]:
             nonlocal page
             if not page.names:
                 page = await self._find(start, last, self._wait(None))
             # A server returns all its names at once. Their values may not fit into the memory.
             names, rest = page.names[: limits.KV_TOGETHER_MAX], page.names[limits.KV_TOGETHER_MAX :]
             keys: Any = [self._text_of(name) for name in names] if as_text else names
-            found = list((await self.get_many(keys)).items())
+            by_key = dict(zip(keys, names, strict=True))
+            found = await self._read_values(by_key, self._is_one(None), self._wait(None))
             page = Page(rest, page.is_last)
             return found, names[-1] if names else last, page.is_last and not rest
 
-        return Scan(read_page, b"" if after is None else _key(after))
+        return Scan(read_page, b"" if after is None else _key(after), self._decoded)
 
     def _text_of(self, key: bytes) -> str:
         try:
@@ -264,15 +268,12 @@ class Bucket(Handle, Generic[T]):
 
     def _decoded(self, key: str | bytes, data: bytes) -> T:
         try:
-            return self._decoder.decode(data)
-        except DECODE_ERRORS as error:
-            raise self._wrong_value(key, error) from error
-
-    def _wrong_value(self, key: str | bytes, error: Exception) -> RejectedError:
-        return RejectedError(
-            f"bucket {self.name!r}, key {key!r}: the stored value is not a valid "
-            f"{type_name(self._decoder.type)}: {error}; read it with the type it was written with"
-        )
+            return self._codec.decode(data)
+        except InvalidValueError as error:
+            raise RejectedError(
+                f"bucket {self.name!r}, key {key!r}: the stored value is not a valid "
+                f"{type_name(self._codec.hint)}: {error}; read it with the type it was written with"
+            ) from error
 
     # Writing.
 
@@ -283,13 +284,7 @@ class Bucket(Handle, Generic[T]):
             TypeError: The value is not of the bucket's type.
             LimitError: The value is too long.
         """
-        try:
-            data = encode_value(value)
-            # Decoding is the only check that cannot disagree with later reads.
-            self._decoder.decode(data)
-        except (*ENCODE_ERRORS, *DECODE_ERRORS) as error:
-            where = f"bucket {self.name!r}, key {key!r}"
-            raise wrong_type(where, self._decoder.type, value, error) from error
+        data = self._codec.encode(value, f"bucket {self.name!r}, key {key!r}")
         if len(data) > limits.KV_VALUE_MAX:
             raise LimitError(
                 f"bucket {self.name!r}, key {key!r}: the value has {len(data)} bytes, and at most "
@@ -297,6 +292,7 @@ class Bucket(Handle, Generic[T]):
             )
         return data
 
+    @in_caller
     async def put(
         self,
         key: str | bytes,
@@ -333,8 +329,9 @@ class Bucket(Handle, Generic[T]):
         data = self._encoded(key, value)
         left = milliseconds(_checked_ttl(ttl) or self._ttl)
         condition = _condition(if_absent, if_version)
-        return await self._put(key, data, left, condition, version, consistency, timeout)
+        return await in_node(self._put(key, data, left, condition, version, consistency, timeout))
 
+    @in_caller
     async def put_many(
         self,
         values: Mapping[K, T],
@@ -360,7 +357,7 @@ class Bucket(Handle, Generic[T]):
         entries = {key: (_key(key), self._encoded(key, value)) for key, value in values.items()}
         left = milliseconds(_checked_ttl(ttl) or self._ttl)
         one, wait = self._is_one(consistency), self._wait(timeout)
-        results = await self._write_all(list(entries.values()), left, one, wait)
+        results = await in_node(self._write_all(list(entries.values()), left, one, wait))
         written: dict[K, Version] = {}
         failed: dict[K, MicroosError] = {}
         for key, result in zip(entries, results, strict=True):
@@ -394,6 +391,7 @@ class Bucket(Handle, Generic[T]):
         condition = _condition(False, if_version)
         return await self._put(key, None, 0, condition, None, consistency, timeout)
 
+    @in_caller
     async def update(
         self,
         key: str | bytes,
@@ -420,6 +418,17 @@ class Bucket(Handle, Generic[T]):
                 long, or too many updates are waiting.
             UncertainError, NoQuorumError, LimitError, TypeError: As `put`.
         """
+        return await in_node(self._update(key, change, initial, ttl, timeout, caller_executor()))
+
+    async def _update(
+        self,
+        key: str | bytes,
+        change: Callable[[T], T],
+        initial: T,
+        ttl: float | None,
+        timeout: float | None,
+        executor: Run[Any],
+    ) -> T:
         data = _key(key)
         lifetime = _checked_ttl(ttl)
         results: list[T] = []
@@ -436,9 +445,10 @@ class Bucket(Handle, Generic[T]):
             results.append(value)
             return pack(NO_VERSION, end=left, flags=0, value=self._encoded(key, value))
 
-        await self._change(data, apply_change, self._wait(timeout), runner_of(change))
+        await self._change(data, apply_change, self._wait(timeout), executor)
         return results[-1]
 
+    @in_caller
     async def incr(
         self: Bucket[int],
         key: str | bytes,
@@ -452,27 +462,27 @@ class Bucket(Handle, Generic[T]):
         It is an `update`, with the same arguments and errors: each call that returns has counted
         exactly once. After an `UncertainError` it has counted once or not at all.
         """
-        return await self.update(
-            key, lambda value: value + amount, initial=0, ttl=ttl, timeout=timeout
-        )
+        executor = run_here if self._codec.is_primitive else caller_executor()
+        return await in_node(self._update(key, lambda n: n + amount, 0, ttl, timeout, executor))
 
     async def expire(self, key: str | bytes, ttl: float, *, timeout: float | None = None) -> bool:
         """Give the value of `key` a new lifetime; return False if there is no value.
 
-        It is an `update` that keeps the value, with the same errors.
+        The stored bytes stay as they are, whatever this handle's type. It raises like `update`.
 
         Args:
             ttl: Lifetime from now on [s]. inf: until it is deleted.
         """
+        require_seconds("ttl", ttl)
+        left = milliseconds(_checked_ttl(ttl))
 
-        def keep(value: Any) -> T:
-            if value is _NoValue:
+        def with_ttl(entry: bytes | None) -> bytes:
+            if entry is None or is_tombstone(entry):
                 raise _NoValue
-            kept: T = value
-            return kept
+            return pack(NO_VERSION, end=left, flags=0, value=value_of(entry))
 
         try:
-            await self.update(key, keep, initial=_NoValue, ttl=ttl, timeout=timeout)  # type: ignore[arg-type]
+            await self._change(_key(key), with_ttl, self._wait(timeout), run_here)
         except _NoValue:
             return False
         return True

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
-from microos.errors import UnavailableError
-from microos.handle import Handle
+from microos.errors import RejectedError, UnavailableError
+from microos.handle import Handle, in_caller, in_node
 from microos.ring.entry import (
     HEAD,
     NO_VERSION,
@@ -35,25 +35,44 @@ class Scan(Handle, Generic[K, T]):
         read_page: Returns the items after a key, the last key of this page, and whether it is the
             last page.
         after: Where to begin.
+        decode: Returns the value for a key and its data, or raises `RejectedError`.
+        defers_errors: Whether the first such error is raised only after the remaining items.
     """
 
     def __init__(
         self,
-        read_page: Callable[[bytes], Awaitable[tuple[list[tuple[K, T]], bytes, bool]]],
+        read_page: Callable[[bytes], Awaitable[tuple[list[tuple[K, Any]], bytes, bool]]],
         after: bytes,
+        decode: Callable[[K, Any], T],
+        *,
+        defers_errors: bool = False,
     ) -> None:
         self._read_page = read_page
         self._after = after
-        self._items: deque[tuple[K, T]] = deque()
+        self._decode = decode
+        self._defers_errors = defers_errors
+        self._error: RejectedError | None = None
+        self._items: deque[tuple[K, Any]] = deque()
         self._is_last = False
 
     def __aiter__(self) -> Scan[K, T]:
         return self
 
+    @in_caller
     async def __anext__(self) -> tuple[K, T]:
+        while True:
+            key, data = await in_node(self._receive())
+            try:
+                return key, self._decode(key, data)
+            except RejectedError as error:
+                if not self._defers_errors:
+                    raise
+                self._error = self._error or error
+
+    async def _receive(self) -> tuple[K, Any]:
         while not self._items:
             if self._is_last:
-                raise StopAsyncIteration
+                raise self._error or StopAsyncIteration
             items, self._after, self._is_last = await self._read_page(self._after)
             self._items.extend(items)
         return self._items.popleft()
@@ -88,7 +107,11 @@ class KeyWatch(Handle, Generic[S]):
     def __aiter__(self) -> KeyWatch[S]:
         return self
 
+    @in_caller
     async def __anext__(self) -> S:
+        return self._state_of(await in_node(self._receive()))
+
+    async def _receive(self) -> bytes | None:
         backoff = WATCH_BACKOFF_MIN
         while True:
             newest = await self._wait_for_newer(self._known) if self._known else b""
@@ -105,7 +128,7 @@ class KeyWatch(Handle, Generic[S]):
             version = shown_version_of(entry) if has_value else NO_VERSION
             if version != self._shown:
                 self._shown = version
-                return self._state_of(entry)
+                return entry
             if newest and is_newer(newest, head):  # An owner has a write that is not complete.
                 await self._pause(backoff)
                 backoff = min(2 * backoff, WATCH_PAUSE)

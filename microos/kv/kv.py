@@ -99,8 +99,7 @@ class Kv(Handle):
 
         Args:
             name: 1 to 128 bytes. Each bucket has its own keys.
-            type: Type of the values, in any form that msgspec supports. Checked by each read and
-                write.
+            type: Type of the values, which every read and write validates.
             ttl: Default lifetime of values [s]. None: until they are deleted.
             consistency: Default level, `quorum` or `one` (see `kv/bucket.py`).
             evict: The bucket is a cache: if the memory of an owner is full, its least recently used

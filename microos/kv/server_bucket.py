@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar, cast, overload
@@ -285,9 +285,6 @@ class _Blocking:
 
     def to_node(self, argument: R) -> R:
         return argument
-
-    def run_function(self, function: Callable[[], R]) -> Awaitable[R]:
-        return _in_this_thread(function)
 
     def wrap(self, handle: Handle) -> Proxy:
         kind = IteratorProxy if hasattr(handle, "__anext__") else Proxy

@@ -131,7 +131,7 @@ class Combiner(Generic[S]):
             change: May be called several times; the last call is the one that counts. If it
                 raises, its caller gets the exception and the state stays as it is.
             timeout: Longest wait for everything together [s].
-            run: Runs `change` in the right thread (`handle.runner_of`).
+            run: Runs `change` in the right thread (`handle.Executor`).
 
         Raises:
             OverloadedError: Earlier updates on this node left no room until the deadline.

@@ -19,6 +19,7 @@ producer repeats the batch. So no item is lost, repeated or reordered while the 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from operator import length_hint
 from struct import Struct
 from typing import Annotated, Any, Generic, Protocol, TypeVar
@@ -28,7 +29,7 @@ import trio
 
 from microos import limits
 from microos.clock import Clock
-from microos.codec import Decoder, decoder_of, encode, type_name
+from microos.codec import Decoder, encode, type_name
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -37,9 +38,10 @@ from microos.errors import (
     UncertainError,
     about_request,
 )
-from microos.handle import Handle
+from microos.handle import Handle, in_caller, in_node, in_node_now
 from microos.rpc.failure import error_of, failure_of
 from microos.rpc.messages import ITEMS, Answer, Count, Failure, Id
+from microos.values import InvalidValueError
 
 T = TypeVar("T")
 
@@ -212,17 +214,26 @@ class ItemReceiver(Handle, Generic[T]):
     Args:
         endpoint: Of the main call, for messages.
         of: Type of the items.
+        decode: Decodes one item in the reader's thread. Default: the protocol's decoder.
         idle: If no item is read for so long although there are some, the stream fails [s].
         at_caller: The caller's stream ends with the main call, whose outcome tells whether the
             producer has succeeded. The handler's stream ends by itself.
     """
 
     def __init__(
-        self, endpoint: str, of: Any, *, clock: Clock, idle: float, at_caller: bool
+        self,
+        endpoint: str,
+        of: Any,
+        *,
+        clock: Clock,
+        idle: float,
+        at_caller: bool,
+        decode: Callable[[Any], T] | None = None,
     ) -> None:
         self._endpoint = endpoint
         self._of = of
-        self._decoder = decoder_of(tuple[list[of], bool, Failure | None])
+        self._decode = decode or Decoder(of)
+        self._decoded = 0
         self._clock = clock
         self._idle = idle
         self._at_caller = at_caller
@@ -235,7 +246,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._cancel_request: Callable[[], None] = _nothing
         self._stop_timer: Callable[[], None] = _nothing
 
-        self._items: Iterator[T] = iter(())
+        self._items: Iterator[msgspec.Raw] = iter(())
         self._batch: bytes | None = None
         """The batch after `_items`, if it has arrived."""
         self._position = 0
@@ -284,35 +295,44 @@ class ItemReceiver(Handle, Generic[T]):
     def __aiter__(self) -> ItemReceiver[T]:
         return self
 
+    @in_caller
     async def __anext__(self) -> T:
         """Return the next item.
 
         Raises:
             MicroosError: The stream has failed. The items before have been returned.
         """
-        for item in self._items:
-            return item
-        return await self._next_batch()
+        return self.decode(await in_node(self.receive()))
 
-    async def _next_batch(self) -> T:
-        """Return the first item of the next batch."""
+    def decode(self, item: msgspec.Raw) -> T:
+        """Decode the next item in the reader's thread. An invalid item ends the stream."""
+        self._decoded += 1
+        try:
+            return self._decode(item)
+        except (InvalidValueError, MicroosError) as cause:
+            error = self._wrong_type(self._decoded, cause)
+            in_node_now(partial(self._abort, error))
+            raise error from cause
+
+    async def receive(self) -> msgspec.Raw:
+        """Return the next item in its encoded form."""
         while True:
-            for item in self._items:  # Another task may have opened the batch.
+            for item in self._items:
                 return item
             if self._batch is not None:
                 batch, self._batch = self._batch, None
-                self._decode_batch(batch)
+                self._open_batch(batch)
             elif self._is_over:
                 raise self._error or StopAsyncIteration
             else:
                 await self._changed.park()
 
-    def _decode_batch(self, batch: bytes) -> None:
-        """Decode a batch, and ask for the next one."""
+    def _open_batch(self, batch: bytes) -> None:
+        """Split a batch into its items, and ask for the next one."""
         try:
-            items, is_last, failure = self._decoder.decode(batch)
-        except Exception as error:  # A type may run the user's code, e.g. in `__post_init__`.
-            self._decode_until_wrong(batch, error)
+            items, is_last, failure = msgspec.structs.astuple(_decode_items(batch))
+        except RemoteProtocolError as error:
+            self._abort(error)
             return
         self._items = iter(items)
         self._position += len(items) + is_last
@@ -321,16 +341,13 @@ class ItemReceiver(Handle, Generic[T]):
         else:
             self._request()
 
-    def _decode_until_wrong(self, batch: bytes, error: Exception) -> None:
-        """Decode the items before the one that is not of the declared type, and fail after them."""
-        decoder, items = decoder_of(self._of), []
-        try:
-            for item in _decode_items(batch).items:
-                items.append(decoder.decode(item))  # noqa: PERF401 - the ones before an error count
-        except Exception as found:
-            error = found  # It is about this item only.
-        self._fail(self._wrong_type(self._position + len(items) + 1, error))
-        self._items = iter(items)
+    def _abort(self, error: MicroosError) -> None:
+        """Discard the unread items, and raise `error` to every later read."""
+        self._items, self._batch = iter(()), None
+        if self._at_caller and self._ask is not None:
+            self._end_call(error)
+        self.end(error)
+        self._error = error
 
     def _wrong_type(self, number: int, error: Exception) -> MicroosError:
         declared = type_name(self._of)

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from microos.handle import Handle
+from microos.handle import Handle, in_caller, in_node
 
 T = TypeVar("T")
 
@@ -36,9 +36,15 @@ class Watches:
         """How many watches have not returned the newest state yet."""
         return sum(watch.is_behind for watches in self._open.values() for watch in watches)
 
-    def watch(self, key: str, current: Callable[[], T]) -> Watch[T]:
-        """Return a watch of the state `key`, which `current()` returns."""
-        return Watch(self, key, current)
+    def watch(
+        self, key: str, current: Callable[[], Any], convert: Callable[[Any], T] | None = None
+    ) -> Watch[T]:
+        """Return a watch of the state `key`, which `current()` returns.
+
+        Args:
+            convert: Converts each state in the reader's thread.
+        """
+        return Watch(self, key, current, convert)
 
     def notify(self, key: str) -> None:
         """Wake the watches of `key`, because there is a newer state."""
@@ -63,10 +69,17 @@ class Watches:
 class Watch(Handle, Generic[T]):
     """One watch: `async with` it, then `async for` over the states."""
 
-    def __init__(self, watches: Watches, key: str, current: Callable[[], T]) -> None:
+    def __init__(
+        self,
+        watches: Watches,
+        key: str,
+        current: Callable[[], Any],
+        convert: Callable[[Any], T] | None,
+    ) -> None:
         self._watches = watches
         self._key = key
         self._current = current
+        self._convert = convert
         self._changed = trio.Event()
         self._is_open = False
         self.is_behind = False
@@ -99,7 +112,12 @@ class Watch(Handle, Generic[T]):
     def __aiter__(self) -> Watch[T]:
         return self
 
+    @in_caller
     async def __anext__(self) -> T:
+        state: T = await in_node(self._receive())
+        return state if self._convert is None else self._convert(state)
+
+    async def _receive(self) -> Any:
         if not self._is_open:
             raise RuntimeError(
                 "enter the watch before iterating over it: `async with`, or `with` in threads"

@@ -17,7 +17,7 @@ import trio
 
 from microos import limits
 from microos.clock import next_second
-from microos.codec import Decoder, encode_value
+from microos.codec import Decoder, encode_in_order
 from microos.errors import UnavailableError, by_name
 from microos.gossip.members import State
 from microos.handle import Handle
@@ -196,7 +196,7 @@ class Metrics(Handle):
         Returns:
             Their own values, and the names of the nodes that did not answer.
         """
-        question = encode_value(self._counted(name))
+        question = encode_in_order(self._counted(name))
         answers, missing = await call_all(self._kernel, METRICS, question, Counted, timeout)
         for answer in answers.values():
             self._learn(answer)
@@ -211,7 +211,7 @@ class Metrics(Handle):
     async def _answer(self, call: Incoming) -> bytes:
         question = _decode_counted(call.body)
         self._learn(question)
-        return encode_value(self._counted(question.name))
+        return encode_in_order(self._counted(question.name))
 
     def _counted(self, name: str) -> Counted:
         families = [

@@ -23,9 +23,10 @@ from typing import Any
 import trio
 
 from microos import forks
-from microos.handle import Handle
+from microos.handle import Handle, runs_in_caller, through
 from microos.portal.portal import Portal, Request
 from microos.portal.proxy import (
+    ForeignIterator,
     Proxy,
     RunningBlock,
     StartBlock,
@@ -126,8 +127,32 @@ class AsyncioBridge:
             return IteratorProxy(handle, self)
         return BlockProxy(handle, self) if hasattr(handle, "__aenter__") else Proxy(handle, self)
 
-    async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine in the node's thread, and return its result."""
+    async def run(
+        self,
+        coroutine: Coroutine[Any, Any, Any],
+        submit: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]] | None = None,
+    ) -> Any:
+        """Run a coroutine of a handle, and return its result.
+
+        Args:
+            submit: Runs the parts that belong in the node's thread.
+        """
+        submit = submit or self._submit
+        if not runs_in_caller(coroutine):
+            return await submit(coroutine)
+        resume: Callable[[Any], Any] = coroutine.send
+        outcome = None
+        while True:
+            try:
+                for_node = through(self, resume, outcome)
+            except StopIteration as ended:
+                return ended.value
+            try:
+                resume, outcome = coroutine.send, await submit(for_node)
+            except BaseException as error:
+                resume, outcome = coroutine.throw, error
+
+    async def _submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         request, ended = self.send(coroutine)
         try:
             await ended
@@ -160,14 +185,17 @@ class AsyncioBridge:
 
     def to_node(self, argument: Any) -> Any:
         """Return an async iterator as one of the node, and other arguments unchanged."""
-        return self._read(argument) if hasattr(argument, "__aiter__") else argument
+        if hasattr(argument, "__aiter__"):
+            return ForeignIterator(partial(self._read, argument))
+        return argument
 
-    async def _read(self, items: Any) -> AsyncIterator[Any]:
-        """Yield the items of an async iterator of the program."""
+    async def _read(self, items: Any, convert: Callable[[Any], Any]) -> AsyncIterator[Any]:
+        """Yield the converted items of an async iterator, which runs in the event loop."""
         iterator = aiter(items)
 
         async def get_next() -> Any:
-            return await anext(iterator, _END)
+            item = await anext(iterator, _END)
+            return item if item is _END else convert(item)
 
         next_item = self.adapt(get_next)
         try:
@@ -410,17 +438,29 @@ class IteratorProxy(BlockProxy):
 
     async def __anext__(self) -> Any:
         """Return the next item. An item that arrives during a cancellation is kept for later."""
-        bridge, handle = self._bridge, self._handle
+        bridge = self._bridge
         assert isinstance(bridge, AsyncioBridge)
-        while True:
-            if self._next is None:
-                self._next = bridge.send(handle.__anext__())  # type: ignore[attr-defined]
-            request, ended = self._next
-            try:
-                await asyncio.shield(ended)
-            except asyncio.CancelledError:
-                request.cancel()
-                raise
-            self._next = None
-            if not request.was_cancelled:
-                return bridge.result(request)
+        return await bridge.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
+
+    async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Return the result of the previous request if it has one, or else run the coroutine."""
+        bridge = self._bridge
+        assert isinstance(bridge, AsyncioBridge)
+        is_sent = False
+        try:
+            while True:
+                if self._next is None:
+                    is_sent = True
+                    self._next = bridge.send(coroutine)
+                request, ended = self._next
+                try:
+                    await asyncio.shield(ended)
+                except asyncio.CancelledError:
+                    request.cancel()
+                    raise
+                self._next = None
+                if is_sent or not request.was_cancelled:
+                    return bridge.result(request)
+        finally:
+            if not is_sent:
+                coroutine.close()

@@ -12,7 +12,7 @@ interface in every thread. Two *bridges* differ in how a program waits for the r
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import suppress
 from inspect import iscoroutinefunction, signature
 from types import CoroutineType, MethodType
@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 import trio
 
-from microos.handle import Handle, ProgramFunction, is_for_any_thread
+from microos.handle import Handle, is_for_any_thread, through
 from microos.portal.portal import Portal
 
 
@@ -93,6 +93,21 @@ class Bridge(Adapter, Protocol):
         """Return an argument as the node can use it. Streams of the program need a conversion."""
 
 
+class ForeignIterator:
+    """An iterator of the application, as the node can read it from its own thread.
+
+    Args:
+        mapped: Iterates over the items, and passes each through a function first. That function
+            runs in the application's thread.
+    """
+
+    def __init__(self, mapped: Callable[[Callable[[Any], Any]], AsyncIterator[Any]]) -> None:
+        self.mapped = mapped
+
+    def __aiter__(self) -> AsyncIterator[Any]:
+        return self.mapped(lambda item: item)
+
+
 def to_program(value: Any, bridge: Bridge) -> Any:
     """Return the result of a method as the program can use it."""
     if type(value) is CoroutineType:
@@ -145,23 +160,10 @@ def _method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
         if takes_stream:
             arguments = tuple([bridge.to_node(argument) for argument in arguments])
         if is_safe_here:
-            return to_program(method(*arguments, **options), bridge)
+            return to_program(through(bridge, method, *arguments, **options), bridge)
         return to_program(bridge.run_now(functools.partial(method, *arguments, **options)), bridge)
 
-    if "change" not in parameters:
-        return call
-
-    @functools.wraps(method)
-    def call_with_function(*arguments: Any, **options: Any) -> Any:
-        try:
-            given = signature(method).bind(*arguments, **options)
-        except TypeError as error:
-            raise TypeError(f"{method.__name__}: {error}") from None
-        change = given.arguments["change"]
-        given.arguments["change"] = ProgramFunction(change, bridge.run_function)
-        return call(*given.args, **given.kwargs)
-
-    return call_with_function
+    return call
 
 
 class RunningBlock(Protocol):

@@ -24,9 +24,10 @@ import trio
 
 from microos import forks, limits
 from microos.errors import OverloadedError, UnavailableError, about_request
-from microos.handle import Handle, call_depth
+from microos.handle import Handle, call_depth, runs_in_caller, through
 from microos.portal.portal import CANCELLED, Portal, Request, interrupted
 from microos.portal.proxy import (
+    ForeignIterator,
     Proxy,
     RunningBlock,
     StartBlock,
@@ -158,14 +159,26 @@ class ThreadBridge:
         return BlockProxy(handle, self) if hasattr(handle, "__aenter__") else Proxy(handle, self)
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine in the node's thread, and return its result."""
+        """Run a coroutine of a handle, and return its result."""
         if self.is_in_event_loop():
             coroutine.close()
             raise RuntimeError(
                 "this node would block the event loop of the program; in `async def` functions, "
                 "use microos.current_node() and await its methods"
             )
-        return self._run(coroutine, -1)
+        if not runs_in_caller(coroutine):
+            return self._run(coroutine, -1)
+        resume: Callable[[Any], Any] = coroutine.send
+        outcome = None
+        while True:
+            try:
+                for_node = through(self, resume, outcome)
+            except StopIteration as ended:
+                return ended.value
+            try:
+                resume, outcome = coroutine.send, self._run(for_node, -1)
+            except BaseException as error:
+                resume, outcome = coroutine.throw, error
 
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a function in the node's thread, and return its result."""
@@ -216,7 +229,9 @@ class ThreadBridge:
 
     def to_node(self, argument: Any) -> Any:
         """Return an iterator as an async iterator, and other arguments unchanged."""
-        return _read(argument) if hasattr(argument, "__next__") else argument
+        if hasattr(argument, "__next__"):
+            return ForeignIterator(partial(_read, argument))
+        return argument
 
     # For the node.
 
@@ -314,8 +329,9 @@ async def _run_in_thread(
         del error  # Its traceback refers to this frame.
 
 
-async def _read(items: Iterator[Any]) -> AsyncIterator[Any]:
-    """Yield the items of an iterator, which runs in a worker thread."""
+async def _read(items: Iterator[Any], convert: Callable[[Any], Any]) -> AsyncIterator[Any]:
+    """Yield the converted items of an iterator, which runs in a worker thread."""
+    items = map(convert, items)
     while (item := await _run_in_thread(partial(next, items, _END), _no_limit)) is not _END:
         yield item
 

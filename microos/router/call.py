@@ -14,7 +14,7 @@ extends beyond it, and middleware is cancelled `MIDDLEWARE_GRACE` after it.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
 from math import inf
@@ -22,6 +22,7 @@ from typing import Any
 
 from microos.access import actor
 from microos.errors import MicroosError, UnavailableError, UncertainError
+from microos.handle import Executor
 from microos.node.calls import CallerStreams, Patient, Waiter, never
 from microos.node.durations import Durations
 from microos.node.kernel import Kernel
@@ -60,9 +61,6 @@ HEDGE_INTERVAL = 0.05
 """How often the requests in flight are checked for late ones [s]."""
 
 
-RunFunction = Callable[[Callable[[], Any]], Awaitable[Any]]
-
-
 class Caller:
     """Makes logical calls.
 
@@ -70,7 +68,8 @@ class Caller:
         endpoint: Returns the view of an endpoint, by name.
         middleware: Of all kinds; only `call` and `attempt` are used.
         timeout: For endpoints without one [s].
-        run_function: Runs a function in the application's thread.
+        executor: Encodes and decodes in the application's thread, if there is middleware. Without
+            middleware, `Node.call` does so before and after the call.
     """
 
     def __init__(
@@ -80,9 +79,8 @@ class Caller:
         endpoint: Callable[[str], EndpointView],
         middleware: Sequence[CallMiddleware],
         timeout: float,
-        run_function: RunFunction,
+        executor: Executor,
     ) -> None:
-        self._run_function = run_function
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._recorder = kernel.recorder
@@ -91,8 +89,9 @@ class Caller:
         self._endpoint = endpoint
         self._attempt_middleware = of_kind("attempt", middleware)
         self._chain = compose(of_kind("call", middleware), self._innermost)
-        self._has_middleware = bool(of_kind("call", middleware) or self._attempt_middleware)
+        self.has_middleware = bool(of_kind("call", middleware) or self._attempt_middleware)
         self._timeout = timeout
+        self._executor = executor
         self._hedgeable: dict[Waiter, Hedgeable] = {}
         """Requests in flight that may be hedged, oldest first."""
         self._hedges: dict[Waiter, Hedges] = {}
@@ -130,7 +129,7 @@ class Caller:
         endpoint.in_progress += 1
         failure: BaseException | None = None
         try:
-            if self._has_middleware:
+            if self.has_middleware:
                 with span.as_current():
                     result = await self._bounded(call)
             else:
@@ -191,7 +190,10 @@ class Caller:
 
     async def _run_attempts(self, call: Call, endpoint: EndpointView, now: float) -> Any:
         """Encode the arguments once, then make attempts until one succeeds or none is left."""
-        body = call.contract.encode(call.arguments)
+        if self.has_middleware:
+            body = await self._executor(partial(call.contract.encode, call.arguments))
+        else:
+            body = call.contract.encode(call.arguments)
         if endpoint.view.splits:
             call.only = endpoint.view.select(call.only, call.key, call.metadata, self._random)
         budget = endpoint.view.budget
@@ -300,7 +302,7 @@ class Caller:
             found = _reported(call, attempt, error, now)
             span.attempted(number, attempt.instance.name, now - attempt.since, span.describe(found))
             if isinstance(found, MicroosError) and has_application_errors(found):
-                restored = await self._run_function(partial(restore, found))
+                restored = await self._executor(partial(restore, found))
                 raise restored from restored.__cause__
             if found is error:
                 raise
@@ -313,6 +315,8 @@ class Caller:
             span.attempted(number, attempt.instance.name, now - attempt.since, "")
         if answer.metadata:
             call.reply_metadata = Metadata(answer.metadata)
+        if self.has_middleware:
+            return await self._executor(partial(call.contract.decode, answer.body))
         return call.contract.decode(answer.body)
 
     async def _hedged(

@@ -19,11 +19,11 @@ from microos import limits
 from microos.discovery.discovery import Discovery
 from microos.errors import LimitError, UnavailableError
 from microos.gossip.members import State
-from microos.handle import Handle
+from microos.handle import Executor, Handle, run_here
 from microos.node.calls import CallerStreams
 from microos.node.kernel import Kernel
 from microos.node.ring_membership import advert_of
-from microos.router.call import Caller, RunFunction
+from microos.router.call import Caller
 from microos.router.choice import Choice
 from microos.router.explain import Ranked, rank
 from microos.router.middleware import CallMiddleware, Contract
@@ -48,10 +48,10 @@ class Router(Handle):
         kernel: Kernel,
         discovery: Discovery,
         *,
-        run_function: RunFunction,
         middleware: Sequence[CallMiddleware] = (),
         timeout: float,
         zone: str = "",
+        executor: Executor = run_here,
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
@@ -66,9 +66,7 @@ class Router(Handle):
         self._reports = FailureReports(kernel)
         self._callers = 1
         self._callers_in_zone = 1.0
-        self._caller = Caller(
-            kernel, self._random, self._endpoint, middleware, timeout, run_function
-        )
+        self._caller = Caller(kernel, self._random, self._endpoint, middleware, timeout, executor)
         # Registered after discovery, which must process the new members first.
         kernel.on_members(self._update_members)
 

@@ -5,9 +5,9 @@
     caller   encode(arguments) ──bytes──▶ arguments(body) ──▶ handler    callee
              decode(body)      ◀──bytes── result(value)   ◀──
 
-The caller uses an endpoint as the router's `Contract`. The callee checks types in both
-directions: it converts the arguments to their declared types before the handler runs, and
-the result before it is sent.
+The caller uses an endpoint as the router's `Contract`. The callee validates in both directions: the
+arguments before the handler runs, and the result before it is sent. All four steps run application
+code, so they belong in the application's thread.
 """
 
 from __future__ import annotations
@@ -19,13 +19,31 @@ from typing import Any
 import msgspec
 
 from microos import limits
-from microos.codec import DECODE_ERRORS, Decoder, decoder_of, from_plain, to_plain, type_name
-from microos.errors import RejectedError, RemoteProtocolError, about_request
+from microos.codec import DECODE_ERRORS, encode, type_name
+from microos.errors import MicroosError, RejectedError, RemoteProtocolError, about_request
 from microos.rpc.messages import JSON, RETURNS_ITEMS, TAKES_ITEMS
 from microos.service import types
 from microos.service.protection import Rate
+from microos.values import UNTYPED, InvalidValueError, codec_of
 
-PLAIN = (bytes, str, int, float, bool)
+_split_arguments = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split_json_arguments = msgspec.json.Decoder(list[msgspec.Raw]).decode
+
+
+class EncodedContract(msgspec.Struct, frozen=True):
+    """The `Contract` of a call whose only argument is its encoded body. It returns bytes."""
+
+    name: str
+    idempotent: bool
+    timeout: float | None
+    flags: int = 0
+
+    def encode(self, arguments: tuple[Any, ...]) -> bytes:
+        body: bytes = arguments[0]
+        return body
+
+    def decode(self, body: bytes) -> Any:
+        return body
 
 
 class TypedContract:
@@ -36,6 +54,7 @@ class TypedContract:
         yields: Whether the endpoint returns a stream.
 
     Raises:
+        TypeError: The type is not supported.
         ValueError: The name is not `service.function`, or too long, or the timeout is not positive.
     """
 
@@ -63,7 +82,9 @@ class TypedContract:
         self.yields = yields
         self.idempotent = idempotent
         self.timeout = timeout
-        self._result: Decoder[Any] = Decoder(returns)
+        self.encoded = EncodedContract(name, idempotent, timeout)
+        self.result_codec = codec_of(returns, name)
+        self._item_codec = UNTYPED
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
@@ -90,9 +111,13 @@ class TypedContract:
         """Return the body of a call with these arguments. The callee checks their types.
 
         Raises:
-            TypeError: MessagePack cannot carry one of them.
+            TypeError: One of them cannot be encoded.
         """
-        return types.packed(arguments, self.name)
+        return encode([msgspec.Raw(UNTYPED.encode_argument(each, self.name)) for each in arguments])
+
+    def encode_item(self, item: Any) -> bytes:
+        """Return an item of the stream that the caller sends. Raises like `encode`."""
+        return self._item_codec.encode_argument(item, self.name)
 
     def decode(self, body: bytes) -> Any:
         """Return the result in the body of an answer.
@@ -103,11 +128,11 @@ class TypedContract:
         if self.yields:
             return None  # The stream has ended.
         try:
-            return self._result(body)
-        except RemoteProtocolError as error:
+            return self.result_codec.decode(body)
+        except InvalidValueError as error:
             raise RemoteProtocolError(
                 f"{self.name}: this caller declares the result as {type_name(self.returns)}, but "
-                f"the handler returned something else: {error.__cause__}; declare the type that "
+                f"the handler returned something else: {error}; declare the type that "
                 "the handler returns"
             ) from error
 
@@ -160,14 +185,12 @@ class Endpoint(TypedContract):
         """Type of its items."""
         self.parameters = tuple(p for p in signature.parameters if not p.is_stream)
         """Without the stream."""
-        self._plain = signature.returns if signature.returns in PLAIN else None
-        """The type of the result if its values need no conversion."""
+        self._item_codec = codec_of(self.takes, name)
         self._set_arguments()
 
     def _set_arguments(self) -> None:
         self._required = sum(parameter.required for parameter in self.parameters)
-        self._arguments_type = types.array_of(self.parameters)
-        self._arguments = decoder_of(self._arguments_type)
+        self._codecs = [codec_of(parameter.kind, self.name) for parameter in self.parameters]
 
     # At the caller.
 
@@ -194,11 +217,12 @@ class Endpoint(TypedContract):
         """Return the body of a call with these arguments.
 
         Raises:
-            TypeError: There are too few or too many, or MessagePack cannot carry one.
+            TypeError: There are too few or too many, or one cannot be encoded.
         """
         if not self._required <= len(arguments) <= len(self.parameters):
             raise TypeError(f"{self.name}: expected {self._arity}, found {len(arguments)}")
-        return super().encode(arguments)
+        pairs = zip(self._codecs, arguments, strict=False)
+        return encode([msgspec.Raw(codec.encode_argument(a, self.name)) for codec, a in pairs])
 
     # At the callee.
 
@@ -234,63 +258,58 @@ class Endpoint(TypedContract):
                 the place, e.g. `$[0].id`.
         """
         try:
-            if is_json:
-                found = msgspec.json.decode(body, type=self._arguments_type, dec_hook=from_plain)
-            else:
-                found = self._arguments.decode(body)
-            given = msgspec.structs.astuple(found)
+            parts = _split_json_arguments(body) if is_json else _split_arguments(body)
         except DECODE_ERRORS as error:
-            # From the right, because an argument may be quoted in the text.
-            fault, has_path, path = str(error).rpartition(" - at `")
-            path = path.removesuffix("`") if has_path else "$"
-            rejection = RejectedError(
-                f"{self.name}: the handler declares {self._declared(path)}, but the caller sent "
-                f"something else: {error}; pass what the handler declares",
-                reason="bad_request",
-                endpoint=self.name,
-                path=path,
-                fault=fault or str(error),
-            )
-            raise about_request(rejection) from error
-        while given and given[-1] is msgspec.UNSET:
-            given = given[:-1]
-        return given
+            raise self._rejection(self._arity, InvalidValueError(str(error))) from None
+        if not self._required <= len(parts) <= len(self._codecs):
+            raise self._rejection(self._arity, InvalidValueError(f"{len(parts)} arguments"))
+        arguments: list[Any] = []
+        try:
+            for codec, part in zip(self._codecs, parts, strict=False):
+                arguments.append(codec.decode(part, "json" if is_json else "msgpack"))
+        except InvalidValueError as error:
+            parameter = self.parameters[len(arguments)]
+            located = InvalidValueError(error.problem, f"$[{len(arguments)}]{error.path[1:]}")
+            declared = f"argument {parameter.name!r} as {type_name(parameter.kind)}"
+            raise self._rejection(declared, located) from None
+        return tuple(arguments)
+
+    def decode_item(self, item: msgspec.Raw) -> Any:
+        """Return an item of the stream that the handler takes, or raise `InvalidValueError`."""
+        return self._item_codec.decode(item)
+
+    def _rejection(self, declared: str, error: InvalidValueError) -> MicroosError:
+        rejection = RejectedError(
+            f"{self.name}: the handler declares {declared}, but the caller sent something else: "
+            f"{error}; pass what the handler declares",
+            reason="bad_request",
+            endpoint=self.name,
+            path=error.path,
+            fault=error.problem,
+        )
+        return about_request(rejection)
 
     @property
     def _arity(self) -> str:
         least, most = self._required, len(self.parameters)
         return f"{least} arguments" if least == most else f"{least}..{most} arguments"
 
-    def _declared(self, path: str) -> str:
-        """Return the declaration that a value at `path` breaks; `$[1].id` is in argument 1."""
-        index, is_argument, _ = path.removeprefix("$[").partition("]")
-        if not is_argument:
-            return self._arity
-        parameter = self.parameters[int(index)]
-        return f"argument {parameter.name!r} as {type_name(parameter.kind)}"
-
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
         """Return a result or an item, encoded. A subclass is reduced to the declared type.
 
         Raises:
             TypeError: The value is not of the type that the handler declares to return.
-
-        Cost:
-            About twice the encoding itself.
         """
-        if type(value) is self._plain and not is_json:
-            return types.packed(value, self.name)
+        codec = self.result_codec
         try:
-            plain = msgspec.convert(value, self.returns, from_attributes=True, dec_hook=from_plain)
-            body = types.packed(plain, self.name)
-            # `convert` does not check the fields of an instance of the declared class.
-            checked = self._result(body)
-        except (msgspec.ValidationError, RemoteProtocolError) as error:
+            return codec.render(value, self.name) if is_json else codec.encode(value, self.name)
+        except TypeError as error:
+            if not isinstance(error.__cause__, InvalidValueError):
+                raise  # A property of the value raised it.
             raise TypeError(
                 f"{self.name}: the handler declares its result as {type_name(self.returns)}, but "
-                f"returned something else: {error.__cause__ or error}; return what it declares"
-            ) from error
-        return msgspec.json.encode(checked, enc_hook=to_plain) if is_json else body
+                f"returned something else: {error.__cause__}; return what it declares"
+            ) from None
 
 
 class JsonContract:

@@ -119,7 +119,7 @@ def remote(
 
     Raises:
         ValueError: The name is invalid, or the timeout is not positive.
-        TypeError: msgspec cannot decode a type, or both `returns` and `yields` are given.
+        TypeError: A type is not supported, or both `returns` and `yields` are given.
     """
     if returns is UNSET and yields is UNSET:
         return Declaration(name, idempotent, timeout)
@@ -130,7 +130,6 @@ def remote(
     kind = returns if yields is UNSET else yields
     if types.is_stream(kind):
         raise TypeError(f"{name}: pass the type of the items of a stream: yields=int")
-    types.described((kind,), name)  # Its error names the endpoint and the way out.
     if yields is UNSET:
         return Remote(name, returns, idempotent=idempotent, timeout=timeout)
     return RemoteStream(name, yields, yields=True, idempotent=idempotent, timeout=timeout)

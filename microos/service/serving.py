@@ -181,11 +181,15 @@ def _bind(
     name = endpoint.name
     has_streams = endpoint.yields or endpoint.stream_index is not None
     needs_scope = endpoint.scope is not None
+    adapter, is_coroutine = runner.adapter, is_async(endpoint.handler)
     if endpoint.yields:
-        send_all = _send_async_items if is_async(endpoint.handler) else _send_items
-        handler = runner.adapter.adapt(partial(send_all, endpoint.handler))
+        send_all = _send_async_items if is_coroutine else _send_items
+        handler = adapter.adapt(partial(send_all, endpoint.handler))
     else:
-        handler = runner.adapter.adapt(endpoint.handler)
+        handler = adapter.adapt(endpoint.handler)
+    # Without middleware or streams, one visit to the application's thread does all the work.
+    serve = adapter.adapt(partial(_serve_async if is_coroutine else _serve, endpoint))
+    decode = adapter.adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
 
     async def innermost(call: HandlerCall) -> Any:
         current = Call(
@@ -223,22 +227,24 @@ def _bind(
             ),
         )
 
-    async def run_with_flags(call: Call, incoming: Incoming) -> bytes:
-        """Answer a call that has streams, or is JSON."""
-        endpoint.check_streams(incoming.flags)
+    async def run_in_steps(call: Call, incoming: Incoming) -> bytes:
+        """Serve a call that has streams or middleware."""
         is_json, streams = bool(incoming.flags & JSON), incoming.streams
-        arguments = endpoint.arguments(incoming.body, is_json=is_json)
-        if streams is None:
-            return endpoint.result(await run(call, arguments, handler), is_json=is_json)
+        arguments = await decode(incoming.body, is_json)
         function = handler
-        if endpoint.yields:
-            function = _sending(endpoint, handler, runner.adapter, streams.results, is_json)
+        if streams is not None and endpoint.yields:
+            function = _sending(endpoint, handler, adapter, streams.results, is_json)
         index = endpoint.stream_index
-        if index is None:
+        if streams is None or index is None:
             value = await run(call, arguments, function)
         else:
             receiver = ItemReceiver[Any](
-                name, endpoint.takes, clock=clock, idle=idle, at_caller=False
+                name,
+                endpoint.takes,
+                clock=clock,
+                idle=idle,
+                at_caller=False,
+                decode=endpoint.decode_item,
             )
             streams.connect(receiver)
             try:
@@ -247,7 +253,10 @@ def _bind(
                 )
             finally:
                 receiver.end()
-        return b"" if endpoint.yields else endpoint.result(value, is_json=is_json)
+        if endpoint.yields:
+            return b""
+        body: bytes = await adapter.run_function(partial(endpoint.result, value, is_json=is_json))
+        return body
 
     async def run_while_valid(call: Call, incoming: Incoming, identity: Identity) -> bytes:
         """Answer a call that may last longer than the token of its account."""
@@ -255,7 +264,7 @@ def _bind(
         with clock.timeout_at(clock.now() + left) as scope:
             access.streams[scope.cancel] = identity.token
             try:
-                return await run_with_flags(call, incoming)
+                return await run_in_steps(call, incoming)
             finally:
                 del access.streams[scope.cancel]
         message = f"{name}: the token has expired or was revoked; call again with a new one"
@@ -284,13 +293,14 @@ def _bind(
         )
         with call_context(outer_node, call):
             try:
+                if incoming.flags or has_streams:
+                    endpoint.check_streams(incoming.flags)
                 if identity is not None and has_streams:
                     body = await run_while_valid(call, incoming, identity)
-                elif incoming.flags or has_streams:
-                    body = await run_with_flags(call, incoming)
+                elif has_streams or chain is not None:
+                    body = await run_in_steps(call, incoming)
                 else:
-                    arguments = endpoint.arguments(incoming.body)
-                    body = endpoint.result(await run(call, arguments, handler))
+                    body = await serve(incoming.body, bool(incoming.flags & JSON))
             except (Exception, SystemExit) as error:  # A call must not end the process.
                 failure = boundary.error_for_caller(endpoint, error)
                 if has_application_errors(failure):
@@ -357,6 +367,27 @@ def _bind_function(declared: Check | LeaderTask, runner: Runner, clock: Clock) -
     return lambda *arguments: in_context(Context(), run(*arguments))
 
 
+# These functions run in the application's thread. Each has a twin for `def` handlers.
+
+
+async def _serve_async(endpoint: Endpoint, body: bytes, is_json: bool) -> bytes:
+    value = await endpoint.handler(*endpoint.arguments(body, is_json=is_json))
+    return endpoint.result(value, is_json=is_json)
+
+
+def _serve(endpoint: Endpoint, body: bytes, is_json: bool) -> bytes:
+    value = endpoint.handler(*endpoint.arguments(body, is_json=is_json))
+    return endpoint.result(value, is_json=is_json)
+
+
+async def _arguments_async(endpoint: Endpoint, body: bytes, is_json: bool) -> tuple[Any, ...]:
+    return endpoint.arguments(body, is_json=is_json)
+
+
+def _arguments(endpoint: Endpoint, body: bytes, is_json: bool) -> tuple[Any, ...]:
+    return endpoint.arguments(body, is_json=is_json)
+
+
 async def _send_async_items(
     generator: Callable[..., Any], send: Callable[[Any], Awaitable[None]], *arguments: Any
 ) -> None:
@@ -369,7 +400,6 @@ async def _send_async_items(
 def _send_items(
     generator: Callable[..., Any], send: Callable[[Any], None], *arguments: Any
 ) -> None:
-    """The same for a `def` generator."""
     with closing(generator(*arguments)) as values:
         for value in values:
             send(value)
@@ -384,15 +414,17 @@ def _sending(
         send_all: Calls its first argument with each value that the generator yields.
     """
 
-    async def send(value: Any) -> None:
+    send_encoded = adapter.callback(results.send)
+
+    def send(value: Any) -> Any:
         item = endpoint.result(value, is_json=is_json)
         # JSON travels as a binary value: the items of a stream are MessagePack.
-        await results.send(encode(item) if is_json else item)
+        return send_encoded(encode(item) if is_json else item)
 
     async def run(*arguments: Any) -> None:
         failure: Exception | None = None
         try:
-            await send_all(adapter.callback(send), *arguments)
+            await send_all(send, *arguments)
         except Exception as error:
             failure = error
         # The answer or the failure may only follow once the caller has all items.

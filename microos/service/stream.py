@@ -21,14 +21,14 @@ import trio
 
 from microos import forks
 from microos.errors import RemoteError, UnavailableError, UncertainError
-from microos.handle import Handle
+from microos.handle import Handle, in_caller, in_node
 from microos.node.calls import CallerStreams
 from microos.node.items import ItemReceiver, ItemSender
-from microos.service import types
+from microos.portal.proxy import ForeignIterator
 
 T = TypeVar("T")
 
-Begin = Callable[[ItemReceiver[Any]], Awaitable[Any]]
+Begin = Callable[[], Awaitable[Any]]
 """Makes the call of a stream. It returns when the stream has ended."""
 
 
@@ -57,15 +57,19 @@ class Stream(Handle, Generic[T]):
     def __aiter__(self) -> Stream[T]:
         return self
 
+    @in_caller
     async def __anext__(self) -> T:
         """Return the next item.
 
         Raises:
             MicroosError: As `Node.call`. The items before the error have been returned.
         """
+        return self._results.decode(await in_node(self._receive()))
+
+    async def _receive(self) -> Any:
         if self._scope is None:
             self._begin()
-        return await anext(self._results)
+        return await self._results.receive()
 
     async def __aenter__(self) -> Stream[T]:
         if self._scope is None:
@@ -106,7 +110,7 @@ class Stream(Handle, Generic[T]):
             error: Exception | None = _node_has_stopped()
             try:
                 with scope:
-                    await begin(results)
+                    await begin()
                 error = None
             except Exception as caught:
                 error = caught
@@ -129,28 +133,32 @@ def _node_has_stopped() -> UncertainError:
 async def call_with_arguments(
     name: str,
     arguments: AsyncIterable[Any],
+    encode: Callable[[Any], bytes],
     call: Callable[..., Awaitable[Any]],
-    results: ItemReceiver[Any] | None,
+    streams: CallerStreams | None = None,
 ) -> Any:
     """Make a call that sends a stream; return its result.
 
     Args:
         name: The endpoint, for messages.
+        encode: Encodes one item of `arguments`.
         call: Makes the call with `streams=`.
-        results: The stream in the other direction, if there is one.
+        streams: Has the stream of results, if there is one.
 
     Raises:
         Exception: What `arguments` has raised, else the error of the call. An `UnavailableError`
             of `arguments` becomes an `UncertainError` if the handler may have started.
     """
-    sender = ItemSender(name)
+    if isinstance(arguments, ForeignIterator):
+        arguments, encode = arguments.mapped(encode), bytes
+    sender, results = ItemSender(name), None if streams is None else streams.results
     failure: Exception | None = None
 
     async def send() -> None:
         nonlocal failure
         try:
             async for item in arguments:
-                await sender.send(types.packed(item, name))
+                await sender.send(encode(item))
         except Exception as error:
             failure = error
             told = RemoteError(

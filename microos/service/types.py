@@ -8,10 +8,7 @@
     streams      AsyncIterator[Order]              as a parameter, or as the result of a generator
     schema       {"arguments": {array of Order, integer}, "returns": ..., "$defs": ...}   JSON
 
-A type is accepted if it has a JSON schema, because it can then also be decoded. These are
-dataclasses, TypedDicts, msgspec Structs, attrs classes, pydantic models, built-in types, dates,
-decimals, and unions whose members msgspec can distinguish. Refused are other classes, unions of two
-dataclasses, and missing hints.
+Every hint is required, and must be a type that `microos.values` supports.
 """
 
 from __future__ import annotations
@@ -23,16 +20,13 @@ from collections.abc import (
     AsyncIterator,
     Callable,
     Generator,
-    Iterable,
     Iterator,
-    Sequence,
 )
-from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
+from typing import Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
-from microos import codec
-from microos.codec import ENCODE_ERRORS, VALUES, type_name
+from microos.values import UNTYPED, codec_of, hints_of, json_schemas
 
 Handler = Callable[..., Any]
 ASYNC_STREAMS = (AsyncGenerator, AsyncIterable, AsyncIterator)
@@ -93,7 +87,7 @@ def signature(name: str, handler: Handler) -> Signature:
     if not inspect.isfunction(handler):
         raise TypeError(f"{name}: a handler must be a function; found {handler!r}")
     try:
-        hints = get_type_hints(handler, include_extras=True)
+        hints = hints_of(handler)
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
         raise TypeError(
             f"{name}: the type hints cannot be resolved: {error}; "
@@ -171,52 +165,6 @@ def is_stream(kind: Any) -> bool:
     return (get_origin(kind) or kind) in (*ASYNC_STREAMS, *PLAIN_STREAMS)
 
 
-def described(kinds: Iterable[Any], where: str) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Return (JSON schema of each type, the definitions that they refer to).
-
-    Args:
-        where: The endpoint, for messages.
-
-    Raises:
-        TypeError: msgspec cannot decode a type, or cannot distinguish the members of a union.
-    """
-    try:
-        schemas, definitions = msgspec.json.schema_components(
-            kinds, schema_hook=_schema_of_model, ref_template="#/$defs/{name}"
-        )
-    except (TypeError, NameError) as error:
-        fault = " ".join(str(error).split())
-        is_union = "unions" in fault
-        advice = "define its members as msgspec Structs with tag=True" if is_union else VALUES
-        raise TypeError(
-            f"{where}: msgspec cannot decode a declared type: {fault}; {advice}"
-        ) from error
-    found = list(schemas)
-    _move_definitions(found, definitions)
-    return found, definitions
-
-
-def _schema_of_model(kind: Any) -> dict[str, Any]:
-    """Return the JSON schema of a pydantic model.
-
-    Raises:
-        TypeError: It is another class.
-    """
-    if not hasattr(kind, "model_json_schema"):
-        raise TypeError(f"values of type {type_name(kind)} cannot be sent")
-    schema: dict[str, Any] = kind.model_json_schema(ref_template="#/$defs/{model}")
-    return schema
-
-
-def _move_definitions(part: Any, definitions: dict[str, Any]) -> None:
-    """Move the definitions inside the schemas of pydantic models to the common ones."""
-    if isinstance(part, dict):
-        definitions.update(part.pop("$defs", {}))
-    if isinstance(part, dict | list):
-        for child in part.values() if isinstance(part, dict) else part:
-            _move_definitions(child, definitions)
-
-
 def schema(name: str, signature: Signature) -> bytes:
     """Return the JSON schemas of an endpoint's arguments and result, with common definitions.
 
@@ -224,10 +172,11 @@ def schema(name: str, signature: Signature) -> bytes:
     parameter. Equal types give equal bytes.
 
     Raises:
-        TypeError: msgspec cannot decode a type, or JSON cannot express a default.
+        TypeError: A type is not supported, or JSON cannot express a default.
     """
-    kinds = (*(parameter.kind for parameter in signature.parameters), signature.returns)
-    (*found, result), definitions = described(kinds, name)
+    found, definitions = json_schemas([codec_of(each.kind, name) for each in signature.parameters])
+    (result,), rendered = json_schemas([codec_of(signature.returns, name)], "serialization")
+    definitions = rendered | definitions
     items, takes = [], {}
     for parameter, item in zip(signature.parameters, found, strict=True):
         item["title"] = parameter.name
@@ -237,11 +186,11 @@ def schema(name: str, signature: Signature) -> bytes:
         items.append(item)
         if not parameter.required:
             try:
-                item["default"] = msgspec.to_builtins(parameter.default, str_keys=True)
-            except ENCODE_ERRORS as error:
+                item["default"] = msgspec.Raw(UNTYPED.render(parameter.default, ""))
+            except TypeError as error:
                 raise TypeError(
                     f"{name}: the default of `{parameter.name}` cannot be written as JSON: "
-                    f"{error}; use a plain value, or None"
+                    f"{error}; use a plain value or None, and put `Field(...)` inside `Annotated`"
                 ) from error
     arguments = {
         "type": "array",
@@ -253,33 +202,3 @@ def schema(name: str, signature: Signature) -> bytes:
     return _json.encode(
         {"title": name, "arguments": arguments, **takes, **returned, "$defs": definitions}
     )
-
-
-def array_of(parameters: Sequence[Parameter]) -> type[msgspec.Struct]:
-    """Return the type that decodes an endpoint's arguments. Missing ones become UNSET."""
-    fields: list[tuple[str, Any] | tuple[str, Any, Any]] = [
-        (f"argument_{index}", parameter.kind)
-        if parameter.required
-        else (f"argument_{index}", parameter.kind, msgspec.UNSET)
-        for index, parameter in enumerate(parameters)
-    ]
-    return msgspec.defstruct(
-        "arguments", fields, frozen=True, array_like=True, forbid_unknown_fields=True
-    )
-
-
-def packed(value: Any, where: str) -> bytes:
-    """Return a value of the user as MessagePack. Equal values give equal bytes.
-
-    Args:
-        where: The endpoint, for messages.
-
-    Raises:
-        TypeError: MessagePack cannot carry the value.
-    """
-    try:
-        return codec.encode_value(value)
-    except ENCODE_ERRORS as error:
-        raise TypeError(
-            f"{where}: MessagePack cannot carry the value: {error}; {VALUES}"
-        ) from error

@@ -20,5 +20,6 @@ Protocol messages use `microos.codec` instead, whose encoding is canonical.
 
 from microos.values.codec import UNTYPED, Codec, codec_of, json_schemas
 from microos.values.errors import InvalidValueError
+from microos.values.shapes import hints_of
 
-__all__ = ["UNTYPED", "Codec", "InvalidValueError", "codec_of", "json_schemas"]
+__all__ = ["UNTYPED", "Codec", "InvalidValueError", "codec_of", "hints_of", "json_schemas"]

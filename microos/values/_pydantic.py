@@ -19,9 +19,6 @@ WHOLE_MODEL = "*"
 
 ERRORS_SHOWN = 5
 
-_UNENCODABLE = {"is-instance", "is-subclass", "callable", "generator"}
-"""The core schemas of values that exist only within one process."""
-
 
 class Validator:
     """Validates plain data with pydantic.
@@ -34,6 +31,10 @@ class Validator:
         try:
             self._adapter = pydantic.TypeAdapter[Any](hint)
             self._adapter.rebuild(raise_errors=True)
+            _check(shape, "a part of it")
+            for model in shape.walk():
+                if model.is_pydantic:
+                    _check_fields(model)
         except (pydantic.PydanticUserError, NameError, pydantic_core.SchemaError) as error:
             raise TypeError(str(error).partition("\n")[0].rstrip(".")) from None
         schemas = list(_nodes(self._adapter.core_schema))
@@ -43,8 +44,6 @@ class Validator:
         # A field whose only alias is an AliasPath is written under its name.
         has_paths = any(isinstance(schema.get("validation_alias"), list) for schema in schemas)
         self._options: dict[str, Any] = {"by_name": True} if has_paths else {}
-        for record in shape.walk():
-            _check_fields(record)
 
     def validate(self, plain: Any) -> Any:
         """Return plain data as a value of the type. Validators may modify `plain`.
@@ -123,30 +122,40 @@ def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
             yield from _nodes(item)
 
 
-def _check_fields(record: Shape) -> None:
-    """Raise TypeError if a record has a field that could never be read back."""
-    serialized = fields_with_serializers(record.cls) if record.is_pydantic else ()
-    for field in record.fields.values():
-        where = f"{record.cls.__name__}.{field.name}"
-        if field.info is not None and field.info.exclude:
+def _check_fields(model: Shape) -> None:
+    """Raise TypeError if a model has a field that could never be read back."""
+    serialized = fields_with_serializers(model.cls)
+    for field in model.fields.values():
+        where = f"{model.cls.__name__}.{field.name}"
+        if field.info.exclude:
             if field.info.is_required():
                 raise TypeError(f"{where} is required but excluded from serialization")
         elif field.name not in serialized and WHOLE_MODEL not in serialized:
-            for inner in field.shape.walk(into_models=False):
-                if inner.kind == "custom" and _is_unencodable(_adapter(inner).core_schema):
-                    raise TypeError(f"{where} has no serializer")
+            _check(field.shape, where)
 
 
-def _is_unencodable(schema: Any) -> bool:
-    return schema["type"] == "generator" or (
-        schema["type"] in _UNENCODABLE and "serialization" not in schema
-    )
+def _check(shape: Shape, where: str) -> None:
+    """Raise TypeError if a type contains objects that exist only within one process."""
+    for inner in shape.walk(into_models=False):
+        if inner.kind == "custom":
+            schema = _adapter(inner).core_schema
+            if schema["type"] == "generator" or (
+                schema["type"] in ("is-instance", "is-subclass", "callable")
+                and "serialization" not in schema
+            ):
+                raise TypeError(f"{where} has no serializer")
 
 
 @lru_cache(1024)
 def _adapter(shape: Shape) -> pydantic.TypeAdapter[Any]:
     config = pydantic.ConfigDict(arbitrary_types_allowed=True)
     return pydantic.TypeAdapter(shape.hint, config=config)
+
+
+def json_format(shape: Shape) -> str:
+    """Return the JSON Schema format of a custom shape, or else its type, or an empty string."""
+    schema = _adapter(shape).json_schema(schema_generator=_LenientSchema)
+    return "" if "contentMediaType" in schema else str(schema.get("format", schema.get("type", "")))
 
 
 @lru_cache(1024)

@@ -3,33 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from microos.codec import DECODE_ERRORS, type_name
+from microos.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
 from microos.errors import MicroosError
+from microos.extras import missing_extra
 from microos.values.errors import SUPPORTED, InvalidValueError, redacted
 from microos.values.shapes import PRIMITIVES, Shape, is_model, shape_of, shape_of_class
 from microos.values.tags import MARKER, PREFIX, UNSET, is_tag, untagged, with_unset_fields
 from microos.values.writer import Format, Writer, differences, has_post_init
-
-if TYPE_CHECKING:
-    from microos.values._pydantic import Validator
 
 T = TypeVar("T")
 
 SchemaMode = Literal["validation", "serialization"]
 """Whether a JSON schema describes the data that is accepted or the data that is rendered."""
 
-_pack_msgpack = msgspec.msgpack.Encoder().encode
 _PACK: dict[Format, Callable[[Any], bytes]] = {
-    "msgpack": _pack_msgpack,
-    "document": _pack_msgpack,
+    "msgpack": encode_in_order,
+    "document": encode_in_order,
     "json": msgspec.json.Encoder().encode,
 }
-_PACK_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 
 
 def codec_of(hint: Any, where: str) -> Codec[Any]:
@@ -133,7 +130,8 @@ class Codec(Generic[T]):
 
     def _render(self, value: Any) -> bytes:
         if self._pydantic is not None:
-            return self._pydantic.render(value)
+            rendered: bytes = self._pydantic.render(value)
+            return rendered
         return msgspec.json.encode(value, enc_hook=_render_custom)
 
     def _encode(
@@ -167,10 +165,11 @@ class Codec(Generic[T]):
     def _write(self, value: Any, format: Format) -> tuple[bytes, bool]:
         """Return the encoding of a value, and whether it may contain undeclared fields."""
         if self.is_primitive and format == "msgpack":
-            try:
-                return _pack_msgpack(value), False
-            except _PACK_ERRORS:
-                pass  # The writer converts subclasses such as numpy.float64.
+            # Only the writer converts subclasses such as numpy.float64, and escapes tag-like keys.
+            with suppress(*ENCODE_ERRORS):
+                data = encode_in_order(value)
+                if not (self._may_have_tags and MARKER in data):
+                    return data, False
         writer = Writer(format, _write_model)
         try:
             plain = writer.write(value, self.shape)
@@ -178,16 +177,20 @@ class Codec(Generic[T]):
             raise InvalidValueError("it contains itself or is nested too deeply") from None
         try:
             return _PACK[format](plain), writer.has_substitutes
-        except _PACK_ERRORS as error:
-            is_text = isinstance(error, UnicodeError)
-            problem = "a string contains a lone surrogate" if is_text else str(error)
+        except ENCODE_ERRORS as error:
+            problem = {
+                UnicodeEncodeError: "a string contains a lone surrogate; pass bytes instead",
+                OverflowError: "an integer does not fit into 64 bits; pass a Decimal or a string",
+            }.get(type(error), str(error))
             raise InvalidValueError(problem) from None
 
     def _wrong_type(self, where: str, value: Any, error: InvalidValueError) -> TypeError:
         expected, found = type_name(self.hint), type(value).__name__
         if value is None:
             found = "None (if it comes from a function given to `update`, that must return a value)"
-        if found == expected or self.hint is Any:
+        if self.hint is Any:
+            problem = f"cannot encode the value: {error}"
+        elif found == expected:
             problem = f"invalid {found}: {error}"
         else:
             problem = f"expected {expected}, found {found}: {error}"
@@ -259,8 +262,8 @@ def _is_primitive(shape: Shape) -> bool:
     return shape.kind != "record" and shape.cls in (*PRIMITIVES, list, tuple, set, frozenset, dict)
 
 
-def _pydantic_validator(hint: Any, shape: Shape) -> Validator | None:
-    """Return pydantic's validator for a type, or None if msgspec validates it."""
+def _pydantic_validator(hint: Any, shape: Shape) -> Any:
+    """Return the `_pydantic.Validator` of a type, or None if msgspec validates it."""
     outer = list(shape.walk(into_models=False))
     requires = {library for each in outer if not each.is_pydantic for library in each.requires}
     if "pydantic" not in requires and (
@@ -275,7 +278,7 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Validator | None:
     try:
         from microos.values._pydantic import Validator
     except ImportError:
-        raise TypeError("it needs pydantic 2.11 or later, from the extra `pydantic`") from None
+        raise TypeError(missing_extra("this type", "pydantic")) from None
     try:
         return Validator(hint, shape)
     except TypeError:
@@ -412,9 +415,8 @@ def _msgspec_schemas(
     def custom(cls: Any) -> dict[str, Any]:
         if not hasattr(cls, "__pydantic_validator__"):
             return msgspec.json.schema(_primitive_base(cls))
-        validator = _cached_codec(cls, None)._pydantic
-        assert validator is not None
-        return validator.json_schema(mode)
+        schema: dict[str, Any] = _cached_codec(cls, None)._pydantic.json_schema(mode)
+        return schema
 
     schemas, definitions = msgspec.json.schema_components(hints, schema_hook=custom)
     return list(schemas), definitions

@@ -7,6 +7,7 @@ validator's concern, and it never rejects a type. Recursive types yield cyclic s
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
@@ -69,12 +70,20 @@ class Shape:
         self.parts = list(parts)
         self.fields: dict[str, Field] = {}
         """The fields of a record, by key."""
+        self._allows_none = cls is NoneType
         self.hint: Any = None
         """The type hint of a custom shape."""
         self.is_pydantic = False
         """Whether this is a pydantic model or a pydantic dataclass."""
         self.requires: set[str] = set()
         """The libraries that alone can validate it: `pydantic`, `msgspec`, or neither."""
+
+    @property
+    def is_nullable(self) -> bool:
+        """Whether None is one of its values."""
+        return self._allows_none or (
+            self.kind == "union" and any(part.is_nullable for part in self.parts)
+        )
 
     def walk(self, *, into_models: bool = True) -> Iterator[Shape]:
         """Yield this shape and every shape within it, once each."""
@@ -96,6 +105,32 @@ def shape_of(hint: Any) -> Shape:
     return _Builder().shape(hint)
 
 
+def hints_of(function: Any) -> dict[str, Any]:
+    """Return the type hints of a function, with implicit recursive aliases made explicit.
+
+    `get_type_hints` leaves a forward reference wherever `Tree = int | list["Tree"]` recurs, and no
+    validator can resolve that without the function's globals.
+    """
+    hints = get_type_hints(function, include_extras=True)
+    names = {name for hint in hints.values() for name in _forward_references(hint)}
+    module = inspect.unwrap(function).__globals__
+    if not names or not names <= module.keys():
+        return hints
+    try:
+        from typing_extensions import TypeAliasType  # Like recursive aliases, it needs pydantic.
+    except ImportError:
+        return hints
+    aliases = {name: TypeAliasType(name, module[name]) for name in names}
+    return get_type_hints(function, localns=aliases, include_extras=True)
+
+
+def _forward_references(hint: Any) -> Iterator[str]:
+    if isinstance(hint, ForwardRef):
+        yield hint.__forward_arg__
+    for argument in get_args(hint):
+        yield from _forward_references(argument)
+
+
 @lru_cache(1024)
 def shape_of_class(cls: type) -> Shape:
     """Return the shape of the instances of a class, for values without a declared type."""
@@ -104,7 +139,10 @@ def shape_of_class(cls: type) -> Shape:
 
 def union_of(shapes: Iterable[Shape]) -> Shape:
     """Return the shape of a value that has one of these shapes."""
-    return Shape("union", parts=(shape for shape in shapes if shape.cls is not NoneType))
+    members = list(shapes)
+    union = Shape("union", parts=(shape for shape in members if shape.cls is not NoneType))
+    union._allows_none = len(union.parts) < len(members)
+    return union
 
 
 def members_of(shape: Shape) -> list[Shape]:
@@ -159,7 +197,9 @@ class _Builder:
             return union_of(Shape("scalar", kind) for kind in kinds)
         if hasattr(hint, "__supertype__"):  # A NewType.
             return self.shape(hint.__supertype__)
-        if type(origin).__name__ == "_SpecialForm" or type(origin).__name__.endswith("SpecialForm"):
+        if type(hint).__name__ == "PydanticRecursiveRef":
+            return self._recursive_generic(hint.type_ref)
+        if type(origin).__name__.endswith("SpecialForm"):
             return self.shape(arguments[0] if arguments else Any)  # Final, NotRequired, ReadOnly.
         for known, shape in self._named:
             if known == hint:
@@ -181,6 +221,14 @@ class _Builder:
                 return self.shape(eval(name, vars(module) if module else {}, names))
             except NameError:
                 continue
+        return ANY
+
+    def _recursive_generic(self, type_ref: str) -> Shape:
+        """Resolve pydantic's placeholder for a generic model within that model's own fields."""
+        for _, shape in reversed(self._named):
+            origin = getattr(shape.cls, "__pydantic_generic_metadata__", {}).get("origin")
+            if origin and type_ref.partition("[")[0].endswith(f":{id(origin)}"):
+                return shape
         return ANY
 
     def _alias(self, hint: Any, alias: Any, arguments: tuple[Any, ...]) -> Shape:

@@ -27,7 +27,7 @@ from microos.values.shapes import (
     shape_of_class,
     union_of,
 )
-from microos.values.tags import UNSET, tag
+from microos.values.tags import PREFIX, UNSET, tag
 
 Format = Literal["msgpack", "document", "json"]
 """A config `document` allows only string keys. JSON also lacks bytes, NaN and infinity."""
@@ -162,7 +162,7 @@ class Writer:
             keys, is_expressible = list(map(str, keys)), True
         else:
             is_expressible = kinds <= {str}
-        if not is_expressible:
+        if not is_expressible or any(type(key) is str and key.startswith(PREFIX) for key in keys):
             return tag("dict", [list(pair) for pair in zip(keys, items, strict=True)])
         plain = dict(zip(keys, items, strict=True))
         if len(plain) < len(keys):

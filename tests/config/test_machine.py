@@ -153,7 +153,7 @@ def test_the_checksum_does_not_depend_on_the_encoding_that_was_put() -> None:
     one, other = Log(), Log()
 
     one.do(Put("", "d", b"\x82\xa1a\x01\xa1b\x02"))
-    other.do(Put("", "d", b"\xde\x00\x02\xd9\x01b\xcd\x00\x02\xa1a\x01"))
+    other.do(Put("", "d", b"\xde\x00\x02\xd9\x01a\xcd\x00\x01\xa1b\x02"))
 
     assert one.machine.get("", "d") == other.machine.get("", "d")
     assert one.machine.freeze() == other.machine.freeze()

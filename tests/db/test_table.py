@@ -15,6 +15,7 @@ import pytest
 
 from microos.db.table import Table, fields_of
 from microos.errors import LimitError
+from microos.values import codec_of
 
 
 class Size(enum.Enum):
@@ -70,14 +71,17 @@ class Model(pydantic.BaseModel):
             "state:text code:text",
         ),
         (Renamed, "orderId:text"),
-        (Short, "city:text"),
+        (Short, "city:text country:text"),
         (Plain, "city:text"),
         (Model, "street:text no:integer since:time"),
         (dict[str, int], ""),
     ],
 )
 def test_the_fields_of_a_type_with_single_values_are_indexed(of: Any, fields: str) -> None:
-    assert " ".join(f"{name}:{kind}" for name, kind in fields_of(of).items()) == fields
+    assert (
+        " ".join(f"{name}:{kind}" for name, kind in fields_of(codec_of(of, "table")).items())
+        == fields
+    )
 
 
 async def test_wrong_ids_and_values_are_refused_before_a_call() -> None:

@@ -20,7 +20,6 @@ from microos.metrics.registry import Registry
 from microos.node.calls import Outcome
 from microos.node.kernel import Kernel
 from microos.node.runtime import Runtime
-from microos.portal.proxy import OwnLoop
 from microos.router.middleware import CallMiddleware
 from microos.router.policy import Policy
 from microos.router.router import Router
@@ -265,7 +264,6 @@ def router_on(
     router = Router(
         fake,
         Discovery(fake),
-        run_function=OwnLoop().run_function,
         middleware=middleware,
         timeout=5.0,
     )

@@ -108,8 +108,8 @@ async def async_with_plain_stream(orders: Iterator[Order]) -> None: ...
         (keyword, "parameter `count: .*` is not positional"),
         (either, "may not contain more than one dataclass"),
         (textlike, "may not contain more than one str-like type"),
-        (alien, "values of type Thread cannot be sent"),
-        (gives_alien, "values of type Thread cannot be sent"),
+        (alien, "Thread objects cannot be encoded"),
+        (gives_alien, "Thread objects cannot be encoded"),
         (sentinel, "the default of `count` cannot be written as JSON"),
         (unknown, "cannot be resolved: name 'Missing' is not defined; define the types at module"),
         (takes_two_streams, "it has two streams as parameters"),
@@ -169,8 +169,8 @@ FIRST, COUNT = "argument 'order' as Order", "1..3 arguments"
         (({**MAP, "id": 3},), FIRST, "$[0].id", "Expected `str`, got `int`"),
         (({"id": "o", "card": "v"},), FIRST, "$[0]", "Object missing required field `total_cents`"),
         ((ORDER, "2"), "argument 'count' as int", "$[1]", "Expected `int`, got `str`"),
-        ((), COUNT, "$", "Expected `array` of at least length 1, got 0"),
-        ((ORDER, 2, "gift", 4), COUNT, "$", "Expected `array` of at most length 3, got 4"),
+        ((), COUNT, "$", "0 arguments"),
+        ((ORDER, 2, "gift", 4), COUNT, "$", "4 arguments"),
         ({"order": ORDER}, COUNT, "$", "Expected `array`, got `object`"),
         (None, COUNT, "$", "Expected `array`, got `None`"),
     ],
@@ -259,7 +259,7 @@ def test_an_answer_of_another_type_names_both_declarations() -> None:
 
 
 def test_a_result_that_cannot_be_encoded_is_refused() -> None:
-    with pytest.raises(TypeError, match="MessagePack cannot carry the value"):
+    with pytest.raises(TypeError, match="does not fit into 64 bits"):
         PLACE.result(Receipt("o1", 2**70))
 
 

@@ -13,6 +13,7 @@ import pytest
 from microos.errors import RemoteProtocolError
 from microos.service.remote import contract_of, remote
 from microos.service.service import Service
+from microos.values import codec_of
 from tests.service.contract import Order, Receipt, charge
 from tests.service.nodes import Contract
 
@@ -65,7 +66,7 @@ def test_arguments_are_encoded_as_a_messagepack_array() -> None:
     ],
 )
 def test_types_that_msgspec_supports_can_be_arguments(value: object, kind: Any) -> None:
-    (back,) = msgspec.msgpack.decode(charge.encode((value,)), type=tuple[kind])
+    (back,) = codec_of(tuple[kind], "test").decode(charge.encode((value,)))
 
     assert back == value
 
@@ -78,7 +79,7 @@ def endless() -> list[Any]:
 
 @pytest.mark.parametrize("value", [threading.Lock(), 1j, 2**70, "\ud800", endless(), object()])
 def test_an_argument_that_cannot_be_encoded_is_refused(value: object) -> None:
-    with pytest.raises(TypeError, match=r"payments\.charge: MessagePack cannot carry the value"):
+    with pytest.raises(TypeError, match=r"payments\.charge: cannot encode the value"):
         charge.encode((value,))
 
 
@@ -107,7 +108,7 @@ def test_a_timeout_that_is_not_positive_is_refused(timeout: float) -> None:
 
 @pytest.mark.parametrize("returns", [object, Order | Receipt, threading.Thread])
 def test_a_result_that_cannot_be_decoded_is_refused_when_declared(returns: Any) -> None:
-    with pytest.raises(TypeError, match=r"a\.b: msgspec cannot decode a declared type"):
+    with pytest.raises(TypeError, match=r"a\.b: the type .* is not supported"):
         remote("a.b", returns=returns)
 
 
