@@ -232,7 +232,7 @@ class ItemReceiver(Handle, Generic[T]):
     ) -> None:
         self._endpoint = endpoint
         self._of = of
-        self._decode = decode or Decoder(of)
+        self._decode: Callable[[Any], T] = decode or Decoder(of)
         self._decoded = 0
         self._clock = clock
         self._idle = idle

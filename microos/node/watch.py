@@ -37,7 +37,7 @@ class Watches:
         return sum(watch.is_behind for watches in self._open.values() for watch in watches)
 
     def watch(
-        self, key: str, current: Callable[[], Any], convert: Callable[[Any], T] | None = None
+        self, key: str, current: Callable[[], T], convert: Callable[[Any], T] | None = None
     ) -> Watch[T]:
         """Return a watch of the state `key`, which `current()` returns.
 

@@ -13,7 +13,7 @@ from microos.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_na
 from microos.errors import MicroosError
 from microos.extras import missing_extra
 from microos.values.errors import SUPPORTED, InvalidValueError, redacted
-from microos.values.shapes import PRIMITIVES, Shape, is_model, shape_of, shape_of_class
+from microos.values.shapes import PRIMITIVES, Shape, is_model, shape_of, shape_of_value
 from microos.values.tags import MARKER, PREFIX, UNSET, is_tag, untagged, with_unset_fields
 from microos.values.writer import Format, Writer, differences, has_post_init
 
@@ -82,6 +82,7 @@ class Codec(Generic[T]):
         self.is_primitive = self._pydantic is None and all(map(_is_primitive, shapes))
         """Whether msgspec can encode the values as they are, and no application code runs."""
         self._may_have_tags = self.shape.cls not in (str, bytes, int, bool)
+        """In MessagePack. Large strings and bytes need not be searched for them."""
         if self._pydantic is None:
             if not self.is_primitive and hint is not Any:
                 _msgspec_schemas([hint], "validation")  # Only this checks nested custom types.
@@ -210,7 +211,7 @@ class Codec(Generic[T]):
         """
         is_json = format == "json"
         try:
-            has_tags = self._may_have_tags and MARKER in bytes(data)
+            has_tags = (is_json or self._may_have_tags) and MARKER in bytes(data)
             if self._pydantic is None and not has_tags and format != "document":
                 value: T = self._json(data) if is_json else self._msgpack(data)
                 return value
@@ -299,7 +300,7 @@ def _decode_custom(cls: Any, plain: Any) -> Any:
 
 def _render_custom(value: Any) -> Any:
     if hasattr(type(value), "__pydantic_validator__"):
-        return msgspec.Raw(_cached_codec(type(value), None)._render(value))
+        return msgspec.Raw(codec_of(type(value), "a value")._render(value))
     return _primitive_base(type(value))(value)
 
 
@@ -346,7 +347,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
         models = list(_models(plain, value)) if marked else []
         writer, restored = Writer(format, _write_model), set()
         for fields, model in models:
-            for key, field in shape_of_class(type(model)).fields.items():
+            for key, field in shape_of_value(model).fields.items():
                 if (id(fields), key) in omit:
                     default = writer.write(getattr(model, field.name), field.shape)
                     if default == fields[key] or repr(default) == repr(fields[key]):  # NaN.
@@ -355,7 +356,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
             break
         omit = restored
     for fields, model in models:
-        declared = shape_of_class(type(model)).fields
+        declared = shape_of_value(model).fields
         model.model_fields_set.difference_update(
             declared[key].name for key in fields[UNSET] if key in declared
         )
@@ -379,7 +380,7 @@ def _models(plain: Any, value: Any) -> Iterator[tuple[dict[str, Any], Any]]:
     elif type(plain) is dict:
         if UNSET in plain and is_model(type(value)):
             yield plain, value
-        fields = shape_of_class(type(value)).fields.values()
+        fields = shape_of_value(value).fields.values()
         pairs = ((plain.get(f.key), getattr(value, f.name, None)) for f in fields)
     elif type(plain) is list and isinstance(value, msgspec.Struct):
         pairs = zip(reversed(plain), reversed(msgspec.structs.astuple(value)), strict=False)

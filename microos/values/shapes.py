@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -131,10 +131,12 @@ def _forward_references(hint: Any) -> Iterator[str]:
         yield from _forward_references(argument)
 
 
-@lru_cache(1024)
-def shape_of_class(cls: type) -> Shape:
-    """Return the shape of the instances of a class, for values without a declared type."""
-    return shape_of(cls)
+_shape_of_class: Callable[[type], Shape] = lru_cache(1024)(shape_of)
+
+
+def shape_of_value(value: object) -> Shape:
+    """Return the shape of a value's own class, for values without a declared type."""
+    return _shape_of_class(type(value))
 
 
 def union_of(shapes: Iterable[Shape]) -> Shape:
@@ -259,7 +261,7 @@ class _Builder:
             shape.requires.add("pydantic")
         return shape
 
-    def _class(self, hint: Any, cls: type, arguments: tuple[Any, ...]) -> Shape:
+    def _class(self, hint: Any, cls: Any, arguments: tuple[Any, ...]) -> Shape:
         if hasattr(cls, "__pydantic_validator__"):
             return self._model(hint, cls, arguments)
         if hasattr(cls, "__get_pydantic_core_schema__"):

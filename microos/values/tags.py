@@ -29,21 +29,18 @@ UNSET = PREFIX + "unset"
 """Maps each unset field of a model to whether it still holds its default."""
 
 _PARSERS: dict[str, Callable[[Any], Any]] = {
-    PREFIX + name: parse
-    for name, parse in {
-        "bytes": b64decode,
-        "date": date.fromisoformat,
-        "datetime": datetime.fromisoformat,
-        "decimal": Decimal,
-        "dict": dict,
-        "float": float,
-        "frozenset": frozenset,
-        "set": set,
-        "time": time.fromisoformat,
-        "timedelta": partial(msgspec.convert, type=timedelta),
-        "tuple": tuple,
-        "uuid": UUID,
-    }.items()
+    PREFIX + "bytes": b64decode,
+    PREFIX + "date": date.fromisoformat,
+    PREFIX + "datetime": datetime.fromisoformat,
+    PREFIX + "decimal": Decimal,
+    PREFIX + "dict": dict,
+    PREFIX + "float": float,
+    PREFIX + "frozenset": frozenset,
+    PREFIX + "set": set,
+    PREFIX + "time": time.fromisoformat,
+    PREFIX + "timedelta": partial(msgspec.convert, type=timedelta),
+    PREFIX + "tuple": tuple,
+    PREFIX + "uuid": UUID,
 }
 
 _NESTED = (dict, list)

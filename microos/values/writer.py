@@ -24,7 +24,7 @@ from microos.values.shapes import (
     Shape,
     is_model,
     members_of,
-    shape_of_class,
+    shape_of_value,
     union_of,
 )
 from microos.values.tags import PREFIX, UNSET, tag
@@ -80,7 +80,7 @@ class Writer:
         return self._untyped(value)
 
     def _untyped(self, value: Any) -> Any:
-        shape = shape_of_class(type(value))
+        shape = shape_of_value(value)
         if shape.is_pydantic:
             return self._write_model(value, self._format)
         if shape.kind not in ("custom", "any"):
@@ -379,7 +379,9 @@ def has_post_init(cls: Any) -> bool:
 def _is_equal(before: Any, after: Any) -> bool:
     if isinstance(before, datetime | time) and isinstance(after, datetime | time):
         return before.isoformat() == after.isoformat()  # `==` ignores the UTC offset.
-    if type(before) is type(after) and type(before).__eq__ is object.__eq__:
+    if type(before) is type(after) and not any(
+        "__eq__" in vars(c) for c in type(before).__mro__[:-1]
+    ):
         return before is after or not isinstance(before, Enum | NoneType)
     try:
         return bool(before == after or (before != before and after != after))

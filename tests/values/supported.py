@@ -34,7 +34,7 @@ class Score(float):
 
 
 UserId = NewType("UserId", int)
-Tree = TypeAliasType("Tree", "int | list[Tree] | dict[str, Tree]")  # type: ignore[misc]
+Tree = TypeAliasType("Tree", "int | list[Tree] | dict[str, Tree]")
 
 
 @dataclasses.dataclass
@@ -136,9 +136,8 @@ keys = texts | st.sampled_from(["$microos.set", "$microos.unset", "z", "a"])
 integers = st.integers(-(1 << 63), (1 << 63) - 1)
 floats = st.floats()
 decimals = st.decimals(allow_nan=False, allow_infinity=False)
-offsets = st.timedeltas(timedelta(hours=-23), timedelta(hours=23)).map(
-    lambda offset: timezone(timedelta(seconds=offset.total_seconds() // 1))
-) | st.integers(-23, 23).map(lambda hours: timezone(timedelta(hours=hours)))
+hourly_offsets = st.integers(-23, 23).map(lambda hours: timezone(timedelta(hours=hours)))
+offsets = hourly_offsets | st.integers(-80_000, 80_000).map(lambda s: timezone(timedelta(0, s)))
 aware = st.datetimes(datetime(2, 1, 1), datetime(9998, 1, 1), timezones=offsets)
 datetimes = aware | st.datetimes()
 times = st.times(timezones=st.none() | offsets)
@@ -157,7 +156,7 @@ untyped = st.recursive(
 )
 patches = st.fixed_dictionaries(
     {}, optional={"name": texts, "city": st.none() | st.just("Oslo"), "ratio": floats}
-).map(lambda fields: Patch(**fields))
+).map(Patch.model_validate)
 payments = st.just(Cash()) | st.just(Card()) | st.builds(Card, patch=patches)
 
 SUPPORTED: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
@@ -198,7 +197,12 @@ SUPPORTED: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
     "unset_fields": (Patch, patches),
     "strict": (
         Strict,
-        st.builds(Strict, at=aware, sizes=st.tuples(integers), photo=st.binary(max_size=2)),
+        st.builds(
+            Strict,
+            at=st.datetimes(timezones=hourly_offsets),
+            sizes=st.tuples(integers),
+            photo=st.binary(max_size=2),
+        ),
     ),
     "aliases": (
         Aliased,

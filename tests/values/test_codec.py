@@ -9,7 +9,7 @@ from decimal import Decimal
 from types import SimpleNamespace
 from typing import Annotated, Any, Literal, TypedDict, Union
 
-import msgpack
+import msgpack  # type: ignore[import-untyped]
 import msgspec
 import pydantic
 import pytest
