@@ -215,11 +215,13 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
 def test_the_first_program_of_the_readme_answers(folder: Folder) -> None:
     folder.write(blocks("../../README.md", "python"))
     server = folder.serve(commands("../../README.md", "uvicorn")[0])
-    request = commands("../../README.md", "curl")[0]
+    request, *patches = commands("../../README.md", "curl")
 
     answer = eventually(lambda: folder.run(request), f"the server answers: {folder.log}")
 
     assert answer == '{"left":99}' == request.partition("# ")[2]
+    assert [folder.run(patch) for patch in patches] == [p.partition("# ")[2] for p in patches]
+    assert patches[-1].endswith('{"title":"Dune","cents":995}')
     server.send_signal(signal.SIGTERM)
     server.wait(TIMEOUT)
     assert "Traceback" not in folder.log
