@@ -12,12 +12,16 @@ import pydantic_core
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
 
 from microos.values.errors import InvalidValueError
-from microos.values.shapes import Shape
-
-WHOLE_MODEL = "*"
-"""Stands for a model serializer among the names of fields."""
+from microos.values.shapes import WHOLE_MODEL, Shape
 
 ERRORS_SHOWN = 5
+
+_HOOKS = (
+    *("custom_init", "post_init", "serialization", "serialization_exclude", "validation_alias"),
+    *("strip_whitespace", "to_lower", "to_upper"),
+    *("str_strip_whitespace", "str_to_lower", "str_to_upper"),
+)
+"""The keys of a core schema that may make a value differ from its decoded copy."""
 
 
 class Validator:
@@ -39,6 +43,8 @@ class Validator:
             raise TypeError(str(error).partition("\n")[0].rstrip(".")) from None
         schemas = list(_nodes(self._adapter.core_schema))
         self._is_strict = any(schema.get("strict") is True for schema in schemas)
+        self.may_change = self._is_strict or any(map(_may_change, schemas))
+        """Whether a valid value may be read back differently."""
         self._names = {field.name for each in shape.walk() for field in each.fields.values()}
         self._names |= {key for each in shape.walk() for key in each.fields}
         # A field whose only alias is an AliasPath is written under its name.
@@ -116,15 +122,21 @@ def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
     """Yield every dict within a core schema."""
     if isinstance(schema, dict):
         yield schema
-        schema = [item for key, item in schema.items() if key not in ("default", "metadata")]
+        opaque = ("default", "metadata") if isinstance(schema.get("type"), str) else ()
+        schema = [item for key, item in schema.items() if key not in opaque]
     if isinstance(schema, list | tuple):
         for item in schema:
             yield from _nodes(item)
 
 
+def _may_change(schema: dict[str, Any]) -> bool:
+    kind = str(schema.get("type"))
+    return kind.startswith(("function", "union", "json")) or any(map(schema.get, _HOOKS))
+
+
 def _check_fields(model: Shape) -> None:
     """Raise TypeError if a model has a field that could never be read back."""
-    serialized = fields_with_serializers(model.cls)
+    serialized = model.serialized
     for field in model.fields.values():
         where = f"{model.cls.__name__}.{field.name}"
         if field.info.exclude:
@@ -156,16 +168,6 @@ def json_format(shape: Shape) -> str:
     """Return the JSON Schema format of a custom shape, or else its type, or an empty string."""
     schema = _adapter(shape).json_schema(schema_generator=_LenientSchema)
     return "" if "contentMediaType" in schema else str(schema.get("format", schema.get("type", "")))
-
-
-@lru_cache(1024)
-def fields_with_serializers(cls: Any) -> frozenset[str]:
-    """Return the fields of a model that have a `field_serializer`, or else `WHOLE_MODEL`."""
-    decorators = cls.__pydantic_decorators__
-    if decorators.model_serializers:
-        return frozenset([WHOLE_MODEL])
-    serializers = decorators.field_serializers.values()
-    return frozenset(name for serializer in serializers for name in serializer.info.fields)
 
 
 def dump(shape: Shape, value: Any, write: Callable[[Any], Any]) -> Any:

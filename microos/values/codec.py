@@ -13,7 +13,7 @@ from microos.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_na
 from microos.errors import MicroosError
 from microos.extras import missing_extra
 from microos.values.errors import SUPPORTED, InvalidValueError, redacted
-from microos.values.shapes import PRIMITIVES, Shape, is_model, shape_of, shape_of_value
+from microos.values.shapes import PRIMITIVES, Shape, shape_of, shape_of_value
 from microos.values.tags import MARKER, PREFIX, UNSET, is_tag, untagged, with_unset_fields
 from microos.values.writer import Format, Writer, differences, has_post_init
 
@@ -73,10 +73,8 @@ class Codec(Generic[T]):
         shapes = list(self.shape.walk())
         self._has_models = any(shape.is_pydantic for shape in shapes)
         self._pydantic = _pydantic_validator(hint, self.shape)
-        self._may_change = (
-            self._has_models
-            or self._pydantic is not None
-            or any(has_post_init(shape.cls) for shape in shapes)
+        self._may_change = any(has_post_init(shape.cls) for shape in shapes) or (
+            self._has_models if self._pydantic is None else self._pydantic.may_change
         )
         """Whether decoding runs validators, which may return something other than their input."""
         self.is_primitive = self._pydantic is None and all(map(_is_primitive, shapes))
@@ -327,7 +325,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     `name: str = None`, and validators inspect `model_fields_set`. So the first pass omits the
     fields that held their defaults, and a second pass adds those whose values it got wrong.
     """
-    marked = with_unset_fields(plain, [])
+    writer, marked = Writer(format, _write_model), with_unset_fields(plain, [])
     omit = {
         (id(fields), key)
         for fields in marked
@@ -344,8 +342,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
                 value, omit = validate(untagged(plain)), set()
             except (InvalidValueError, *DECODE_ERRORS):
                 raise error from None
-        models = list(_models(plain, value)) if marked else []
-        writer, restored = Writer(format, _write_model), set()
+        models, restored = list(_models(plain, value, writer)) if marked else [], set()
         for fields, model in models:
             for key, field in shape_of_value(model).fields.items():
                 if (id(fields), key) in omit:
@@ -363,34 +360,39 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     return value
 
 
-def _models(plain: Any, value: Any) -> Iterator[tuple[dict[str, Any], Any]]:
+def _models(plain: Any, value: Any, writer: Writer) -> Iterator[tuple[dict[str, Any], Any]]:
     """Yield each map that lists unset fields, together with the model that it has become."""
-    if getattr(value, "__pydantic_root_model__", False):
-        value = value.root
+    shape = shape_of_value(value)
+    if shape.is_root_model:
+        yield from _models(plain, value.root, writer)
+        return
+    if shape.is_model and type(plain) is dict and UNSET in plain:
+        yield plain, value
     if is_tag(plain):
         ((name, plain),) = plain.items()
         if name == PREFIX + "dict" and isinstance(value, Mapping):
             value = list(value.items())
     pairs: Any
-    if isinstance(value, Mapping) and type(plain) is dict:
+    if shape.kind == "dict" and type(plain) is dict:
         items = [item for key, item in plain.items() if key != UNSET]
         if all(key in plain for key in value):  # A TypedDict may have reordered its keys.
             items = [plain[key] for key in value]
         pairs = zip(items, value.values(), strict=False)
     elif type(plain) is dict:
-        if UNSET in plain and is_model(type(value)):
-            yield plain, value
-        fields = shape_of_value(value).fields.values()
-        pairs = ((plain.get(f.key), getattr(value, f.name, None)) for f in fields)
+        nested = [f for f in shape.fields.values() if type(plain.get(f.key)) in (dict, list)]
+        pairs = [(plain[f.key], getattr(value, f.name, None)) for f in nested]
     elif type(plain) is list and isinstance(value, msgspec.Struct):
         pairs = zip(reversed(plain), reversed(msgspec.structs.astuple(value)), strict=False)
+    elif type(plain) is list and isinstance(value, set | frozenset):
+        members = {repr(writer.write(item, shape_of_value(item))): item for item in value}
+        pairs = ((inner, members.get(repr(inner))) for inner in plain)
     elif type(plain) is list and isinstance(value, Sequence):
         pairs = zip(plain, value, strict=False)
     else:
         return
     for inner, item in pairs:
-        if type(inner) in (dict, list):
-            yield from _models(inner, item)
+        if inner and type(inner) in (dict, list):
+            yield from _models(inner, item, writer)
 
 
 # JSON schemas.

@@ -36,6 +36,9 @@ PRIMITIVES = (NoneType, bool, int, float, str, bytes)
 
 SCALARS = (*PRIMITIVES, bytearray, memoryview, Enum, date, datetime, time, timedelta, Decimal, UUID)
 
+WHOLE_MODEL = "*"
+"""Stands for a model serializer among the names of fields."""
+
 Kind = Literal["any", "scalar", "list", "tuple", "dict", "record", "union", "custom"]
 
 
@@ -75,6 +78,12 @@ class Shape:
         """The type hint of a custom shape."""
         self.is_pydantic = False
         """Whether this is a pydantic model or a pydantic dataclass."""
+        self.is_model = False
+        self.is_root_model = False
+        self.serialized: frozenset[str] = frozenset()
+        """The fields of a model that have a `field_serializer`, or else `WHOLE_MODEL`."""
+        self.instance_of = cls
+        """The class that its values must have. `Page(...)` counts as a `Page[Item]`."""
         self.requires: set[str] = set()
         """The libraries that alone can validate it: `pydantic`, `msgspec`, or neither."""
 
@@ -154,11 +163,6 @@ def members_of(shape: Shape) -> list[Shape]:
     return [member for part in shape.parts for member in members_of(part)]
 
 
-def is_model(cls: Any) -> bool:
-    """Return whether a class is a pydantic `BaseModel`, without importing pydantic."""
-    return hasattr(cls, "__pydantic_validator__") and hasattr(cls, "model_validate")
-
-
 def _is_for_pydantic(annotation: Any) -> bool:
     kind = annotation if isinstance(annotation, type) else type(annotation)
     return hasattr(annotation, "__get_pydantic_core_schema__") or any(
@@ -227,9 +231,8 @@ class _Builder:
 
     def _recursive_generic(self, type_ref: str) -> Shape:
         """Resolve pydantic's placeholder for a generic model within that model's own fields."""
-        for _, shape in reversed(self._named):
-            origin = getattr(shape.cls, "__pydantic_generic_metadata__", {}).get("origin")
-            if origin and type_ref.partition("[")[0].endswith(f":{id(origin)}"):
+        for shape in reversed([shape for _, shape in self._named]):
+            if type_ref.partition("[")[0].endswith(f":{id(shape.instance_of)}"):
                 return shape
         return ANY
 
@@ -310,9 +313,18 @@ class _Builder:
         shape = Shape("record", cls)
         shape.is_pydantic = True
         self._named.append((hint, shape))
-        if is_model(cls):
+        shape.is_model = hasattr(cls, "model_validate")
+        if shape.is_model:
             cls.model_rebuild(raise_errors=False)  # It may refer to a class defined after it.
-        config = cls.model_config if is_model(cls) else cls.__pydantic_config__
+            shape.is_root_model = cls.__pydantic_root_model__
+            shape.instance_of = cls.__pydantic_generic_metadata__["origin"] or cls
+        decorators = cls.__pydantic_decorators__
+        shape.serialized = frozenset(
+            [WHOLE_MODEL]
+            if decorators.model_serializers
+            else (name for s in decorators.field_serializers.values() for name in s.info.fields)
+        )
+        config = cls.model_config if shape.is_model else cls.__pydantic_config__
         variables = _type_variables(cls, arguments)
         for name, info in cls.__pydantic_fields__.items():
             annotation = _substituted(info.annotation, variables)

@@ -20,9 +20,9 @@ from microos.values.shapes import (
     ANY,
     PRIMITIVES,
     SCALARS,
+    WHOLE_MODEL,
     Field,
     Shape,
-    is_model,
     members_of,
     shape_of_value,
     union_of,
@@ -58,22 +58,20 @@ class Writer:
         Raises:
             InvalidValueError: The value contains an object that cannot be encoded.
         """
-        kind = shape.kind
-        if kind == "union":
-            while len(shape.parts) == 1 and shape.kind == "union":
-                shape = shape.parts[0]
-            if shape.kind == "union":
-                return self._union(value, shape)
-            kind = shape.kind
+        while shape.kind == "union" and len(shape.parts) == 1:
+            shape = shape.parts[0]
+        kind, cls = shape.kind, type(value)
         if kind == "custom" and value is not None:
             return self._custom(value, shape, is_ambiguous)
-        if type(value) in self._verbatim:
+        if cls in self._verbatim:
             return value
-        if kind == "record" and not isinstance(value, SCALARS):
+        if kind == "union":
+            return self._union(value, shape)
+        if kind == "record" and (cls is shape.cls or not isinstance(value, SCALARS)):
             return self._record(value, shape)
-        if kind == "dict" and isinstance(value, Mapping):
+        if kind == "dict" and (cls is dict or isinstance(value, Mapping)):
             return self._dict(value, *shape.parts)
-        if kind in ("list", "tuple") and _is_array(value):
+        if kind in ("list", "tuple") and (cls is list or _is_array(value)):
             return self._array(value, shape, is_ambiguous)
         if isinstance(value, SCALARS):
             return self._scalar(value, is_ambiguous or kind == "any")
@@ -91,8 +89,6 @@ class Writer:
         raise InvalidValueError(f"{type(value).__name__} objects cannot be encoded; {remedy}")
 
     def _union(self, value: Any, shape: Shape) -> Any:
-        if type(value) in self._verbatim:
-            return value
         member = member_for(value, shape)
         if member is not None:
             return self.write(value, member, is_ambiguous=True)
@@ -174,7 +170,7 @@ class Writer:
         if shape.cls is dict and isinstance(value, Mapping):
             return {k: write(item, fields[k].shape) for k, item in value.items() if k in fields}
         if not is_instance(value, shape):
-            if getattr(shape.cls, "__pydantic_root_model__", False):
+            if shape.is_root_model:
                 return write(value, fields["root"].shape)
             return self._substitute(value, fields.values())
         if shape.is_pydantic:
@@ -210,14 +206,15 @@ class Writer:
         return plain or self._untyped(value)
 
     def _model(self, value: Any, shape: Shape) -> Any:
-        from microos.values import _pydantic
+        cls, write, serialized = shape.cls, self.write, shape.serialized
+        dumped: Any = {}
+        if serialized:
+            from microos.values import _pydantic
 
-        cls, write = shape.cls, self.write
-        serialized = _pydantic.fields_with_serializers(cls)
-        dumped = _pydantic.dump_model(cls, value, serialized, self._dumped) if serialized else {}
-        if getattr(cls, "__pydantic_root_model__", False):
+            dumped = _pydantic.dump_model(cls, value, serialized, self._dumped)
+        if shape.is_root_model:
             return dumped if serialized else write(value.root, shape.fields["root"].shape)
-        if _pydantic.WHOLE_MODEL in serialized:
+        if WHOLE_MODEL in serialized:
             if not isinstance(dumped, dict):
                 return dumped
             keys = {field.name: key for key, field in shape.fields.items()}
@@ -229,7 +226,7 @@ class Writer:
                 if not field.info.exclude
                 and (item := getattr(value, field.name, _MISSING)) is not _MISSING
             }
-        if not is_model(cls):
+        if not shape.is_model:
             return plain
         if cls.model_config.get("extra") == "allow":
             plain |= {key: write(item, ANY) for key, item in (value.model_extra or {}).items()}
@@ -283,18 +280,16 @@ def _stays_hashable(value: Any) -> bool:
 
 def _holds_default(model: Any, field: Field) -> bool:
     """Return whether the reader can leave an unset field to its default."""
-    if get_origin(field.info.annotation) is Literal:
-        return False  # It may be the discriminator of a union.
     value = getattr(model, field.name)
+    if value is not None and get_origin(field.info.annotation) is Literal:
+        return False  # It may be the discriminator of a union.
     if field.info.default_factory is not None:
-        return isinstance(value, Collection) and len(value) == 0
-    return _is_equal(value, field.info.default)
+        return isinstance(value, list | dict | set | tuple) and not value
+    return value is field.info.default or _is_equal(value, field.info.default)
 
 
 def is_instance(value: Any, shape: Shape) -> bool:
-    """Return whether a value is of a shape's class. `Page(...)` counts as a `Page[Item]`."""
-    generic = getattr(shape.cls, "__pydantic_generic_metadata__", None)
-    return isinstance(value, (generic and generic["origin"]) or shape.cls)
+    return type(value) is shape.cls or isinstance(value, shape.instance_of)
 
 
 def member_for(value: Any, union: Shape) -> Shape | None:
@@ -350,7 +345,7 @@ def differences(
             (getattr(before, f.name, None), getattr(after, f.name, None), f.shape, f".{f.name}")
             for f in shape.fields.values()
         )
-        if is_model(shape.cls) and "root" not in shape.fields:
+        if shape.is_model and not shape.is_root_model:
             for field in shape.fields.values():
                 if field.name in after.model_fields_set - before.model_fields_set:
                     yield f"{path}.{field.name}", True
@@ -379,9 +374,8 @@ def has_post_init(cls: Any) -> bool:
 def _is_equal(before: Any, after: Any) -> bool:
     if isinstance(before, datetime | time) and isinstance(after, datetime | time):
         return before.isoformat() == after.isoformat()  # `==` ignores the UTC offset.
-    if type(before) is type(after) and not any(
-        "__eq__" in vars(c) for c in type(before).__mro__[:-1]
-    ):
+    cls: Any = type(before)
+    if cls is type(after) and cls.__eq__ is object.__eq__:
         return before is after or not isinstance(before, Enum | NoneType)
     try:
         return bool(before == after or (before != before and after != after))

@@ -105,6 +105,11 @@ class Cash(BaseModel):
     kind: Literal["cash"] = "cash"
 
 
+class Tag(BaseModel, frozen=True):
+    name: str
+    weight: int = 1
+
+
 class Open(BaseModel):
     model_config = ConfigDict(extra="allow")
     either: Decimal | str
@@ -227,6 +232,7 @@ SUPPORTED: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
         Page[Patch],
         st.builds(Page[Patch], items=st.lists(patches), next=st.just(Page[Patch](items=[]))),
     ),
+    "set_of_models": (set[Tag], st.sets(st.builds(Tag, name=texts))),
     "root_model": (Patches, st.dictionaries(integers, patches).map(Patches)),
     "model_in_struct": (Envelope, st.builds(Envelope, patches)),
     "pydantic_dataclass": (Transfer, st.builds(Transfer, st.integers(0, 9), times)),
@@ -247,7 +253,7 @@ def described(value: Any) -> Any:
     elif isinstance(value, list | tuple):
         parts = [described(item) for item in value]
     elif isinstance(value, set | frozenset):
-        parts = sorted(map(repr, value))
+        parts = sorted(repr(described(item)) for item in value)
     elif isinstance(value, SecretStr):
         parts = value.get_secret_value()
     else:
