@@ -1,130 +1,257 @@
-"""`microos.cached`: keep the results of a function in the store, for all nodes."""
+"""`microos.cached`: keep the results of a function in the store, for all nodes.
+
+Keys are computed, and results encoded and decoded, in the caller's thread. The node only sees bytes
+(`kv/cache.py`).
+"""
 
 from __future__ import annotations
 
 import inspect
-import sys
-from collections.abc import Callable
-from functools import wraps
-from pathlib import Path
-from typing import Any, TypeVar, cast, get_type_hints
+import os
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from functools import cached_property, wraps
+from types import SimpleNamespace
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, get_type_hints, overload
 from weakref import WeakKeyDictionary
 
-from microos import blocking, limits
-from microos.codec import ENCODE_ERRORS
+from microos._node import Node
 from microos.errors import require_seconds
-from microos.hashing import xxh3
+from microos.kv.cache import Cache, Lookup
+from microos.kv.fingerprint import fingerprint, qualified_name
+from microos.portal.proxy import handle_of
 from microos.service.current import current_node
-from microos.values import UNTYPED
-from microos.values.errors import SUPPORTED
+from microos.values import Codec, codec_of
 
-F = TypeVar("F", bound=Callable[..., Any])
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+Done_co = TypeVar("Done_co", covariant=True)
 
 
-def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> Callable[[F], F]:
-    """Keep the results of a function in the store, by its arguments.
+class CachedFunction(Protocol[P, R_co, Done_co]):
+    """A function decorated with `cached`. Await its methods if it is an `async def` function."""
+
+    __name__: str
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+
+    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done_co:
+        """Remove the result for these arguments, in the whole cluster.
+
+        Once this returns, no new call gets a result whose computation began before it was called.
+        For a method, call it through the class: `Shop.price.invalidate(shop, "book")`.
+
+        Raises:
+            UnavailableError, UncertainError: The store failed, so the result may still be cached.
+                It is safe to call this again, as it is after a cancellation.
+        """
+
+    def clear(self) -> Done_co:
+        """Invalidate all results of the function. Takes time in proportion to their number."""
+
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Self: ...
+    @overload
+    def __get__(
+        self: CachedFunction[Concatenate[Any, Q], R, Any], instance: object, owner: type, /
+    ) -> Callable[Q, R]: ...
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> CachedFunction[P, Coroutine[Any, Any, R], Coroutine[Any, Any, None]]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> CachedFunction[P, R, None]: ...
+
+
+def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> _Decorator:
+    """Cache the results of a function in the store, keyed by its arguments and their types.
 
         @microos.cached(ttl=60.0)
         async def weather(city: str) -> Weather: ...
 
-    Of all callers in the cluster, only one at a time runs the function with equal arguments. The
-    others wait for its result, or get the old one while it is being replaced. If memory is short,
-    the least recently used results are removed. If the store fails, each caller runs the function.
+        await weather.invalidate("Oslo")
+        await weather.clear()
 
-    The function may be `async def` or `def`, and uses the current node (`microos.current_node`). A
-    `def` function must run in a thread, such as a `def` handler. An exception is not kept.
+    For the same arguments, only one caller in the cluster runs the function at a time, and the
+    others wait for its result. Every caller, including that one, gets a copy decoded by the return
+    annotation. Exceptions aren't cached, and if the loader is cancelled, another caller takes over.
+    When memory is short, the least recently used results are evicted. If the store fails, each
+    caller runs the function itself.
+
+    The function uses `microos.current_node()`. A `def` function blocks, so call it from a thread.
 
     Args:
-        ttl: How long a result is fresh [s]. An old result is returned for at most as long again.
-        timeout: How long a caller may run the function alone [s]. After that, another one runs it.
-        name: Programs with functions of the same name share their results. Default: the module and
-            the name of the function, such as `shop.weather`, also if `shop.py` is the main program.
+        ttl: Seconds after which a stored result expires.
+        timeout: Seconds that one caller may spend in the function. After that, another caller runs
+            it, and the late result isn't stored.
+        name: Functions with the same name share their results. The default is the module and the
+            qualified name, such as `shop.weather`. A closure or bound method without a name shares
+            results only with those that captured the same immutable values; if it captured anything
+            else, or is a lambda, its results are private to it.
+
+    Raises:
+        TypeError: The return type isn't supported. A call raises it for an argument that can't be
+            part of a key, and for a result that doesn't match the return type.
     """
     for argument, value in (("ttl", ttl), ("timeout", timeout)):
         require_seconds(argument, value)
         if not value > 0.0:
             raise ValueError(f"{argument} must be positive, found {value!r}")
 
-    def decorate(function: F) -> F:
+    def decorate(function: Callable[..., Any], /) -> Any:
         results = _Results(function, name, ttl, timeout)
-
-        @wraps(function)
-        async def call(*arguments: Any, **named: Any) -> Any:
-            cache, key = results.cache_of(current_node()), results.key_of(arguments, named)
-            found, claim = await cache.find(key)
-            if found is not None:
-                return found.value
-            try:
-                result = await function(*arguments, **named)
-                await cache.store(key, result)
-            finally:
-                cache.release(key, claim)
-            return result
-
-        @wraps(function)
-        def call_in_thread(*arguments: Any, **named: Any) -> Any:
-            cache, key = results.cache_of(blocking.current_node()), results.key_of(arguments, named)
-            found, claim = cache.find(key)
-            if found is not None:
-                return found.value
-            try:
-                result = function(*arguments, **named)
-                cache.store(key, result)
-            finally:
-                cache.release(key, claim)
-            return result
-
-        return cast(F, call if inspect.iscoroutinefunction(function) else call_in_thread)
+        wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap_blocking
+        call, run = wrap(function, results)
+        wrapper: Any = wraps(function)(call)
+        wrapper.invalidate = lambda *args, **kwargs: run(
+            lambda cache: cache.invalidate(results.key_of(args, kwargs))
+        )
+        wrapper.clear = lambda: run(lambda cache: cache.clear(results.prefix))
+        return wrapper
 
     return decorate
 
 
-def _module_of(function: Callable[..., Any]) -> str:
-    """Return the name of a function's module. All main programs are called `__main__`."""
-    name = function.__module__
-    if name in ("__main__", "__mp_main__"):  # The latter in processes of `multiprocessing`.
-        main = sys.modules[name]
-        spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
-        return spec.name if spec is not None else Path(file).stem if file else name
-    return name
+_Operation = Callable[[Cache], Coroutine[Any, Any, None]]
+
+
+def _wrap_async(function: Callable[..., Any], results: _Results) -> tuple[Any, Any]:
+    """Return the cached function, and a function that runs an operation on its cache."""
+
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        with results.lookup(args, kwargs) as (node, lookup):
+            while (data := await _in_node(node, lookup.find())) is not None:
+                with suppress(Exception):  # Another version of the application may have stored it.
+                    return results.codec.decode(data)
+            data = results.codec.encode(await function(*args, **kwargs), results.name)
+            await _in_node(node, lookup.store(data))
+            return results.codec.decode(data)
+
+    async def run(operation: _Operation) -> None:
+        node = handle_of(current_node())
+        await _in_node(node, operation(results.cache_of(node)))
+
+    return call, run
+
+
+def _wrap_blocking(function: Callable[..., Any], results: _Results) -> tuple[Any, Any]:
+    """The same for a `def` function."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with results.lookup(args, kwargs) as (node, lookup):
+            in_node = node._for_threads._bridge.run
+            while (data := in_node(lookup.find())) is not None:
+                with suppress(Exception):
+                    return results.codec.decode(data)
+            data = results.codec.encode(function(*args, **kwargs), results.name)
+            in_node(lookup.store(data))
+            return results.codec.decode(data)
+
+    def run(operation: _Operation) -> None:
+        node = handle_of(current_node())
+        node._for_threads._bridge.run(operation(results.cache_of(node)))
+
+    return call, run
+
+
+async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
+    if node._portal.is_in_node_thread():
+        return await coroutine
+    # Not through the node's own bridge: an async view of Django or Flask has a blocking node.
+    from microos.portal.event_loop import run_from_any_loop  # trio applications don't need asyncio.
+
+    result: R = await run_from_any_loop(node._portal, coroutine)
+    return result
 
 
 class _Results:
-    """The results of one function: their type, their keys, and the cache of each node."""
+    """The results of one function: their codec, their keys, and the cache of each node."""
 
     def __init__(self, function: Callable[..., Any], name: str, ttl: float, timeout: float) -> None:
-        self._function = function
+        if not (name or hasattr(function, "__qualname__")):
+            raise TypeError(f"a {type(function).__name__} has no name; pass name= to `cached`")
+        self.name = name or qualified_name(function)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"{self.name} is a generator, which can't be cached; return a list")
+        self.prefix = b"cached:" + (bytes(16) if name else _captured_by(function)[:16])
+        """Starts all keys of this function."""
+        self._function = inspect.unwrap(function)
         self._signature = inspect.signature(function)
-        self._name = name or f"{_module_of(function)}.{function.__qualname__}"
         self._ttl = ttl
         self._timeout = timeout
-        self._caches: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+        self._caches: WeakKeyDictionary[Node, Cache] = WeakKeyDictionary()
+        with suppress(NameError):  # The annotation may name a class that is defined later.
+            _ = self.codec
 
-    def cache_of(self, node: Any) -> Any:
-        """Return the cache in the store of a node."""
+    @cached_property
+    def codec(self) -> Codec[Any]:
+        hint = self._signature.return_annotation
+        # Only this annotation is evaluated, because others may need imports under TYPE_CHECKING.
+        annotated = SimpleNamespace(
+            __annotations__={"return": Any if hint is inspect._empty else hint}
+        )
+        names = getattr(self._function, "__globals__", {}), _free_variables(self._function)
+        return codec_of(get_type_hints(annotated, *names, include_extras=True)["return"], self.name)
+
+    def cache_of(self, node: Node) -> Cache:
+        node._portal.check_process()
         cache = self._caches.get(node)
         if cache is None:
-            # Type hints may name things that are defined after the function.
-            kind = get_type_hints(self._function, include_extras=True).get("return", Any)
-            cache = node.kv.cache(self._name, kind, self._ttl, self._timeout)
-            self._caches[node] = cache
+            cache = self._caches[node] = node.kv._cache(self.name, self._ttl, self._timeout)
         return cache
 
-    def key_of(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
-        """Return the key for a call. Equal arguments have equal keys, however they are passed.
-
-        Raises:
-            TypeError: An argument cannot be encoded.
-        """
-        bound = self._signature.bind(*arguments, **named)
+    def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Return the key of a call, which doesn't depend on how the arguments are passed."""
+        bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         try:
-            key = UNTYPED.encode(list(bound.arguments.values()))
-        except ENCODE_ERRORS as error:
+            return self.prefix + fingerprint((bound.args, sorted(bound.kwargs.items())))
+        except TypeError as error:
             raise TypeError(
-                f"{self._name}: an argument of a cached function cannot be encoded: {error}; "
-                f"{SUPPORTED}"
-            ) from error
-        if len(key) < limits.KV_KEY_MAX:  # `Cache` adds one byte.
-            return key
-        return b"%016x%016x" % (xxh3(key), xxh3(key, 1))
+                f"{self.name}: an argument of a cached function cannot be part of a key: {error}"
+            ) from None
+
+    @contextmanager
+    def lookup(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Iterator[tuple[Node, Lookup]]:
+        """Yield the node and the lookup for a call, and release its claim if the call fails."""
+        _ = self.codec  # A deferred error must not be mistaken for a value that doesn't decode.
+        key, node = self.key_of(args, kwargs), handle_of(current_node())
+        lookup = Lookup(self.cache_of(node), key)
+        try:
+            yield node, lookup
+        finally:
+            if node._portal.is_in_node_thread():
+                lookup.close()
+            elif not lookup.is_settled:
+                node._portal.post(lookup.close)
+
+
+def _captured_by(function: Callable[..., Any]) -> bytes:
+    """Return what distinguishes a function from others with the same qualified name."""
+    inner = inspect.unwrap(function)
+    captured = _free_variables(inner)
+    if inspect.ismethod(function):
+        captured["self"] = function.__self__
+    names = {*getattr(getattr(inner, "__code__", None), "co_freevars", ())} - {inner.__name__}
+    if names.issubset(captured) and inner.__name__ != "<lambda>":
+        with suppress(TypeError):
+            values = tuple(captured.items())
+            hash(values)  # The present contents of a mutable object don't identify it.
+            return fingerprint(values)
+    return os.urandom(16)
+
+
+def _free_variables(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the variables of enclosing functions that a function uses and that have a value."""
+    found = {}
+    for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
+        with suppress(ValueError):
+            found[function.__code__.co_freevars[index]] = cell.cell_contents
+    return found

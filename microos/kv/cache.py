@@ -1,143 +1,209 @@
-"""A cache of loaded values: of all callers in the cluster, one at a time loads a missing value.
+"""The store's side of `microos.cached`: one caller in the cluster at a time loads a missing value.
 
-    find ─▶ a fresh value ─▶ return it
-         └▶ none ─▶ claim the key ─▶ load, store, release the claim
-                        └▶ claimed by another caller ─▶ return the old value, or wait
+    (nothing) ── find ──▶ claim ── store ──▶ value
+        ▲                   │                  │
+        └───────────────────┴──────────────────┘ expiry, invalidation, release of the claim
 
-A claim is a key with a lifetime, which only one caller can create. So the death of a caller
-delays the others, and never blocks them. Its value identifies the caller: if an owner of the key
-fails while the claim is written, the caller can still find out whether it has to release it.
+A key holds either a claim or a value, and every transition is a conditional write. A loader can
+store its value only while its own claim is still there, so a load that began before an invalidation
+never fills the cache. Other callers watch the key until the claim is gone. A claim has a TTL, so a
+loader that dies delays the others but never blocks them.
 
-A value stays in the store for twice its lifetime. In the second half it is old: the next caller
-replaces it, and the others get the old value meanwhile.
-
-| key | value |
+| content | meaning |
 |---|---|
-| `=` and the arguments | the loaded value |
-| `!` and the arguments | the claim |
+| `=` and the encoded value | a value, which may be evicted |
+| `!` and 8 random bytes | a claim; the bytes identify it after a write with an unknown outcome |
+
+Source: the leases of Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), §3.2.1.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import Any
+
+import trio
 
 from microos.errors import ConflictError, MicroosError
-from microos.handle import Handle
 from microos.kv.bucket import Bucket, Item
 from microos.node.kernel import Kernel
 from microos.types import Version
 
+VALUE, CLAIM = b"=", b"!"
+
 RELEASE_PAUSE = 0.1
-"""Pause before a failed release of a claim is repeated [s]."""
+"""Seconds before a failed release of a claim is retried."""
+
+CLEAR_CONCURRENCY = 32
+"""How many keys `clear` invalidates concurrently."""
 
 
-class Cache(Handle):
-    """The cache of one function.
+class Cache:
+    """The encoded results of one function. Its methods run in the node's thread.
 
     Args:
         values: A bucket that may evict values.
-        claims: The same bucket for claims, which are not evicted.
-        ttl: How long a value is fresh [s].
-        timeout: How long a caller may load a value alone [s].
+        claims: The same bucket without eviction.
+        ttl: Seconds until a value expires.
+        timeout: Seconds until a claim expires.
     """
 
     def __init__(
-        self, kernel: Kernel, values: Bucket[Any], claims: Bucket[bytes], ttl: float, timeout: float
+        self,
+        kernel: Kernel,
+        values: Bucket[bytes],
+        claims: Bucket[bytes],
+        ttl: float,
+        timeout: float,
     ) -> None:
-        self._kernel = kernel
-        self._values = values
-        self._claims = claims
-        self._ttl = ttl
-        self._timeout = timeout
+        self.kernel = kernel
+        self.values = values
+        self.claims = claims
+        self.ttl = ttl
+        self.timeout = timeout
 
-    async def find(self, key: bytes) -> tuple[Item[Any] | None, Version | None]:
-        """Return the value of a key, or the claim to load it. Wait if another caller loads it.
+    async def invalidate(self, key: bytes) -> None:
+        """Remove the value of a key, or the claim of a load in progress."""
+        # After one conflict, the claim may have become its value. After two, both are gone.
+        for _ in range(2):
+            item = await self.values.read(key)
+            if item is None:
+                return
+            with suppress(ConflictError):
+                await self.claims.delete(key, if_version=item.version)
+                return
 
-        Without the store, there is neither a value nor a claim, and the caller loads the value.
+    async def clear(self, prefix: bytes) -> None:
+        """Invalidate every key that starts with `prefix`."""
+        slots = trio.Semaphore(CLEAR_CONCURRENCY)
+        failure: MicroosError | None = None
+
+        async def invalidate(key: bytes) -> None:
+            nonlocal failure
+            try:
+                await self.invalidate(key)
+            except MicroosError as error:
+                failure = error
+                nursery.cancel_scope.cancel()
+            slots.release()
+
+        async with trio.open_nursery() as nursery:
+            try:
+                async for key, _ in self.values.scan(prefix):
+                    await slots.acquire()
+                    nursery.start_soon(invalidate, key)
+            except MicroosError as error:
+                failure = error
+        if failure is not None:
+            raise failure
+
+
+class Lookup:
+    """One caller's use of one key. Call `close` at the end, however the call ends.
+
+    Any thread may create it. Its methods run in the node's thread.
+    """
+
+    def __init__(self, cache: Cache, key: bytes) -> None:
+        self._cache = cache
+        self._key = key
+        self._clock = cache.kernel.runtime.clock
+        self._returned: Version | None = None
+        self._claim: Version | None = None
+        self._is_closed = False
+        self.is_settled = False
+        """Whether there is no claim and none can follow, so that `close` has nothing to do."""
+
+    async def find(self) -> bytes | None:
+        """Return the value, or None if the caller must load it. Wait while another caller does.
+
+        Call it again if the value can't be decoded; that value then counts as missing. If the store
+        fails, this returns None without a claim.
         """
-        clock, value_key, claim_key = self._kernel.runtime.clock, b"=" + key, b"!" + key
+        self.is_settled = False
         with suppress(MicroosError):
-            item = await self._values.read(value_key, consistency="one")
-            while item is None or not self._is_fresh(item):
-                caller = self._kernel.runtime.entropy(8)
-                try:
-                    claim = await self._claim(claim_key, caller)
-                except ConflictError:
-                    if item is not None:
-                        return item, None
-                    with clock.timeout_at(clock.now() + self._timeout):
-                        async for state in self._claims.watch(claim_key):
-                            if state is None:
-                                break
-                    item = await self._values.read(value_key)
-                    continue
-                except BaseException:
-                    # The write may still take effect. Only this caller can release the claim.
-                    self._kernel.spawn(partial(self._release, claim_key, None, caller))
-                    raise
-                try:
-                    # Another caller may have stored the value just before this claim.
-                    item = await self._values.read(value_key)
-                except BaseException:
-                    self.release(key, claim)
-                    raise
-                if item is None or not self._is_fresh(item):
-                    return None, claim
-                self.release(key, claim)
-            return item, None
-        return None, None
+            while True:
+                # A quorum read, because a single replica may have missed an invalidation.
+                item = await self._cache.values.read(self._key)
+                if item is not None and item.value.startswith(CLAIM):
+                    await self._wait_for_loader(item)
+                elif item is not None and item.version != self._returned:
+                    self._returned, self.is_settled = item.version, True
+                    return item.value[len(VALUE) :]
+                elif await self._try_claim(Version(0) if item is None else item.version):
+                    break
+        return None
 
-    def _is_fresh(self, item: Item[Any]) -> bool:
-        return item.expires is None or item.expires > self._ttl
+    async def store(self, data: bytes) -> None:
+        """Replace the claim by a value, unless it has expired or was invalidated."""
+        if self._claim is not None:
+            with suppress(MicroosError):
+                cache = self._cache
+                with suppress(ConflictError):
+                    await cache.values.put(
+                        self._key, VALUE + data, ttl=cache.ttl, if_version=self._claim
+                    )
+                self._claim, self.is_settled = None, True
 
-    async def store(self, key: bytes, value: Any) -> None:
-        """Store a loaded value, if the store can take it.
-
-        Raises:
-            TypeError: The value is not of the declared type.
-        """
-        with suppress(MicroosError):
-            await self._values.put(b"=" + key, value, ttl=2 * self._ttl)
-
-    def release(self, key: bytes, claim: Version | None) -> None:
-        """Give up a claim, without waiting for it. The task of the caller may be cancelled."""
+    def close(self) -> None:
+        """Release the claim, if there is one, in the background."""
+        self._is_closed = True
+        claim, self._claim = self._claim, None
         if claim is not None:
-            self._kernel.spawn(partial(self._release, b"!" + key, claim))
+            self._cache.kernel.spawn(partial(self._release, claim))
 
-    async def _claim(self, claim_key: bytes, caller: bytes) -> Version:
-        return await self._claims.put(claim_key, caller, if_absent=True, ttl=self._timeout)
+    async def _wait_for_loader(self, claim: Item[bytes]) -> None:
+        with self._clock.timeout_at(self._clock.now() + self._cache.timeout):
+            async for state in self._cache.claims.watch(self._key):
+                if state is None or state.version != claim.version:
+                    return
 
-    async def _release(self, claim_key: bytes, claim: Version | None, caller: bytes = b"") -> None:
-        """Delete a claim. Repeat this while the store fails, until the claim ends by itself.
+    async def _try_claim(self, replaced: Version) -> bool:
+        token = CLAIM + self._cache.kernel.runtime.entropy(8)
+        try:
+            self._claim = await self._put_claim(token, replaced)
+        except ConflictError:
+            return False
+        except BaseException:
+            # The write may still take effect, and only this caller can release the claim.
+            self._cache.kernel.spawn(partial(self._release, None, token, replaced))
+            raise
+        if self._is_closed:  # The caller was cancelled just as the claim succeeded.
+            self.close()
+        return True
+
+    async def _put_claim(self, token: bytes, replaced: Version) -> Version:
+        cache = self._cache
+        return await cache.claims.put(self._key, token, if_version=replaced, ttl=cache.timeout)
+
+    async def _release(self, claim: Version | None, token: bytes = b"", replaced: int = 0) -> None:
+        """Delete a claim. Retry while the store fails, until the claim expires by itself.
 
         Args:
-            claim: None: it is unknown whether the write of the claim by `caller` took effect.
+            claim: None if it is unknown whether `token` was written over the version `replaced`.
         """
-        clock = self._kernel.runtime.clock
-        end = clock.now() + self._timeout
-        while clock.now() < end:
+        end = self._clock.now() + self._cache.timeout
+        while self._clock.now() < end:
             try:
                 if claim is None:
-                    claim = await self._find_claim(claim_key, caller)
-                await self._claims.delete(claim_key, if_version=claim)
+                    claim = await self._find_claim(token, Version(replaced))
+                await self._cache.claims.delete(self._key, if_version=claim)
                 return
             except ConflictError:
                 return
             except MicroosError:
-                await clock.sleep_until(clock.now() + RELEASE_PAUSE)
+                await self._clock.sleep_until(self._clock.now() + RELEASE_PAUSE)
 
-    async def _find_claim(self, claim_key: bytes, caller: bytes) -> Version:
-        """Return the claim of a caller. Claim the key again, so that no earlier write is pending.
+    async def _find_claim(self, token: bytes, replaced: Version) -> Version:
+        """Return the version of a claim. Write it again, so that no earlier write is pending.
 
         Raises:
-            ConflictError: The claim belongs to another caller.
+            ConflictError: The key holds something else.
         """
         try:
-            return await self._claim(claim_key, caller)
+            return await self._put_claim(token, replaced)
         except ConflictError:
-            item = await self._claims.read(claim_key)
-            if item is None or item.value != caller:
+            item = await self._cache.claims.read(self._key)
+            if item is None or item.value != token:
                 raise
             return item.version

@@ -116,11 +116,10 @@ class Kv(Handle):
             evict=evict,
         )
 
-    @any_thread
-    def cache(self, name: str, type: Any, ttl: float, timeout: float) -> Cache:
-        """Return the cache of a function (`microos.cached`). The arguments are those of `Cache`."""
-        claims = self.bucket(name, bytes)
-        return Cache(self._kernel, self.bucket(name, type, evict=True), claims, ttl, timeout)
+    def _cache(self, name: str, ttl: float, timeout: float) -> Cache:
+        """Return the cache of a function (`microos.cached`). Thread-safe."""
+        values, claims = self.bucket(name, bytes, evict=True), self.bucket(name, bytes)
+        return Cache(self._kernel, values, claims, ttl, timeout)
 
     async def wait_ready(self) -> None:
         """Wait until this node is in the ring and no slot lacks a copy."""

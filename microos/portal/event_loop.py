@@ -79,6 +79,19 @@ def wake(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
         function()
 
 
+async def run_from_any_loop(portal: Portal, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine in the node's thread, from an event loop that has no bridge of its own."""
+    loop = asyncio.get_running_loop()
+    ended = loop.create_future()
+    request = portal.send(coroutine, partial(wake, loop, partial(_set, ended)))
+    try:
+        await ended
+    except asyncio.CancelledError:
+        request.cancel()
+        raise
+    return request.result()
+
+
 def _unshare(loop: Any) -> None:
     """Give the event loop that a forked child has inherited a selector of its own.
 

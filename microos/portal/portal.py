@@ -188,6 +188,10 @@ class Portal:
         self.post(request)
         return request
 
+    def is_in_node_thread(self) -> bool:
+        """Return whether the caller runs in the node's own event loop."""
+        return trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is self._token
+
     def check_process(self) -> None:
         """Refuse the use of a node that a parent process has opened: its thread is not here.
 

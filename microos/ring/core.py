@@ -60,6 +60,7 @@ from microos.ring.replica import Replica
 from microos.ring.ring import Owner, Ring
 from microos.ring.slot_transfer import HandOver, Requester
 from microos.ring.store import Store
+from microos.ring.transit import TransitClock
 from microos.ring.version_clock import VersionClock
 from microos.ring.watchers import Watchers
 from microos.settings import KvSettings
@@ -169,6 +170,7 @@ class StoreCore:
         self.writer = writer_of(me.node)
         self.stamps = VersionClock(wall, now)
         self.replica = Replica(me, Store(settings.memory), self.stamps)
+        self._transit = TransitClock(wall, now, self.replica.store.shorten_ttls)
         self.anti_entropy = AntiEntropy(self, settings, now)
         self._watchers = Watchers()
         self.replica.store.watched = self._watchers
@@ -454,6 +456,10 @@ class StoreCore:
             handle: Identifies that later answer.
         """
         self.now = now
+        response = self._serve(self._transit.received(request, now), sender, now, handle)
+        return None if response is None else self._transit.sending(response, now)
+
+    def _serve(self, request: Request, sender: NodeId, now: float, handle: int) -> AnyAnswer | None:
         if isinstance(request, Watch | Poll):
             return self._watch(request, sender, now, handle)
         if not isinstance(request, Do):
@@ -564,6 +570,8 @@ class StoreCore:
 
     def take(self) -> Effects:
         """Return the effects that have accumulated, and forget them."""
+        if self.replica.synced:  # Any owner but the first has learned the count with its data.
+            self._transit.start(self.now)
         self.reads.send()
         self.writes.send()
         if self.replica.store.changed or self._watchers.ready:
@@ -599,6 +607,7 @@ class StoreCore:
             return
         target, owner, generation = asked
         if answer is not None:
+            answer = self._transit.received(answer, now)
             try:
                 self.stamps.observe(answer.stamp, now)
             except RemoteProtocolError:
@@ -655,12 +664,14 @@ class StoreCore:
             return
         self._token += 1
         self._asked[self._token] = (operation, owner, operation.generation)
+        self._transit.sending(request, self.now)
         self._asks.append(Ask(self._token, owner, request, operation.deadline))
 
     def ask_for(self, requester: Requester, owner: Owner, request: Request) -> None:
         assert owner != self.me
         self._token += 1
         self._asked[self._token] = (requester, owner, None)
+        self._transit.sending(request, self.now)
         self._asks.append(Ask(self._token, owner, request, self.now + INTERNAL_TIMEOUT))
 
     def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: HandOver) -> None:
@@ -720,7 +731,8 @@ class StoreCore:
         elif number in self._handles:
             handle = self._handles.pop(number)
             if handle:
-                self._answers.append((handle, self._answer_of(result)))
+                response = self._transit.sending(self._answer_of(result), self.now)
+                self._answers.append((handle, response))
         else:
             self._done.append((number, self._for_caller(result)))
 

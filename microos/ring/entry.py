@@ -11,7 +11,7 @@
 
 Numbers are big-endian, so comparing the first 16 bytes compares versions. All copies of an entry
 are equal except for the expiry. It is converted on sending and on receipt, because the clocks of
-two nodes are unrelated.
+two nodes are unrelated, and `transit.py` deducts the time in between.
 
 An entry is *renewed* when a conditional operation writes it again under a new ballot, to bring it
 to a quorum (`conditional_write.py`). Replicas compare the ballot. Users see the version that the

@@ -76,7 +76,14 @@ class Code:
     """The key has no entry, and the value is not above the floor: it may have been deleted."""
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Timed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
+    """The field that every request and response ends with."""
+
+    sent: _U64 = 0
+    """The age of the store when the message was sent, in ms; 0 if unknown (`transit.py`)."""
+
+
+class Request(Timed, frozen=True, array_like=True, gc=False):
     """The fields that every request begins with."""
 
     boot: _U64
@@ -205,7 +212,7 @@ class Many(msgspec.Struct, frozen=True, array_like=True, tag=12):
     ]
 
 
-class AnswerHead(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AnswerHead(Timed, frozen=True, array_like=True, gc=False):
     """The fields that every answer begins with."""
 
     code: int

@@ -30,9 +30,6 @@ from microos.ring.replica import Replica
 from microos.ring.ring import Owner
 from microos.types import Random
 
-TRANSIT_MAX = 0.05
-"""The time in transit is subtracted from a value's time to live, but no more than this [s]."""
-
 
 class Requester(Protocol):
     """Receives the answers to its requests."""
@@ -118,7 +115,6 @@ class Pull(SlotTransfer):
         super().__init__(anti_entropy, slot, owner)
         self._wanted: list[bytes] = []
         self._is_fetching = False
-        self._fetched_at = 0.0
         self._listing: Listing | None = None
         self._first: Listing | None = None
         """The first page. It contains the ring revision of the source at the start."""
@@ -168,8 +164,6 @@ class Pull(SlotTransfer):
 
     def _store_entries(self, answer: Entries, listing: Listing, now: float) -> None:
         replica = self.anti_entropy.replica
-        # The remaining time to live was measured when the answer was sent.
-        sent_at = now - min((now - self._fetched_at) / 2, TRANSIT_MAX)
         # In a settled slot, an entry without a quorum must not reach one by anti-entropy. In a
         # joint slot, the current row decides.
         honors_promise = len(replica.ring.chains[self.slot]) == 1 and self.slot in replica.synced
@@ -178,7 +172,7 @@ class Pull(SlotTransfer):
             if not is_whole and self._may_be_deleted(name, entry, now):
                 continue
             refused = replica.write_entry(
-                self.slot, name, entry, sent_at, honors_promise=honors_promise, is_pulled=True
+                self.slot, name, entry, now, honors_promise=honors_promise, is_pulled=True
             )
             if refused is not None and refused[0] == Code.REFUSED:
                 self.anti_entropy.context.resolve(self.slot, name)
@@ -215,7 +209,7 @@ class Pull(SlotTransfer):
     def fetch(self, now: float) -> None:
         """Request the next entries, as soon as the transfer rate allows."""
         if self.anti_entropy.may_fetch(self, now):
-            self._is_fetching, self._fetched_at = True, now
+            self._is_fetching = True
             self._ask(Fetch, self.slot, tuple(self._wanted[: limits.KV_PAGE_NAMES]))
 
     def _end(self, listing: Listing, now: float) -> None:

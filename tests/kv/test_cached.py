@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
+import enum
+import os
+import subprocess
 import sys
-from types import ModuleType, SimpleNamespace
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from functools import cached_property
+from pathlib import Path
+from types import ModuleType
 from typing import Any
+from uuid import UUID
 
+import msgspec
+import pydantic
 import pytest
 import trio
 
 import microos
-from microos import testing
-from microos._cached import _module_of
-from microos.clock import SystemClock
-from microos.errors import RejectedError, UnavailableError
-from microos.kv import memory
-from microos.kv.cache import Cache
+from microos.errors import RejectedError
+from microos.kv.fingerprint import fingerprint, qualified_name
 from microos.sim.cluster import Cluster
 from tests.acceptance.test_kv import ready
+from tests.portal.test_programs import run
 
 GET = microos.remote("weather.get", returns=int)
 ASK = microos.remote("weather.get", returns=str)
@@ -31,7 +38,7 @@ def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
     running = 0
     takes, fails = 1.0, False
 
-    @microos.cached(ttl=10.0, timeout=5.0)
+    @microos.cached(ttl=10.0, timeout=5.0, name="weather")
     async def load(city: str, number: int = 1) -> int:
         nonlocal running
         assert running == 0
@@ -75,10 +82,8 @@ def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
         assert await ask_all("Oslo") == [1] * 15
         assert loads == [("Oslo", 1), ("Rome", 1)]
 
-        # Old values are replaced by one caller. The others need not wait.
+        # Nobody gets an expired value, not even while it is being replaced.
         await cluster.sleep(6.0)
-        assert sorted(await ask_all("Oslo")) == [1] * 14 + [3]
-        await cluster.sleep(1.0)  # Until the slowest replica has the new value.
         assert await ask_all("Oslo") == [3] * 15
 
         # The next caller takes over from one that fails, or has died.
@@ -106,7 +111,7 @@ def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
 @pytest.mark.sim
 @pytest.mark.slow
 def test_no_claim_is_left_behind_by_cancelled_callers_or_dead_owners() -> None:
-    @microos.cached(ttl=10.0, timeout=60.0)
+    @microos.cached(ttl=10.0, timeout=60.0, name="weather")
     async def load(city: str) -> str:
         await cluster.sleep(0.02)
         return city.upper()
@@ -155,32 +160,19 @@ def test_no_claim_is_left_behind_by_cancelled_callers_or_dead_owners() -> None:
 
 @pytest.mark.proc
 @pytest.mark.slow
-def test_functions_in_threads_and_event_loops_are_cached() -> None:
-    loads: list[str] = []
+def test_cached_functions_open_a_lazy_node() -> None:
+    printed = run(
+        "import asyncio, itertools, microos, microos.blocking\n"
+        "node = microos.blocking.lazy(settings=microos.Settings.local())\n"
+        "loads = itertools.count()\n"
+        "@microos.cached(ttl=60.0)\n"
+        "def view() -> int: return next(loads)\n"
+        "@microos.cached(ttl=60.0)\n"
+        "async def async_view() -> int: return next(loads)\n"
+        "print(view(), view(), asyncio.run(async_view()), asyncio.run(async_view()))\n"
+    )
 
-    @microos.cached(ttl=60.0)
-    def load(city: str, *, unit: str = "C") -> dict[str, str]:
-        loads.append(f"{city} {unit}")
-        return {"city": city}
-
-    @microos.cached(ttl=60.0)
-    async def load_async(city: str) -> str:
-        loads.append(city)
-        return city.upper()
-
-    async def main() -> None:
-        async with testing.nodes(1):
-            found = await asyncio.gather(*[asyncio.to_thread(load, "Oslo") for _ in range(4)])
-            assert found == [{"city": "Oslo"}] * 4
-            assert await asyncio.to_thread(load, "Oslo", unit="C") == {"city": "Oslo"}
-            assert loads == ["Oslo C"]
-            assert await asyncio.to_thread(load, "Oslo", unit="F") == {"city": "Oslo"}
-            assert await asyncio.gather(*[load_async("Rome") for _ in range(3)]) == ["ROME"] * 3
-            assert loads == ["Oslo C", "Oslo F", "Rome"]
-            with pytest.raises(TypeError, match="an argument of a cached function cannot be"):
-                await load_async(object())  # type: ignore[arg-type]
-
-    asyncio.run(main())
+    assert printed == "0 0 1 1\n"
 
 
 def test_the_lifetime_must_be_positive() -> None:
@@ -188,22 +180,73 @@ def test_the_lifetime_must_be_positive() -> None:
         microos.cached(ttl=0.0)
 
 
-async def test_a_failed_read_gives_up_the_claim(monkeypatch: pytest.MonkeyPatch) -> None:
-    buckets = memory.Buckets()
-    values, claims = buckets.bucket("values", int), buckets.bucket("claims", bytes)
+def test_an_unsupported_return_type_is_rejected_at_decoration() -> None:
+    def opaque() -> subprocess.Popen[bytes]: ...  # type: ignore[empty-body]
 
-    async def read(key: bytes, *, consistency: str = "") -> None:
-        if await claims.exists(b"!k"):
-            raise UnavailableError("no answer")
+    def deferred() -> DefinedLater: ...  # type: ignore[name-defined]  # noqa: F821
 
-    monkeypatch.setattr(values, "read", read)
+    with pytest.raises(TypeError, match="is not supported"):
+        microos.cached(ttl=1.0)(opaque)
+    microos.cached(ttl=1.0)(deferred)
 
-    async with trio.open_nursery() as nursery:
-        runtime = SimpleNamespace(clock=SystemClock(), entropy=bytes)
-        kernel: Any = SimpleNamespace(runtime=runtime, spawn=nursery.start_soon)
-        assert await Cache(kernel, values, claims, 60.0, 30.0).find(b"k") == (None, None)
 
-    assert not await claims.exists(b"!k")
+@dataclass(frozen=True)
+class Customer:
+    id: Any
+
+
+@dataclass(frozen=True)
+class Employee:
+    id: Any
+
+
+class Order(msgspec.Struct):
+    id: Any
+
+
+class Patch(pydantic.BaseModel):
+    id: Any = None
+
+    @cached_property
+    def connection(self) -> object:
+        return object()
+
+
+Role, Staff = enum.IntEnum("Role", "GUEST"), enum.StrEnum("Staff", {"GUEST": "1"})
+NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
+DISTINCT: list[Any] = [
+    *(None, 0, 0.0, -0.0, False, 1, 1.0, True, "1", b"1", Role.GUEST, Staff.GUEST, 2**70, int),
+    *(Decimal(1), Decimal("1.0"), UUID(int=1), str(UUID(int=1)), Path("1"), float("nan")),
+    *(NOON, NOON.astimezone(timezone(timedelta(hours=1))), NOON.replace(tzinfo=None), NOON.date()),
+    *([], (), {}, set(), frozenset(), ["a", "b"], ["ab"], [["a"], "b"], {"a", "b", "c", "d"}),
+    *({"a": 1, "b": 2}, {"b": 2, "a": 1}, {1: 1}, {"1": 1}, Patch(), Patch(id=None)),
+    *(pydantic.SecretStr("1"), pydantic.SecretStr("2"), pydantic.SecretBytes(b"1")),
+    *(pydantic.HttpUrl("http://a/"), pydantic.HttpUrl("http://b/")),
+]
+
+
+def test_values_that_a_function_can_tell_apart_have_different_keys_at_any_depth() -> None:
+    wrappers = [Customer, Employee, Order, lambda v: Patch(id=[v]), lambda v: {"id": v}]
+    values = [*DISTINCT, *(wrap(value) for value in DISTINCT for wrap in wrappers)]
+    values += [[(value,)] for value in values]
+
+    assert len({*map(fingerprint, values)}) == len(values)
+
+
+def test_a_cached_property_does_not_change_a_key() -> None:
+    used = Patch()
+    assert used.connection
+    assert fingerprint(used) == fingerprint(Patch())
+
+
+@pytest.mark.slow
+def test_keys_are_the_same_in_every_process() -> None:
+    code = f"from {__name__} import *; print(fingerprint(DISTINCT).hex(), end='')"
+    environment = {**os.environ, "PYTHONHASHSEED": "1"}
+
+    printed = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
+
+    assert printed == fingerprint(DISTINCT).hex()
 
 
 def test_main_programs_do_not_share_results(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,4 +257,4 @@ def test_main_programs_do_not_share_results(monkeypatch: pytest.MonkeyPatch) -> 
         main = ModuleType("__main__")
         main.__file__ = file
         monkeypatch.setitem(sys.modules, "__main__", main)
-        assert _module_of(load) == name
+        assert qualified_name(load).startswith(f"{name}.")

@@ -18,7 +18,6 @@ from microos.ring.anti_entropy import (
 )
 from microos.ring.entry import (
     CONDITIONAL,
-    end_of,
     is_tombstone,
     pack,
     tombstone,
@@ -383,24 +382,6 @@ def test_conditional_entry_below_a_promise_is_decided_by_a_ballot() -> None:
 
     assert harness.decided == [b"b\0k"]
     assert len(harness.replica.store) == 0
-
-
-def test_transit_time_is_subtracted_from_the_time_to_live() -> None:
-    harness = Harness("abc")
-    slot = harness.slot("a", "b", "c", first=False)
-    ends = []
-    for n, way in enumerate((0.04, 30.0)):
-        name = b"b\0%d" % n
-        harness.anti_entropy.pull_different(owner("b"), [slot])
-        harness.answer(Listing(0, 1000, 1, False, ((name, harness.version(1.0)),), True))
-        harness.now += way
-        harness.answer(Entries(0, 1000, 1, ((name, value(harness.version(1.0), left=60_000)),)))
-        entry = harness.replica.store.get(slot, name, 0)
-        assert entry is not None
-        ends.append(end_of(entry) / 1000.0 - harness.now)
-
-    # Half of the round trip, but at most 50 ms.
-    assert ends == pytest.approx([59.98, 59.95], abs=0.0011)
 
 
 # The transfer rate.

@@ -49,6 +49,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "revision": u64,
     "stamp": stamps,
     "budget_ms": u64,
+    "sent": u64,
     "slot": slots,
     "name": names,
     "ballot": versions,

@@ -1,0 +1,116 @@
+"""`microos.cached`: keys, hits that equal misses, and invalidation."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+
+import pydantic
+import pytest
+
+import microos
+from microos.service import current
+from tests.behavior.app import App
+
+SERIAL = count()
+
+
+class User(pydantic.BaseModel):
+    name: str
+
+
+class Account(User):
+    password: str
+
+
+async def open_current_node(app: App) -> None:
+    """Open a node, and hide the fixture's hub from `current_node`."""
+    current.nodes.clear()
+    await app.open()
+
+
+async def test_one_caller_loads_however_the_arguments_are_passed(app: App) -> None:
+    loads: list[Any] = []
+
+    @microos.cached(ttl=60.0)
+    async def load(city: Any, *, unit: str = "C") -> int:
+        loads.append(city)
+        return len(loads)
+
+    async def ask() -> int:
+        return await load("Oslo")
+
+    await open_current_node(app)
+    assert await app.gather(ask, ask, ask) == [1, 1, 1]
+    assert await load(city="Oslo", unit="C") == 1
+    assert [await load("Oslo", unit="F"), await load(1), await load(True)] == [2, 3, 4]
+    with pytest.raises(TypeError, match="cannot be part of a key"):
+        await load(object())
+
+
+async def test_a_hit_equals_a_miss(app: App) -> None:
+    @microos.cached(ttl=60.0)
+    async def find(name: str) -> User:
+        return Account(name=name, password="secret")
+
+    await open_current_node(app)
+    assert [await find("ann"), await find("ann")] == [User(name="ann")] * 2
+
+
+async def test_a_value_of_another_version_is_a_miss(app: App) -> None:
+    @microos.cached(ttl=60.0, name="find")
+    async def old() -> str:
+        return "ann"
+
+    @microos.cached(ttl=60.0, name="find")
+    async def new() -> User:
+        return User(name="bob")
+
+    await open_current_node(app)
+    assert [await old(), await new()] == ["ann", User(name="bob")]
+
+
+async def test_closures_share_results_only_if_they_captured_the_same(app: App) -> None:
+    def report_for(tenant: Any) -> Any:
+        @microos.cached(ttl=60.0)
+        async def report() -> str:
+            return f"{tenant} {next(SERIAL)}"
+
+        return report
+
+    await open_current_node(app)
+    first, second = await report_for("a")(), await report_for("b")()
+    assert first[0] + second[0] == "ab"
+    assert await report_for("a")() == first
+    assert await report_for([])() != await report_for([])()
+
+
+@pytest.mark.parametrize("how", ["invalidate", "clear"])
+async def test_invalidation_also_discards_a_load_in_progress(app: App, how: str) -> None:
+    prices, events = {"book": 1, "pen": 1}, []
+
+    @microos.cached(ttl=60.0)
+    async def price(item: str) -> int:
+        found = prices[item]
+        if found == 2:
+            events.append("read")
+            await app.eventually(lambda: "invalidated" in events)
+        return found
+
+    async def change(value: int) -> None:
+        prices.update(book=value, pen=value)
+        await (price.clear() if how == "clear" else price.invalidate(item="book"))
+
+    async def load_slowly() -> None:
+        assert await price("book") == 2
+
+    async def change_meanwhile() -> None:
+        await app.eventually(lambda: events)
+        await change(3)
+        events.append("invalidated")
+
+    await open_current_node(app)
+    assert [await price("book"), await price("pen")] == [1, 1]
+    await change(2)
+    await app.gather(load_slowly, change_meanwhile)
+    assert [await price("book"), await price("pen")] == [3, 3 if how == "clear" else 1]

@@ -1,0 +1,88 @@
+"""Time in transit never restarts a TTL, and wall clocks never shorten one."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+import microos
+from microos.kv.bucket import Bucket
+from microos.ring.ring import seed_of, slot_of
+from microos.sim.cluster import Cluster
+from tests.acceptance.test_kv import ready
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+WRITES: dict[str, Callable[[Bucket[int], str, float], Awaitable[object]]] = {
+    "put": lambda bucket, key, ttl: bucket.put(key, 1, ttl=ttl),
+    "one": lambda bucket, key, ttl: bucket.put(key, 1, ttl=ttl, consistency="one"),
+    "if_absent": lambda bucket, key, ttl: bucket.put(key, 1, ttl=ttl, if_absent=True),
+    "update": lambda bucket, key, ttl: bucket.update(key, abs, initial=1, ttl=ttl),
+}
+
+
+async def visible(cluster: Cluster, name: str, keys: list[str]) -> int:
+    """Return the most keys that any node reads at any level."""
+    buckets = [node.kv.bucket(name, int) for node in cluster.nodes]
+    # Level `one` comes first, because a quorum read repairs the replicas.
+    found = [await bucket.get_many(keys, consistency="one") for bucket in buckets]
+    found += [await bucket.get_many(keys) for bucket in buckets]
+    return max(map(len, found))
+
+
+@pytest.mark.parametrize("pause", [1.0, 3.0])
+def test_a_write_that_reaches_an_owner_late_expires_on_time(pause: float) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        late = (cluster.leader() + 1) % 3
+        writer = cluster[(late + 1) % 3]
+        ring = writer.kv.ring()
+        for name, write in WRITES.items():
+            bucket = writer.kv.bucket(name, int)
+            # The first owner of a key coordinates its conditional writes, so it must be running.
+            keys = [
+                key
+                for key in "abcdefgh"
+                if ring.current(slot_of(seed_of(name), key.encode()))[0].node != cluster[late].id
+            ]
+            cluster.pause(late, pause)
+            begun = cluster.now
+            for key in keys:
+                await write(bucket, key, 2.0)
+            written = cluster.now
+            await cluster.sleep(begun + 1.8 - written)
+            assert len(await bucket.get_many(keys, consistency="one")) == len(keys) > 0
+            await cluster.sleep(max(written + 2.02, begun + pause + 0.02) - cluster.now)
+            assert await visible(cluster, name, keys) == 0
+
+    Cluster(3, seed=1, settings=microos.Settings.lan()).run(scenario)
+
+
+def test_an_owner_whose_first_messages_are_all_late_corrects_its_ttls() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        late, keys = (cluster.leader() + 1) % 3, [*"abcdefgh"]
+        assert not cluster[late].kv.ring().revision
+        cluster.pause(late, 4.0)
+        await cluster[(late + 1) % 3].kv.bucket("b", int).put_many(dict.fromkeys(keys, 1), ttl=1.0)
+        await cluster.sleep(4.1)
+        assert await visible(cluster, "b", keys) == 0
+
+    Cluster(3, seed=1, settings=microos.Settings.lan()).run(scenario)
+
+
+def test_a_node_with_a_wrong_wall_clock_does_not_expire_values() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        bucket, keys = cluster[0].kv.bucket("sessions", int), [str(n) for n in range(300)]
+        await cluster.stop(3)
+        cluster.shift_wall_clock(3, 86_400.0)
+        cluster.start(3)
+        for key in keys:  # Some of them are in transit when the version clocks jump ahead.
+            await bucket.put(key, 1, ttl=600.0)
+            await cluster.sleep(0.01)
+        await ready(cluster)
+        assert len(await bucket.get_many(keys, consistency="one")) == len(keys)
+
+    Cluster(4, seed=1).run(scenario)
