@@ -5,7 +5,7 @@ The limits are lowered, so that a few hundred operations exceed them many times 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -83,7 +83,7 @@ def run(scenario: Callable[[Cluster, microos.Node], Awaitable[None]], instances:
     run_cluster(main, 5, first=3, settings=settings, services=lambda n: [shop] * (n < instances))
 
 
-async def gather(functions: list[Callable[[], Awaitable[Any]]]) -> list[Any]:
+async def gather(functions: Sequence[Callable[[], Awaitable[Any]]]) -> list[Any]:
     """Run functions concurrently; return the result or the microos error of each."""
     results: list[Any] = [None] * len(functions)
 
@@ -175,7 +175,8 @@ def test_slow_calls_and_idle_streams_cost_a_client_neither_its_locks_nor_its_con
                 nursery.start_soon(occupy, name)
                 nursery.start_soon(listen, name)
             await cluster.sleep(3.0)
-            client._lifecycle._group._following.cancel()  # It has to follow another member now.
+            group: Any = client._lifecycle._group
+            group._following.cancel()  # It has to follow another member now.
             await use_the_cluster(client)
 
             began = cluster.now
@@ -220,7 +221,7 @@ def test_idle_watches_cost_nothing_and_follow_their_keys_through_failures() -> N
 
         async def follow(key: str) -> None:
             async for item in carts.watch(key):
-                seen[key] = item and item.value
+                seen[key] = None if item is None else item.value
 
         async def write_all(value: int) -> None:
             await writer.put_many(dict.fromkeys(KEYS, value))

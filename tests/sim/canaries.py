@@ -723,13 +723,13 @@ CANARIES = (
     ),
     Canary(
         name="shows-a-watch-no-value-that-was-written-before-it-waits",
-        breaks="An owner does not report the current head of a key that is added to a stream.",
-        module="microos.ring.watchers",
-        text="[stream] = None\n            self._mark(stream, name)\n",
-        replacement="[stream] = None\n",
+        breaks="A watch ignores what the owners reported while it was not waiting.",
+        module="microos.kv.watches",
+        text="        key.waiters += 1\n",
+        replacement="        key.waiters += 1\n        key.heads.clear()\n",
         world="features",
         dies=("liveness kv.watch",),
-        worlds=first(1, 20),
+        worlds=first(16, 40),
     ),
     Canary(
         name="writes-an-override-to-the-cluster",
