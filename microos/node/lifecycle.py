@@ -923,7 +923,9 @@ class Lifecycle(Kernel):
     def finds_nobody(self) -> bool:
         """Whether there is no other member at any seed."""
         missing = self._membership.seeds_missing()
-        return bool(missing) and len(self.members()) == 1 and NO_ANSWER not in missing.values()
+        # A seed that has accepted the connection is about to send its member table.
+        is_pending = any(each == NO_ANSWER or each.outcome == "ok" for each in missing.values())
+        return bool(missing) and len(self.members()) == 1 and not is_pending
 
     def reason(self) -> str:
         """Return why this node cannot serve, problems with seeds first; empty if it can."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.behavior.app import App, make_app, run
+from tests.behavior.app import PATIENCE, App, make_app, run
 
 
 @pytest.fixture(
@@ -26,6 +26,8 @@ def app(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> App:
     # each departure of a member.
     monkeypatch.setattr("microos.kv.driver.REPORT_GAP", 0.02)
     monkeypatch.setattr("microos.ring.planner.SETTLE_GAP", 0.02)
+    # `open` stops waiting for the cluster after two seconds, which a busy machine can exceed.
+    monkeypatch.setattr("microos._open.CONNECT_TIMEOUT", PATIENCE)
     return make_app(*request.param)
 
 

@@ -127,3 +127,19 @@ def test_a_node_that_returns_without_its_disk_is_listed_once() -> None:
         assert dead.node == last
 
     run_cluster(scenario, 3, seed=6)
+
+
+def test_a_node_whose_seed_has_accepted_its_connection_does_not_think_it_is_alone() -> None:
+    """Otherwise `open` would return before the node has the members and the config."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.weather(latency=0.02)
+        cluster.start(1)
+        await cluster.machines[1].opened.wait()
+        lifecycle = cluster[1]._lifecycle
+        while not lifecycle.is_ready:
+            assert not lifecycle.finds_nobody
+            await cluster.sleep(0.005)
+
+    run_cluster(scenario, 2, seed=1, seeds=1, first=1)
