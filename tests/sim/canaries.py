@@ -449,7 +449,7 @@ CANARIES = (
         breaks="Call ids are reused, so a late answer to an earlier call matches a new one.",
         module="microos.rpc.core",
         text="        id = next(self._ids)\n",
-        replacement=("        id = 1\n        while id in pending:\n            id += 1\n"),
+        replacement=("        id = 1\n        while id in self._pending:\n            id += 1\n"),
         world="hasty",
         dies=("safety rpc.answer", "safety rpc.protocol"),
         worlds=first(0, 10),
