@@ -56,6 +56,7 @@ EXEMPT = {
     "metrics/statsd.py": ("*", "a real socket"),
     "metrics/otlp.py": ("*", "a real collector"),
     "values/": ("*", "converts application values, which include times and UUIDs"),
+    "db/table.py": ("*", "decides which types, such as times and UUIDs, can be indexed"),
     "handle.py": ("*", "tells the threads of an application apart"),
     "config/typed.py": ("*", "converts durations"),
     "identity.py": ("identity", "names of the process, for its log and exported metrics alone"),

@@ -374,8 +374,8 @@ def has_post_init(cls: Any) -> bool:
 def _is_equal(before: Any, after: Any) -> bool:
     if isinstance(before, datetime | time) and isinstance(after, datetime | time):
         return before.isoformat() == after.isoformat()  # `==` ignores the UTC offset.
-    cls: Any = type(before)
-    if cls is type(after) and cls.__eq__ is object.__eq__:
+    compare: object = type(before).__eq__
+    if type(before) is type(after) and compare is object.__eq__:
         return before is after or not isinstance(before, Enum | NoneType)
     try:
         return bool(before == after or (before != before and after != after))
