@@ -8,7 +8,7 @@ truncated rather than rejected, because the caller needs an error in any case.
 
 from __future__ import annotations
 
-from msgspec.structs import astuple
+from msgspec.structs import asdict
 
 from microos import errors
 from microos.codec import encode
@@ -48,7 +48,7 @@ def failure_of(id: int, error: MicroosError, load: Load | None) -> Failure:
     del chain[CAUSES_MAX - 1 : -1]  # The root cause decides about retries, so it always stays.
     room = FACTS_BYTES // (len(chain) + 1)
     causes = [_pack(cause, room - CAUSE_MESSAGE_BYTES, CAUSE_MESSAGE_BYTES) for cause in chain]
-    return Failure(id, load, *astuple(_pack(error, room, MESSAGE_BYTES)), causes)
+    return Failure(id, load, causes=causes, **asdict(_pack(error, room, MESSAGE_BYTES)))
 
 
 def error_of(failure: Failure) -> MicroosError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from typing import Any
 
 import pytest
 import trio
@@ -78,7 +79,7 @@ async def numbers() -> AsyncIterator[int]:
         yield number
 
 
-async def collect(stream: AsyncIterator[int]) -> list[int]:
+async def collect(stream: Any) -> list[int]:
     return [item async for item in stream]
 
 

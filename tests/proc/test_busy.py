@@ -58,7 +58,7 @@ def test_calls_in_flight_outlive_the_verdict_and_unanswered_probes(
                     time.sleep(0.2)
                 # It overfills the socket buffers, which must not look like a vanished host.
                 body = bytes(8 * limits.MIB)
-                upload = pool.submit(node.call, measure, body, timeout=TIMEOUT)
+                upload = pool.submit(lambda: node.call(measure, body, timeout=TIMEOUT))
 
                 eventually(lambda: not node.discovery.instances("solver"), "gossip's verdict")
                 time.sleep(4 * link.PROBE_WAIT)
