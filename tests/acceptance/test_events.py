@@ -629,6 +629,7 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
 
     def services(machine: int) -> list[Service]:
         shop = Service("shop")
+        shop.has_exact_errors = True  # Otherwise its failures would leave the circuit closed.
 
         @shop.check(every=0.5, fail_after=1)
         async def database() -> None:

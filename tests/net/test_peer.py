@@ -36,14 +36,19 @@ class ScriptedPeer:
 
     async def accept(self, node: Node) -> Connection:
         """Let `node` dial this peer; return the connection after its `Use`."""
-        listener = await self.host.listen(Address("127.0.0.1", 0))
-        self.world.addresses[self.hello.node] = listener.address
+        self._listener = await self.host.listen(Address("127.0.0.1", 0))
+        self.world.addresses[self.hello.node] = self._listener.address
         assert node.links.send(self.hello.node, Channel.RAFT, b"a reason to dial")
-        connection = Connection(await listener.accept())
+        connection = await self.shake_hands()
+        assert await connection.message() == Use()
+        return connection
+
+    async def shake_hands(self) -> Connection:
+        """Accept the next connection and respond to its Hello."""
+        connection = Connection(await self._listener.accept())
         await connection.first_bytes()
         assert isinstance(await connection.message(), Hello)
         await connection.stream.send_all(PREFACE + link_frame(self.hello))
-        assert await connection.message() == Use()
         return connection
 
     async def dial(self, node: Node) -> Connection:
@@ -153,6 +158,23 @@ async def test_link_lost_by_the_other_side_is_replaced_at_once(
 
     assert await received(dialled) == [b"over the spare"]
     assert node.connections == 1
+
+
+async def test_silent_link_is_reset_once_its_peer_keeps_responding_on_new_connections(
+    world: World, autojump_clock: MockClock
+) -> None:
+    node = await world.node("a", 1)
+    peer = ScriptedPeer(world, 7)
+    await peer.accept(node)
+
+    with trio.fail_after(60.0):
+        await peer.shake_hands()
+        await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
+        assert node.links.is_linked(peer.hello.node)  # It may have become busy just now.
+        await peer.shake_hands()
+        await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
+
+    assert not node.links.is_linked(peer.hello.node)
 
 
 async def test_second_connection_of_one_side_replaces_the_first(
