@@ -12,7 +12,7 @@ import asyncio
 import selectors
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
@@ -29,6 +29,7 @@ from microos.portal.proxy import (
     ForeignIterator,
     Proxy,
     RunningBlock,
+    Send,
     StartBlock,
     block_starter,
     note_failure,
@@ -41,8 +42,6 @@ TOGETHER_FROM = 4
 
 CANCEL_TIMEOUT = 5.0
 """Longest wait for a cancelled function of the program [s]. It may ignore the cancellation."""
-
-_END = object()
 
 
 class Mailbox:
@@ -199,25 +198,22 @@ class AsyncioBridge:
     def to_node(self, argument: Any) -> Any:
         """Return an async iterator as one of the node, and other arguments unchanged."""
         if hasattr(argument, "__aiter__"):
-            return ForeignIterator(partial(self._read, argument))
+            return ForeignIterator(partial(self._drain, argument))
         return argument
 
-    async def _read(self, items: Any, convert: Callable[[Any], Any]) -> AsyncIterator[Any]:
-        """Yield the converted items of an async iterator, which runs in the event loop."""
-        iterator = aiter(items)
+    async def _drain(self, items: Any, convert: Callable[[Any], Any], send: Send) -> None:
+        send_to_node = self.callback(send)
 
-        async def get_next() -> Any:
-            item = await anext(iterator, _END)
-            return item if item is _END else convert(item)
+        async def drain() -> None:
+            iterator = aiter(items)
+            try:
+                async for item in iterator:
+                    await send_to_node(convert(item))
+            finally:
+                if isasyncgen(iterator):
+                    await iterator.aclose()
 
-        next_item = self.adapt(get_next)
-        try:
-            while (item := await next_item()) is not _END:
-                yield item
-        finally:
-            if isasyncgen(iterator):
-                with trio.CancelScope(shield=True):  # `adapt` bounds the wait.
-                    await self.adapt(iterator.aclose)()
+        await self.adapt(drain)()
 
     # For the node.
 

@@ -93,19 +93,24 @@ class Bridge(Adapter, Protocol):
         """Return an argument as the node can use it. Streams of the program need a conversion."""
 
 
+Send = Callable[[Any], Awaitable[None]]
+
+
 class ForeignIterator:
     """An iterator of the application, as the node can read it from its own thread.
 
     Args:
-        mapped: Iterates over the items, and passes each through a function first. That function
-            runs in the application's thread.
+        drain: Called with `convert` and `send`. It iterates in a single task or thread of the
+            application, so that a generator keeps its context variables and cancel scopes from one
+            item to the next. Each item is converted there, and then sent in the node's thread.
     """
 
-    def __init__(self, mapped: Callable[[Callable[[Any], Any]], AsyncIterator[Any]]) -> None:
-        self.mapped = mapped
+    def __init__(self, drain: Callable[[Callable[[Any], Any], Send], Awaitable[None]]) -> None:
+        self.drain = drain
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        return self.mapped(lambda item: item)
+        """Mark this as a stream argument."""
+        raise TypeError("an iterator can only be passed to an endpoint that takes a stream")
 
 
 def to_program(value: Any, bridge: Bridge) -> Any:

@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from _thread import allocate_lock
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -30,6 +30,7 @@ from microos.portal.proxy import (
     ForeignIterator,
     Proxy,
     RunningBlock,
+    Send,
     StartBlock,
     block_starter,
     note_failure,
@@ -52,8 +53,6 @@ STUCK_AFTER = 10.0
 
 _no_limit = trio.CapacityLimiter(inf)
 """For functions that a waiting thread has passed: there are never more than such threads."""
-
-_END = object()
 
 
 class _Job:
@@ -230,8 +229,17 @@ class ThreadBridge:
     def to_node(self, argument: Any) -> Any:
         """Return an iterator as an async iterator, and other arguments unchanged."""
         if hasattr(argument, "__next__"):
-            return ForeignIterator(partial(_read, argument))
+            return ForeignIterator(partial(self._drain, argument))
         return argument
+
+    async def _drain(self, items: Iterator[Any], convert: Callable[[Any], Any], send: Send) -> None:
+        send_to_node = self.callback(send)
+
+        def drain() -> None:
+            for item in items:
+                send_to_node(convert(item))
+
+        await self.run_function(drain)
 
     # For the node.
 
@@ -327,13 +335,6 @@ async def _run_in_thread(
         raise error
     finally:
         del error  # Its traceback refers to this frame.
-
-
-async def _read(items: Iterator[Any], convert: Callable[[Any], Any]) -> AsyncIterator[Any]:
-    """Yield the converted items of an iterator, which runs in a worker thread."""
-    items = map(convert, items)
-    while (item := await _run_in_thread(partial(next, items, _END), _no_limit)) is not _END:
-        yield item
 
 
 class Block:

@@ -149,16 +149,17 @@ async def call_with_arguments(
         Exception: What `arguments` has raised, else the error of the call. An `UnavailableError`
             of `arguments` becomes an `UncertainError` if the handler may have started.
     """
-    if isinstance(arguments, ForeignIterator):
-        arguments, encode = arguments.mapped(encode), bytes
     sender, results = ItemSender(name), None if streams is None else streams.results
     failure: Exception | None = None
 
     async def send() -> None:
         nonlocal failure
         try:
-            async for item in arguments:
-                await sender.send(encode(item))
+            if isinstance(arguments, ForeignIterator):
+                await arguments.drain(encode, sender.send)
+            else:
+                async for item in arguments:
+                    await sender.send(encode(item))
         except Exception as error:
             failure = error
             told = RemoteError(

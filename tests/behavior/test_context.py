@@ -68,6 +68,23 @@ async def test_handlers_start_with_an_empty_context_wherever_they_run(app: App) 
     assert {each for found in seen.values() for each in found} == {"none"}
 
 
+async def test_a_stream_argument_keeps_its_context_between_items(app: App) -> None:
+    shop = microos.Service("shop")
+
+    @shop.rpc
+    async def collect(items: AsyncIterator[str]) -> list[str]:
+        return [item async for item in items]
+
+    async def items() -> AsyncIterator[str]:
+        token = tenant.set("acme")
+        yield tenant.get()
+        yield tenant.get()
+        tenant.reset(token)
+
+    node = await app.open(shop)
+    assert await node.call(collect, items()) == ["acme", "acme"]
+
+
 async def test_a_task_that_outlives_its_request_has_no_identity_and_no_call(app: App) -> None:
     shop = microos.Service("shop")
     inherited: list[Context] = []
