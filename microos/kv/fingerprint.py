@@ -97,7 +97,7 @@ def _contents(value: Any) -> Iterator[str | bytes]:
     elif isinstance(value, datetime | time):
         yield f"{value.isoformat()} {value.fold} {getattr(value.tzinfo, 'key', '')}"
     elif isinstance(value, _BY_REPR):
-        yield next(base for base in _BY_REPR if isinstance(value, base)).__repr__(value)  # type: ignore[call-arg]
+        yield next(base for base in _BY_REPR if isinstance(value, base)).__repr__(value)
     elif isinstance(value, list | tuple | deque):
         yield b"".join(map(_digest, value))
     elif isinstance(value, set | frozenset):

@@ -212,7 +212,14 @@ class Patch(pydantic.BaseModel):
         return object()
 
 
-Role, Staff = enum.IntEnum("Role", "GUEST"), enum.StrEnum("Staff", {"GUEST": "1"})
+class Role(enum.IntEnum):
+    GUEST = 1
+
+
+class Staff(enum.StrEnum):
+    GUEST = "1"
+
+
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 DISTINCT: list[Any] = [
     *(None, 0, 0.0, -0.0, False, 1, 1.0, True, "1", b"1", Role.GUEST, Staff.GUEST, 2**70, int),
@@ -226,7 +233,7 @@ DISTINCT: list[Any] = [
 
 
 def test_values_that_a_function_can_tell_apart_have_different_keys_at_any_depth() -> None:
-    wrappers = [Customer, Employee, Order, lambda v: Patch(id=[v]), lambda v: {"id": v}]
+    wrappers: list[Any] = [Customer, Employee, Order, lambda v: Patch(id=[v]), lambda v: {"id": v}]
     values = [*DISTINCT, *(wrap(value) for value in DISTINCT for wrap in wrappers)]
     values += [[(value,)] for value in values]
 

@@ -54,7 +54,10 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "name": names,
     "ballot": versions,
     "condition": versions,
-    "known": st.binary(min_size=HEAD, max_size=HEAD),
+    "stream": u64,
+    "is_new": st.booleans(),
+    "add": st.lists(st.tuples(slots, names), max_size=4).map(tuple),
+    "remove": st.lists(names, max_size=4).map(tuple),
     "prefix": names,
     "partial": st.binary(max_size=limits.RING_SLOTS // 8),
     "repair": st.booleans(),
@@ -124,8 +127,8 @@ def test_answers_round_trip_as_plain_messagepack(message: Any) -> None:
 
 
 def test_kinds_are_numbered_as_documented() -> None:
-    assert [kind.__struct_config__.tag for kind in REQUESTS] == [*range(1, 10), 11, *range(13, 17)]
-    assert [kind.__struct_config__.tag for kind in ANSWERS] == [1, 2, 3, 4, 6, 8, 9, 10]
+    assert [kind.__struct_config__.tag for kind in REQUESTS] == [*range(1, 10), 11, *range(13, 18)]
+    assert [kind.__struct_config__.tag for kind in ANSWERS] == [1, 2, 3, 4, 6, 8, 9, 10, 11]
     assert all(kind.__struct_fields__[:3] == ("boot", "revision", "stamp") for kind in REQUESTS)
     assert all(kind.__struct_fields__[:3] == ("code", "revision", "stamp") for kind in ANSWERS)
 
