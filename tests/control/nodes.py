@@ -355,12 +355,14 @@ class FakeNode:
         timeout: float,
         only: Selection | None,
     ) -> Coroutine[Any, Any, bytes]:
-        """Return the arguments. `orders.refuse` fails."""
+        """Return the arguments. `orders.refuse` and `orders.reserve` fail."""
         self.calls.append((endpoint, idempotent, arguments, timeout, only))
 
         async def answer() -> bytes:
             if endpoint == "orders.refuse":
                 raise RemoteError("orders.refuse: the handler raised KeyError: 1")
+            if endpoint == "orders.reserve":
+                raise type("SoldOut", (ConflictError,), {"__module__": "shop"})("sold out")
             return msgspec.json.encode(arguments)
 
         return answer()

@@ -65,6 +65,15 @@ async def test_an_exception_of_a_handler_is_a_failure_of_the_call(
         assert (raised.error, raised.reason) == ("RemoteError", "handler")
 
 
+async def test_an_applications_error_reaches_the_command_line_as_its_base_class(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    async with setup.clients() as [client]:
+        raised = await client.ask("call", endpoint="orders.reserve")
+
+        assert (raised.error, raised.message) == ("ConflictError", "sold out")
+
+
 async def test_versions_of_the_store_are_sent_as_text(
     autojump_clock: MockClock, setup: NodeSetup
 ) -> None:

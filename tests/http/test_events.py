@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import msgspec
@@ -19,7 +20,8 @@ from starlette.testclient import TestClient
 import microos
 from microos import blocking
 from microos.http import application
-from microos.http.events import BATCH, BODY_MAX, EventTail
+from microos.http.answers import failure
+from microos.http.events import BATCH, BODY_MAX, EventTail, publish
 from microos.http.view import Source
 from microos.keyring import key_text
 from microos.limits import KEY_SIZE
@@ -211,6 +213,18 @@ def test_an_invalid_event_is_refused_with_the_name_of_its_attribute(
     assert answer.status_code == 422
     assert answer.json()["error"]["message"].startswith(f"{name}: ")
     assert read(client, topic="never") == []
+
+
+@pytest.mark.parametrize(("stored", "status"), [(0, 503), (1, 504)])
+def test_a_batch_fails_with_503_only_if_none_of_it_was_published(stored: int, status: int) -> None:
+    node = Mock()
+    node.event.topic().publish_many.side_effect = [*[None] * stored, microos.NoQuorumError("down")]
+    batch = [{"specversion": "1.0", "id": "1", "source": "shop", "type": name} for name in "ab"]
+
+    with pytest.raises(microos.MicroosError) as raised:
+        publish(node, {"content-type": BATCH}, msgspec.json.encode(batch))
+
+    assert failure(raised.value).status == status
 
 
 def test_a_write_needs_the_token_and_has_a_limit(client: TestClient) -> None:
