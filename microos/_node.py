@@ -53,7 +53,7 @@ from microos.observe.traces import Traces
 from microos.portal.portal import Portal
 from microos.portal.proxy import Adapter, OwnLoop, adapt_middleware
 from microos.portal.threads import ThreadBridge
-from microos.router.middleware import Contract, of_kind
+from microos.router.middleware import of_kind
 from microos.router.router import Router
 from microos.router.selection import Fallback, Selection, select
 from microos.rpc.messages import Reply
@@ -331,17 +331,19 @@ class Node(Handle):
         values, stream = contract.without_stream(arguments)
         if timeout is None and contract.timeout is None and (stream is not None or contract.yields):
             timeout = math.inf
-        # Middleware works with the values themselves, so then the router encodes and decodes them.
-        routed: Contract = contract
-        if not self._has_middleware:
-            routed, values = contract.encoded, (contract.encode(values),)
-        call: Callable[..., Any]
-        call = partial(self.router.call, routed, values, timeout=timeout, key=key, only=only)
+        call: Callable[..., Any] = partial(self.router.call, timeout=timeout, key=key, only=only)
         if stream is not None:
             call = partial(call_with_arguments, contract.name, stream, contract.encode_item, call)
+        if self._has_middleware:
+            # Middleware works with the values themselves, so the router encodes and decodes them.
+            call = partial(call, contract, values)
+        elif contract.yields:
+            call = partial(call, contract.encoded, (contract.encode(values),))
+        else:
+            return _call_encoded(contract, values, call)
         if contract.yields:
             return self._stream(contract.name, contract.result_codec, call)
-        return call() if self._has_middleware else _decoded(contract, call)
+        return call()
 
     def _stream(self, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]) -> Stream[T]:
         """Return the results of a call, which `call(streams=...)` makes."""
@@ -582,8 +584,11 @@ class Node(Handle):
 
 
 @in_caller
-async def _decoded(contract: TypedContract, call: Callable[[], Coroutine[Any, Any, bytes]]) -> Any:
-    return contract.decode(await in_node(call()))
+async def _call_encoded(
+    contract: TypedContract, arguments: tuple[Any, ...], call: Callable[..., Any]
+) -> Any:
+    body = contract.encode(arguments)
+    return contract.decode(await in_node(call(contract.encoded, (body,))))
 
 
 def current_node() -> Node:

@@ -8,7 +8,7 @@ untrusted bytes can raise three kinds of exceptions in msgspec, which this modul
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Annotated, Any, Generic, TypeVar, get_origin
 
 import msgspec
 
@@ -29,6 +29,8 @@ ENCODE_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 
 def type_name(of: Any) -> str:
     """Return a type as written in source code, for messages: `Cart`, `list[int]`, `int | None`."""
+    if get_origin(of) is Annotated:  # Constraints have long reprs, and errors explain them anyway.
+        return type_name(of.__origin__)
     return of.__name__ if isinstance(of, type) else str(of)
 
 

@@ -102,7 +102,9 @@ def runs_in_caller(call: Coroutine[Any, Any, Any]) -> bool:
     return id(getattr(call, "cr_code", None)) in _in_caller
 
 
-def through(bridge: Any, function: Callable[..., R], /, *arguments: Any, **options: Any) -> R:
+def call_with_bridge(
+    bridge: Any, function: Callable[..., R], /, *arguments: Any, **options: Any
+) -> R:
     """Call a function in this thread, and let it reach the node through a bridge."""
     previous, _caller.bridge = _caller.bridge, bridge
     try:

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from math import copysign, isinf
 from typing import Annotated, Any
+from uuid import UUID
 
 import msgspec
 
@@ -41,7 +42,8 @@ class TableFields:
         # The names of the attributes do not matter, and so cannot be wrong.
         attributes = {f"field_{i}": name for i, name in enumerate(kinds)}
         members = [
-            (attribute, TYPES[kinds[name]] | None, None) for attribute, name in attributes.items()
+            (attribute, Any if kinds[name] == "text" else TYPES[kinds[name]] | None, None)
+            for attribute, name in attributes.items()
         ]
         self._codec = Codec[Any](msgspec.defstruct("Fields", members, rename=attributes))
 
@@ -78,6 +80,13 @@ class TableFields:
             ) from error
         values: dict[str, Value] = {}
         for field, value in zip(self.kinds, found, strict=True):
+            if self.kinds[field] == "text" and not isinstance(value, str | None):
+                if not isinstance(value, UUID | date):  # These are tagged within a union.
+                    raise RejectedError(
+                        f"{self._where}: the record does not fit the fields of the table: "
+                        f"Expected `str`, got `{type(value).__name__}` - at `$.{field}`"
+                    )
+                value = str(value)
             if value is not None and value == value:  # No condition can match NaN.
                 value = self._indexed(field, value)
                 values[field] = value[: limits.DB_TEXT] if isinstance(value, str) else value

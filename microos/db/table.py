@@ -80,6 +80,10 @@ class Table(Handle, Generic[T]):
         self._call = call
         self._events = events
         self._codec: Codec[T] = codec_of(type, f"table {name!r}")
+        records = members_of(self._codec.shape)
+        self._keys = {field.name: key for each in records for key, field in each.fields.items()}
+        self._keys |= {key: key for key in self._keys.values()}
+        """Searches accept both the attribute name of a field and its alias."""
         self._schema = Schema(name, None if type is Any else fields_of(self._codec))
 
     # Reading.
@@ -123,8 +127,8 @@ class Table(Handle, Generic[T]):
         | `total__lt=5`, `__lte`, `__gt`, `__gte` | is less, at most, greater, at least |
 
         The fields are those of the table's type that contain a text, a number, a boolean or a time,
-        by their names in JSON. All are indexed. Only the first 255 characters of a text are. For a
-        field with the name of another argument, such as `limit`, write `limit__in=[5]`.
+        by their names or aliases. All are indexed. Only the first 255 characters of a text are.
+        For a field with the name of another argument, such as `limit`, write `limit__in=[5]`.
 
         Args:
             order_by: Sort by this field, then by id. Records without a value in it are left out.
@@ -138,7 +142,7 @@ class Table(Handle, Generic[T]):
             RejectedError: A field is not indexed, or a value does not fit it.
             NoMemberError, UnavailableError: As `read`.
         """
-        search = Search(self._conditions(where), order_by, reverse, after, limit)
+        search = Search(self._conditions(where), self._key(order_by), reverse, after, limit)
         found = await in_node(self._call("search", _found, (self._schema, search), timeout))
         page, unreadable = Page[T](), dict[str, RejectedError]()
         for row in found.rows:
@@ -165,7 +169,9 @@ class Table(Handle, Generic[T]):
         conditions = self._conditions(where)
 
         async def read_page(after: bytes) -> tuple[list[tuple[str, Row]], bytes, bool]:
-            search = Search(conditions, order_by, reverse, after.decode(), limits.DB_PAGE_MAX)
+            search = Search(
+                conditions, self._key(order_by), reverse, after.decode(), limits.DB_PAGE_MAX
+            )
             found = await self._call("search", _found, (self._schema, search), timeout)
             return [(row.id, row) for row in found.rows], found.next.encode(), not found.next
 
@@ -291,9 +297,17 @@ class Table(Handle, Generic[T]):
 
     # Encoding.
 
+    def _key(self, name: str) -> str:
+        """Return the name of a field in JSON records. An operator may follow it."""
+        field, separator, operator = (name, "", "") if name in self._keys else name.rpartition("__")
+        return self._keys.get(field, field) + separator + operator
+
     def _conditions(self, where: Mapping[str, Any]) -> dict[str, Any]:
         """Return the values of search conditions in the form that they have in JSON records."""
-        return {name: msgspec.json.decode(UNTYPED.render(v, name)) for name, v in where.items()}
+        return {
+            self._key(name): msgspec.json.decode(UNTYPED.render(v, name))
+            for name, v in where.items()
+        }
 
     def _encoded(self, id: str, value: T) -> str:
         """Return a value as JSON, after checking that this table can read it."""

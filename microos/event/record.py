@@ -154,7 +154,7 @@ class Reader(Generic[T]):
         record = decode_record(found.record)
         try:
             if has_json(record):
-                value = self._codec.decode(record.data, "json")
+                value = self._codec.decode(record.data, "json", is_foreign=True)
             else:
                 value = self._codec.decode(packed_value(record, self._of))
         except ValueError as error:

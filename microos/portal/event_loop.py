@@ -23,7 +23,7 @@ from typing import Any
 import trio
 
 from microos import forks
-from microos.handle import Handle, runs_in_caller, through
+from microos.handle import Handle, call_with_bridge, runs_in_caller
 from microos.portal.portal import Portal, Request
 from microos.portal.proxy import (
     ForeignIterator,
@@ -156,7 +156,7 @@ class AsyncioBridge:
         outcome = None
         while True:
             try:
-                for_node = through(self, resume, outcome)
+                for_node = call_with_bridge(self, resume, outcome)
             except StopIteration as ended:
                 return ended.value
             try:

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 import trio
 
-from microos.handle import Handle, is_for_any_thread, through
+from microos.handle import Handle, call_with_bridge, is_for_any_thread
 from microos.portal.portal import Portal
 
 
@@ -165,7 +165,7 @@ def _method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
         if takes_stream:
             arguments = tuple([bridge.to_node(argument) for argument in arguments])
         if is_safe_here:
-            return to_program(through(bridge, method, *arguments, **options), bridge)
+            return to_program(call_with_bridge(bridge, method, *arguments, **options), bridge)
         return to_program(bridge.run_now(functools.partial(method, *arguments, **options)), bridge)
 
     return call

@@ -24,7 +24,7 @@ import trio
 
 from microos import forks, limits
 from microos.errors import OverloadedError, UnavailableError, about_request
-from microos.handle import Handle, call_depth, runs_in_caller, through
+from microos.handle import Handle, call_depth, call_with_bridge, runs_in_caller
 from microos.portal.portal import CANCELLED, Portal, Request, interrupted
 from microos.portal.proxy import (
     ForeignIterator,
@@ -171,7 +171,7 @@ class ThreadBridge:
         outcome = None
         while True:
             try:
-                for_node = through(self, resume, outcome)
+                for_node = call_with_bridge(self, resume, outcome)
             except StopIteration as ended:
                 return ended.value
             try:

@@ -25,6 +25,7 @@ from microos.rpc.messages import JSON, RETURNS_ITEMS, TAKES_ITEMS
 from microos.service import types
 from microos.service.protection import Rate
 from microos.values import UNTYPED, InvalidValueError, codec_of
+from microos.values.writer import Format
 
 _split_arguments = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _split_json_arguments = msgspec.json.Decoder(list[msgspec.Raw]).decode
@@ -117,7 +118,19 @@ class TypedContract:
 
     def encode_item(self, item: Any) -> bytes:
         """Return an item of the stream that the caller sends. Raises like `encode`."""
-        return self._item_codec.encode_argument(item, self.name)
+        try:
+            return self._item_codec.encode_argument(item, self.name)
+        except InvalidValueError as error:
+            raise self._rejection("invalid stream item", error) from None
+
+    def _rejection(self, subject: str, error: InvalidValueError) -> RejectedError:
+        return RejectedError(
+            f"{self.name}: {subject}: {error}",
+            reason="bad_request",
+            endpoint=self.name,
+            path=error.path,
+            fault=error.problem,
+        )
 
     def decode(self, body: bytes) -> Any:
         """Return the result in the body of an answer.
@@ -190,6 +203,7 @@ class Endpoint(TypedContract):
 
     def _set_arguments(self) -> None:
         self._required = sum(parameter.required for parameter in self.parameters)
+        self._has_field_defaults = any(parameter.field for parameter in self.parameters)
         self._codecs = [codec_of(parameter.kind, self.name) for parameter in self.parameters]
 
     # At the caller.
@@ -218,11 +232,17 @@ class Endpoint(TypedContract):
 
         Raises:
             TypeError: There are too few or too many, or one cannot be encoded.
+            RejectedError: A dict or an ORM object in place of a record is not valid.
         """
         if not self._required <= len(arguments) <= len(self.parameters):
             raise TypeError(f"{self.name}: expected {self._arity}, found {len(arguments)}")
-        pairs = zip(self._codecs, arguments, strict=False)
-        return encode([msgspec.Raw(codec.encode_argument(a, self.name)) for codec, a in pairs])
+        parts: list[msgspec.Raw] = []
+        try:
+            for codec, argument in zip(self._codecs, arguments, strict=False):
+                parts.append(msgspec.Raw(codec.encode_argument(argument, self.name)))
+        except InvalidValueError as error:
+            raise self._invalid_argument(len(parts), error) from None
+        return encode(parts)
 
     # At the callee.
 
@@ -260,34 +280,33 @@ class Endpoint(TypedContract):
         try:
             parts = _split_json_arguments(body) if is_json else _split_arguments(body)
         except DECODE_ERRORS as error:
-            raise self._rejection(self._arity, InvalidValueError(str(error))) from None
+            raise self._wrong_arity(str(error)) from None
         if not self._required <= len(parts) <= len(self._codecs):
-            raise self._rejection(self._arity, InvalidValueError(f"{len(parts)} arguments"))
+            raise self._wrong_arity(f"got {len(parts)}")
         arguments: list[Any] = []
+        format: Format = "json" if is_json else "msgpack"
         try:
             for codec, part in zip(self._codecs, parts, strict=False):
-                arguments.append(codec.decode(part, "json" if is_json else "msgpack"))
+                arguments.append(codec.decode(part, format, is_foreign=is_json))
         except InvalidValueError as error:
-            parameter = self.parameters[len(arguments)]
-            located = InvalidValueError(error.problem, f"$[{len(arguments)}]{error.path[1:]}")
-            declared = f"argument {parameter.name!r} as {type_name(parameter.kind)}"
-            raise self._rejection(declared, located) from None
+            raise about_request(self._invalid_argument(len(arguments), error)) from None
+        if self._has_field_defaults:  # Left to itself, the handler would get a `FieldInfo`.
+            arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
         return tuple(arguments)
 
     def decode_item(self, item: msgspec.Raw) -> Any:
         """Return an item of the stream that the handler takes, or raise `InvalidValueError`."""
         return self._item_codec.decode(item)
 
-    def _rejection(self, declared: str, error: InvalidValueError) -> MicroosError:
-        rejection = RejectedError(
-            f"{self.name}: the handler declares {declared}, but the caller sent something else: "
-            f"{error}; pass what the handler declares",
-            reason="bad_request",
-            endpoint=self.name,
-            path=error.path,
-            fault=error.problem,
+    def _invalid_argument(self, index: int, error: InvalidValueError) -> RejectedError:
+        parameter = self.parameters[index]
+        return self._rejection(
+            f"argument {parameter.name!r} is not a valid {type_name(parameter.kind)}",
+            InvalidValueError(error.problem, f"$[{index}]{error.path[1:]}"),
         )
-        return about_request(rejection)
+
+    def _wrong_arity(self, problem: str) -> MicroosError:
+        return about_request(self._rejection(f"expected {self._arity}", InvalidValueError(problem)))
 
     @property
     def _arity(self) -> str:

@@ -56,6 +56,7 @@ from microos.service.service import Service
 from microos.service.types import is_async
 from microos.settings import RpcSettings
 from microos.sync.leader_task import BoundLeaderTask, LeaderTask
+from microos.values.errors import without_pydantic_input
 
 Function = Callable[..., Awaitable[Any]]
 
@@ -466,9 +467,11 @@ class _ErrorBoundary(NamedTuple):
             frame = frame.tb_next
         # `str(error)` may raise too, because it is the user's code. `traceback` handles that.
         explained = traceback.TracebackException(type(error), error, frame or error.__traceback__)
-        text = f"{type(cause).__name__}: {text_of(cause)}"[: limits.HANDLER_ERROR_TEXT]
+        text = without_pydantic_input(f"{type(cause).__name__}: {text_of(cause)}")
+        text = text[: limits.HANDLER_ERROR_TEXT]
         # Keep the end: it has the innermost frame and the error itself.
-        frames = _sendable("".join(explained.format()))[-limits.TRACEBACK_TEXT :]
+        frames = without_pydantic_input("".join(explained.format()))
+        frames = _sendable(frames)[-limits.TRACEBACK_TEXT :]
         self.observe("service", HandlerFailed(endpoint, id, text, frames))
         facts: dict[str, object] = {
             "type": f"{type(cause).__module__}.{type(cause).__qualname__}",

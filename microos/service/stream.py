@@ -135,6 +135,7 @@ async def call_with_arguments(
     arguments: AsyncIterable[Any],
     encode: Callable[[Any], bytes],
     call: Callable[..., Awaitable[Any]],
+    *call_arguments: Any,
     streams: CallerStreams | None = None,
 ) -> Any:
     """Make a call that sends a stream; return its result.
@@ -142,7 +143,7 @@ async def call_with_arguments(
     Args:
         name: The endpoint, for messages.
         encode: Encodes one item of `arguments`.
-        call: Makes the call with `streams=`.
+        call: Makes the call, given `call_arguments` and `streams=`.
         streams: Has the stream of results, if there is one.
 
     Raises:
@@ -182,7 +183,7 @@ async def call_with_arguments(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(send_and_close)
         try:
-            result = await call(streams=CallerStreams(sender, results))
+            result = await call(*call_arguments, streams=CallerStreams(sender, results))
         except Exception as caught:
             error = caught
         nursery.cancel_scope.cancel()

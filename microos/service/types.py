@@ -22,7 +22,7 @@ from collections.abc import (
     Generator,
     Iterator,
 )
-from typing import Any, NamedTuple, get_args, get_origin
+from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
@@ -52,6 +52,11 @@ class Parameter(msgspec.Struct, frozen=True):
 
     default: Any = msgspec.NODEFAULT
     is_stream: bool = False
+    field: Any = None
+    """pydantic's `FieldInfo`, if the parameter is declared as `limit: int = Field(10, gt=0)`."""
+
+    def new_default(self) -> Any:
+        return self.field.get_default(call_default_factory=True) if self.field else self.default
 
     @property
     def required(self) -> bool:
@@ -128,6 +133,15 @@ def signature(name: str, handler: Handler) -> Signature:
 def _parameter(name: str, parameter: inspect.Parameter, hint: Any, of_async: bool) -> Parameter:
     kind, is_stream = _item_type(name, parameter.name, hint, of_async)
     default = msgspec.NODEFAULT if parameter.default is parameter.empty else parameter.default
+    if type(default).__name__ == "FieldInfo":
+        field = default
+        kind = Annotated[kind, *field.metadata] if field.metadata else kind
+        default = (
+            msgspec.NODEFAULT
+            if field.is_required()
+            else field.get_default(call_default_factory=True)
+        )
+        return Parameter(parameter.name, kind, default, is_stream, field)
     if is_stream and default is not msgspec.NODEFAULT:
         raise TypeError(f"{name}: the stream `{parameter.name}` cannot have a default; remove it")
     return Parameter(parameter.name, kind, default, is_stream)
@@ -184,13 +198,13 @@ def schema(name: str, signature: Signature) -> bytes:
             takes = {"takes": item}
             continue
         items.append(item)
-        if not parameter.required:
+        if not parameter.required and not (parameter.field and parameter.field.default_factory):
             try:
                 item["default"] = msgspec.Raw(UNTYPED.render(parameter.default, ""))
             except TypeError as error:
                 raise TypeError(
                     f"{name}: the default of `{parameter.name}` cannot be written as JSON: "
-                    f"{error}; use a plain value or None, and put `Field(...)` inside `Annotated`"
+                    f"{error}; use a plain value, or None"
                 ) from error
     arguments = {
         "type": "array",

@@ -4,17 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from copy import deepcopy
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, get_args
 
 import pydantic
 import pydantic_core
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
 
-from microos.values.errors import InvalidValueError
+from microos.values.errors import InvalidValueError, without_input
 from microos.values.shapes import WHOLE_MODEL, Shape
 
 ERRORS_SHOWN = 5
+
+_FIXED_MESSAGES = set(get_args(pydantic_core.core_schema.ErrorType)) - {
+    *("value_error", "assertion_error", "union_tag_invalid", "get_attribute_error"),
+}
+"""The types of errors whose messages cannot contain the input."""
+
+_WIRE_FORM_ERRORS = {
+    *("is_instance_of", "dataclass_exact_type", "decimal_type", "uuid_type"),
+    *("date_type", "datetime_type", "time_type", "time_delta_type"),
+    *("tuple_type", "set_type", "frozen_set_type"),
+}
+"""The errors with which strict mode rejects the plain form of a valid value."""
 
 _HOOKS = (
     *("custom_init", "post_init", "serialization", "serialization_exclude", "validation_alias"),
@@ -35,12 +48,13 @@ class Validator:
         try:
             self._adapter = pydantic.TypeAdapter[Any](hint)
             self._adapter.rebuild(raise_errors=True)
-            _check(shape, "a part of it")
+            _check(shape, "a part of it", root=shape)
             for model in shape.walk():
                 if model.is_pydantic:
                     _check_fields(model)
         except (pydantic.PydanticUserError, NameError, pydantic_core.SchemaError) as error:
             raise TypeError(str(error).partition("\n")[0].rstrip(".")) from None
+        self._validate = hint.model_validate if shape.is_table else self._adapter.validate_python
         schemas = list(_nodes(self._adapter.core_schema))
         self._is_strict = any(schema.get("strict") is True for schema in schemas)
         self.may_change = self._is_strict or any(map(_may_change, schemas))
@@ -57,19 +71,10 @@ class Validator:
         Raises:
             InvalidValueError: The data is not valid.
         """
-        adapter, options = self._adapter, self._options
         try:
-            if not self._is_strict:
-                return adapter.validate_python(plain, **options)
-            # Strict Python mode demands UUID and Enum instances, which no wire format has. Strict
-            # JSON mode accepts their serialized forms, but JSON cannot carry arbitrary bytes.
-            try:
-                retry = partial(adapter.validate_json, pydantic_core.to_json(plain))
-            except pydantic_core.PydanticSerializationError:
-                retry = partial(adapter.validate_python, plain, strict=False)
-            with suppress(pydantic.ValidationError):
-                return adapter.validate_python(plain, **options)
-            return retry(**options)
+            if self._is_strict:
+                return self._validate_strict(plain)
+            return self._validate(plain, **self._options)
         except pydantic.ValidationError as error:
             found = [self._redacted(each, plain) for each in error.errors()[:ERRORS_SHOWN]]
         if len(found) == 1:
@@ -77,14 +82,29 @@ class Validator:
         others = "; ".join(dict.fromkeys(map(str, found[1:])))
         raise InvalidValueError(f"{found[0].problem} (also: {others})", found[0].path)
 
+    def _validate_strict(self, plain: Any) -> Any:
+        """Enforce strict mode, except where it demands instances that no wire format has."""
+        attempts = [partial(self._validate, deepcopy(plain))]
+        with suppress(pydantic_core.PydanticSerializationError):  # JSON lacks arbitrary bytes.
+            attempts.append(partial(self._adapter.validate_json, pydantic_core.to_json(plain)))
+        for attempt in attempts:
+            try:
+                return attempt(**self._options)
+            except pydantic.ValidationError as error:
+                failure = error
+        if not all(each["type"] in _WIRE_FORM_ERRORS for each in failure.errors()):
+            raise failure
+        return self._validate(plain, strict=False, **self._options)
+
+    def from_attributes(self, value: Any) -> Any:
+        """Return a value in which models replace ORM objects, or None if it is not valid."""
+        with suppress(pydantic.ValidationError):
+            return self._validate(value, from_attributes=True, **self._options)
+
     def _redacted(self, error: pydantic_core.ErrorDetails, plain: Any) -> InvalidValueError:
         problem, path = error["msg"], "$"
-        given = error["input"]
-        quoted = [*given.values()] if isinstance(given, dict) else [given]
-        if error["type"] in ("value_error", "assertion_error", "union_tag_invalid"):
-            for value in quoted:
-                if isinstance(value, str | int) and len(str(value)) > 2:
-                    problem = problem.replace(str(value), "...")
+        if error["type"] not in _FIXED_MESSAGES:
+            problem = without_input(problem, error["input"])
         # The location also contains dict keys, which are data, and the labels of union members.
         for index, step in enumerate(error["loc"], 1):
             is_field = step in self._names or (
@@ -131,7 +151,8 @@ def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
 
 def _may_change(schema: dict[str, Any]) -> bool:
     kind = str(schema.get("type"))
-    return kind.startswith(("function", "union", "json")) or any(map(schema.get, _HOOKS))
+    has_hook = any(map(schema.get, _HOOKS)) or schema.get("init") is False
+    return has_hook or kind.startswith(("function", "union", "json"))
 
 
 def _check_fields(model: Shape) -> None:
@@ -146,9 +167,11 @@ def _check_fields(model: Shape) -> None:
             _check(field.shape, where)
 
 
-def _check(shape: Shape, where: str) -> None:
+def _check(shape: Shape, where: str, root: Shape | None = None) -> None:
     """Raise TypeError if a type contains objects that exist only within one process."""
     for inner in shape.walk(into_models=False):
+        if inner.is_table and inner is not root:
+            raise TypeError(f"{where} is a SQLModel table, which pydantic does not validate")
         if inner.kind == "custom":
             schema = _adapter(inner).core_schema
             if schema["type"] == "generator" or (

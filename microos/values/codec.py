@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
 
 from microos.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
 from microos.errors import MicroosError
 from microos.extras import missing_extra
-from microos.values.errors import SUPPORTED, InvalidValueError, redacted
+from microos.values.errors import SUPPORTED, InvalidValueError, SubstituteError, redacted
 from microos.values.shapes import PRIMITIVES, Shape, shape_of, shape_of_value
 from microos.values.tags import MARKER, PREFIX, UNSET, is_tag, untagged, with_unset_fields
 from microos.values.writer import Format, Writer, differences, has_post_init
@@ -27,6 +27,19 @@ _PACK: dict[Format, Callable[[Any], bytes]] = {
     "document": encode_in_order,
     "json": msgspec.json.Encoder().encode,
 }
+_PACK_PROBLEMS: dict[type, str] = {
+    UnicodeEncodeError: "a string contains a lone surrogate; pass bytes instead",
+    OverflowError: "an integer does not fit into 64 bits; pass a Decimal or a string",
+}
+_WOULD_CHANGE = (
+    "it would be read back differently; make validators idempotent, serializers lossless and the "
+    "members of unions distinguishable, and do not exclude fields that hold data"
+)
+
+
+class _Encoded(NamedTuple):
+    data: bytes
+    decoded: Any
 
 
 def codec_of(hint: Any, where: str) -> Codec[Any]:
@@ -100,18 +113,31 @@ class Codec(Generic[T]):
                 Its cause is an `InvalidValueError`.
         """
         try:
-            return self._encode(value, format)[0]
+            return self._verified(value, format).data
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
 
-    def encode_argument(self, value: Any, where: str) -> bytes:
+    def encode_argument(self, value: Any, where: str, format: Format = "msgpack") -> bytes:
         """Return the encoding of an argument, and leave its validation to the callee.
+
+        A dict or an ORM object in place of a record is validated here, however, because only that
+        removes its undeclared fields.
 
         Raises:
             TypeError: The value cannot be encoded, or would be read back differently.
+            InvalidValueError: Such a dict or object is not valid.
         """
         try:
-            return self._encode(value, "msgpack", is_argument=True)[0]
+            data = self._write(value, format, allows_substitutes=False)
+            if self._may_change:
+                try:
+                    decoded = self.decode(data, format)
+                except (InvalidValueError, MicroosError):
+                    return data  # The callee rejects it, as it would for any other caller.
+                self._is_normalized(value, decoded)
+            return data
+        except SubstituteError:
+            return self._verified(value, format).data
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
 
@@ -122,7 +148,7 @@ class Codec(Generic[T]):
             TypeError: The value is not of the declared type.
         """
         try:
-            validated = self._encode(value, "msgpack")[1]
+            validated = self._verified(value, "msgpack").decoded
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
         return self._render(validated)
@@ -133,55 +159,49 @@ class Codec(Generic[T]):
             return rendered
         return msgspec.json.encode(value, enc_hook=_render_custom)
 
-    def _encode(
-        self, value: Any, format: Format, *, is_argument: bool = False, is_normalized: bool = False
-    ) -> tuple[bytes, Any]:
-        """Return the encoding of a value and, unless it is an argument, its decoded copy."""
-        data, has_substitutes = self._write(value, format)
-        if is_argument and not (self._may_change or has_substitutes):
-            return data, None
+    def _verified(self, value: Any, format: Format) -> _Encoded:
+        """Encode a value and read it back, after reducing it to the declared type if necessary."""
         try:
-            decoded = self.decode(data, format)
-        except (InvalidValueError, MicroosError):
-            if is_argument:
-                return data, None  # The callee rejects it, as it would for any other caller.
-            raise
-        needs_normalizing = has_substitutes
-        if self._may_change:
-            for path, is_corrupted in differences(value, decoded, self.shape):
-                if is_corrupted or is_normalized:
-                    raise InvalidValueError(
-                        "it would be read back differently; make validators idempotent, "
-                        "serializers lossless and the members of unions distinguishable, and do "
-                        "not exclude fields that hold data",
-                        path,
-                    )
-                needs_normalizing |= not is_argument
-        if needs_normalizing and not is_normalized:
-            return self._encode(decoded, format, is_normalized=True)
-        return data, decoded
+            data = self._write(value, format, allows_substitutes=False)
+        except InvalidValueError:
+            # pydantic comes first, because its validators may expect the ORM object itself.
+            reduced = self._pydantic and self._pydantic.from_attributes(value)
+            if reduced is None:
+                reduced = self.decode(self._write(value, format, allows_substitutes=True), format)
+        else:
+            reduced = self.decode(data, format)
+            if self._is_normalized(value, reduced):
+                return _Encoded(data, reduced)
+        data = self._write(reduced, format, allows_substitutes=True)
+        decoded = self.decode(data, format)
+        if not self._is_normalized(reduced, decoded):
+            raise InvalidValueError(_WOULD_CHANGE)
+        return _Encoded(data, decoded)
 
-    def _write(self, value: Any, format: Format) -> tuple[bytes, bool]:
-        """Return the encoding of a value, and whether it may contain undeclared fields."""
+    def _is_normalized(self, value: Any, decoded: Any) -> bool:
+        """Return whether validation has left a value as it was; raise if it has corrupted it."""
+        found = list(differences(value, decoded, self.shape)) if self._may_change else []
+        for path, is_corrupted in found:
+            if is_corrupted:
+                raise InvalidValueError(_WOULD_CHANGE, path)
+        return not found
+
+    def _write(self, value: Any, format: Format, *, allows_substitutes: bool) -> bytes:
         if self.is_primitive and format == "msgpack":
             # Only the writer converts subclasses such as numpy.float64, and escapes tag-like keys.
             with suppress(*ENCODE_ERRORS):
                 data = encode_in_order(value)
                 if not (self._may_have_tags and MARKER in data):
-                    return data, False
-        writer = Writer(format, _write_model)
+                    return data
+        writer = Writer(format, _write_model, allows_substitutes=allows_substitutes)
         try:
             plain = writer.write(value, self.shape)
         except RecursionError:
             raise InvalidValueError("it contains itself or is nested too deeply") from None
         try:
-            return _PACK[format](plain), writer.has_substitutes
+            return _PACK[format](plain)
         except ENCODE_ERRORS as error:
-            problem = {
-                UnicodeEncodeError: "a string contains a lone surrogate; pass bytes instead",
-                OverflowError: "an integer does not fit into 64 bits; pass a Decimal or a string",
-            }.get(type(error), str(error))
-            raise InvalidValueError(problem) from None
+            raise InvalidValueError(_PACK_PROBLEMS.get(type(error), str(error))) from None
 
     def _wrong_type(self, where: str, value: Any, error: InvalidValueError) -> TypeError:
         expected, found = type_name(self.hint), type(value).__name__
@@ -197,11 +217,13 @@ class Codec(Generic[T]):
 
     # Decoding.
 
-    def decode(self, data: Any, format: Format = "msgpack") -> T:
+    def decode(self, data: Any, format: Format = "msgpack", *, is_foreign: bool = False) -> T:
         """Decode and validate a value.
 
         Args:
             data: A bytes-like object.
+            is_foreign: Whether something other than a codec has produced it. Tags then have no
+                meaning, so that an HTTP client cannot pass a field off as unset.
 
         Raises:
             InvalidValueError: The data is malformed or not of the declared type.
@@ -209,7 +231,7 @@ class Codec(Generic[T]):
         """
         is_json = format == "json"
         try:
-            has_tags = (is_json or self._may_have_tags) and MARKER in bytes(data)
+            has_tags = (is_json or self._may_have_tags) and not is_foreign and MARKER in bytes(data)
             if self._pydantic is None and not has_tags and format != "document":
                 value: T = self._json(data) if is_json else self._msgpack(data)
                 return value
@@ -217,7 +239,10 @@ class Codec(Generic[T]):
         except MicroosError:
             raise
         except Exception as error:
-            raise redacted(error) from None
+            plain = None
+            with suppress(*DECODE_ERRORS):
+                plain = msgspec.json.decode(data) if is_json else msgspec.msgpack.decode(data)
+            raise redacted(error, plain) from None
         return self.convert(plain, format, has_tags=has_tags)
 
     def convert(
@@ -250,7 +275,7 @@ class Codec(Generic[T]):
         except (InvalidValueError, MicroosError):
             raise
         except Exception as error:
-            raise redacted(error) from None
+            raise redacted(error, plain) from None
         return value
 
 
@@ -265,14 +290,16 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
     """Return the `_pydantic.Validator` of a type, or None if msgspec validates it."""
     outer = list(shape.walk(into_models=False))
     requires = {library for each in outer if not each.is_pydantic for library in each.requires}
+    if not shape.is_table and any(each.is_table for each in outer):
+        requires.add("msgspec")  # Its hook can call `model_validate` for each row.
     if "pydantic" not in requires and (
         "msgspec" in requires or not any(each.is_pydantic for each in outer)
     ):
         return None
     if "msgspec" in requires:
         raise TypeError(
-            "it mixes pydantic annotations with a Struct, an attrs class or msgspec.Meta, so "
-            "some of its constraints would be ignored"
+            "it mixes pydantic annotations with something that only msgspec can read (a Struct, "
+            "an attrs class, msgspec.Meta, an init=False field or a SQLModel table)"
         )
     try:
         from microos.values._pydantic import Validator
@@ -310,7 +337,11 @@ def _primitive_base(cls: Any) -> Any:
 
 
 def _write_model(model: Any, format: Format) -> Any:
-    data = codec_of(type(model), "a value")._encode(model, format, is_argument=True)[0]
+    try:
+        data = codec_of(type(model), "a value").encode_argument(model, "", format)
+    except TypeError as error:
+        cause = error.__cause__
+        raise cause if isinstance(cause, InvalidValueError) else error from None
     return msgspec.json.decode(data) if format == "json" else msgspec.msgpack.decode(data)
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from typing import Any
 
 import msgspec
 
@@ -26,7 +28,39 @@ class InvalidValueError(ValueError):
         self.path = path
 
 
-def redacted(error: Exception) -> InvalidValueError:
+class SubstituteError(InvalidValueError):
+    """A dict or an ORM object stands in for a record, so it may have undeclared fields."""
+
+
+def without_input(message: str, plain: Any) -> str:
+    """Return a validator's own message without the words that also occur in its input."""
+    leaves = " ".join(map(_normalized, _leaves(plain)))
+
+    def redact(word: re.Match[str]) -> str:
+        letters = _normalized(word[0])
+        return "..." if len(letters) > 3 and letters in leaves else word[0]
+
+    return re.sub(r"[\w@./+-]*\w", redact, message)
+
+
+def _leaves(plain: Any) -> Iterator[str]:
+    if isinstance(plain, dict | list | tuple | set):
+        for item in plain.values() if isinstance(plain, dict) else plain:
+            yield from _leaves(item)
+    else:
+        yield str(plain)
+
+
+def _normalized(text: str) -> str:
+    return re.sub(r"[\W_]+", "", text).casefold()
+
+
+def without_pydantic_input(text: str) -> str:
+    """Remove the inputs that pydantic quotes in the message of a `ValidationError`."""
+    return re.sub(r"input_value=.*, input_type=", "input_type=", text)
+
+
+def redacted(error: Exception, plain: Any = None) -> InvalidValueError:
     """Return a msgspec error, or an exception raised by a validator, without the value."""
     if not isinstance(error, msgspec.DecodeError):
         return InvalidValueError(f"validation raised {type(error).__name__}")
@@ -39,4 +73,6 @@ def redacted(error: Exception) -> InvalidValueError:
     found = re.fullmatch(r"(.*) - at (`key` in )?`(\$[^`]*)`", text, re.DOTALL)
     problem, is_key, path = found.groups() if found else (text, None, "$")
     problem = _QUOTES_INPUT.sub(r"\1", problem)
+    if error.__cause__ is not None and not inner_path:  # `__post_init__` wrote the message.
+        problem = without_input(problem, plain)
     return InvalidValueError(f"{problem} as a key" if is_key else problem, path + inner_path)

@@ -80,6 +80,8 @@ class Shape:
         """Whether this is a pydantic model or a pydantic dataclass."""
         self.is_model = False
         self.is_root_model = False
+        self.is_table = False
+        """Whether this is a SQLModel table class, which only `model_validate` validates."""
         self.serialized: frozenset[str] = frozenset()
         """The fields of a model that have a `field_serializer`, or else `WHOLE_MODEL`."""
         self.instance_of = cls
@@ -303,10 +305,12 @@ class _Builder:
             shape.kind, shape.parts = "tuple", [field.shape for field in shape.fields.values()]
         elif issubclass(cls, msgspec.Struct) or hasattr(cls, "__attrs_attrs__"):
             shape.requires.add("msgspec")
-        elif dataclasses.is_dataclass(cls) and any(
-            type(field.default).__name__ == "FieldInfo" for field in dataclasses.fields(cls)
-        ):
-            shape.requires.add("pydantic")
+        elif dataclasses.is_dataclass(cls):
+            for field in dataclasses.fields(cls):
+                if type(field.default).__name__ == "FieldInfo":
+                    shape.requires.add("pydantic")
+                if not field.init:
+                    shape.requires.add("msgspec")  # pydantic would reset the field.
         return shape
 
     def _model(self, hint: Any, cls: Any, arguments: tuple[Any, ...]) -> Shape:
@@ -316,6 +320,7 @@ class _Builder:
         shape.is_model = hasattr(cls, "model_validate")
         if shape.is_model:
             cls.model_rebuild(raise_errors=False)  # It may refer to a class defined after it.
+            shape.is_table = bool(cls.model_config.get("table"))
             shape.is_root_model = cls.__pydantic_root_model__
             shape.instance_of = cls.__pydantic_generic_metadata__["origin"] or cls
         decorators = cls.__pydantic_decorators__

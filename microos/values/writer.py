@@ -15,7 +15,7 @@ from uuid import UUID
 
 import msgspec
 
-from microos.values.errors import SUPPORTED, InvalidValueError
+from microos.values.errors import SUPPORTED, InvalidValueError, SubstituteError
 from microos.values.shapes import (
     ANY,
     PRIMITIVES,
@@ -39,15 +39,22 @@ class Writer:
     """Converts one value to plain data. It does not validate.
 
     Args:
-        write_model: Converts and verifies a pydantic model that has no declared type.
+        write_model: Converts and verifies a record that has validators but no declared type.
+        allows_substitutes: If false, a dict or an ORM object in place of a record raises
+            `SubstituteError`.
     """
 
-    def __init__(self, format: Format, write_model: Callable[[Any, Format], Any]) -> None:
+    def __init__(
+        self,
+        format: Format,
+        write_model: Callable[[Any, Format], Any],
+        *,
+        allows_substitutes: bool = True,
+    ) -> None:
+        self._allows_substitutes = allows_substitutes
         self._format = format
         self._write_model = write_model
         self._verbatim = _JSON_VERBATIM if format == "json" else _VERBATIM
-        self.has_substitutes = False
-        """Whether a dict or an ORM object stood in for a record. It may have undeclared fields."""
 
     def write(self, value: Any, shape: Shape, is_ambiguous: bool = False) -> Any:
         """Return a value as plain data.
@@ -79,7 +86,7 @@ class Writer:
 
     def _untyped(self, value: Any) -> Any:
         shape = shape_of_value(value)
-        if shape.is_pydantic:
+        if shape.is_pydantic or has_post_init(shape.cls):
             return self._write_model(value, self._format)
         if shape.kind not in ("custom", "any"):
             return self.write(value, shape, is_ambiguous=True)
@@ -158,12 +165,12 @@ class Writer:
             keys, is_expressible = list(map(str, keys)), True
         else:
             is_expressible = kinds <= {str}
-        if not is_expressible or any(type(key) is str and key.startswith(PREFIX) for key in keys):
+        if not is_expressible:
             return tag("dict", [list(pair) for pair in zip(keys, items, strict=True)])
         plain = dict(zip(keys, items, strict=True))
         if len(plain) < len(keys):
             raise InvalidValueError("two keys of a dict have the same encoding; remove one")
-        return plain
+        return _escaped(plain)
 
     def _record(self, value: Any, shape: Shape) -> Any:
         write, fields = self.write, shape.fields
@@ -189,10 +196,11 @@ class Writer:
 
     def _substitute(self, value: Any, fields: Iterable[Field]) -> Any:
         """Write a dict or an ORM object in place of a record."""
-        self.has_substitutes = True
+        if not self._allows_substitutes:
+            raise SubstituteError(f"found {type(value).__name__} in place of a record")
         if isinstance(value, Mapping):
             shapes = {name: field.shape for field in fields for name in (field.name, field.key)}
-            return {key: self.write(item, shapes.get(key, ANY)) for key, item in value.items()}
+            return _escaped({k: self.write(item, shapes.get(k, ANY)) for k, item in value.items()})
         if _is_array(value) and not hasattr(value, "_fields"):
             return self.write(value, ANY)
         plain = {}
@@ -229,7 +237,10 @@ class Writer:
         if not shape.is_model:
             return plain
         if cls.model_config.get("extra") == "allow":
-            plain |= {key: write(item, ANY) for key, item in (value.model_extra or {}).items()}
+            extra = value.model_extra or {}
+            if any(map(_is_reserved, extra)):
+                raise InvalidValueError(f"the names of extra fields must not start with {PREFIX!r}")
+            plain |= {key: write(item, ANY) for key, item in extra.items()}
         were_set = value.__pydantic_fields_set__
         unset = {
             key: _holds_default(value, field)
@@ -255,7 +266,7 @@ class Writer:
         """Write the output of a pydantic serializer."""
         if isinstance(value, dict):
             if all(type(key) is str for key in value):
-                return {key: self._dumped(item) for key, item in value.items()}
+                return _escaped({key: self._dumped(item) for key, item in value.items()})
         elif hasattr(value, "get_secret_value"):
             value = value.get_secret_value()
         elif isinstance(value, list):
@@ -266,6 +277,15 @@ class Writer:
 _SCALAR = Shape("scalar")
 _VERBATIM = frozenset(PRIMITIVES)
 _JSON_VERBATIM = frozenset((NoneType, bool, int, str))
+
+
+def _is_reserved(key: Any) -> bool:
+    return type(key) is str and key.startswith(PREFIX)
+
+
+def _escaped(plain: dict[Any, Any]) -> dict[Any, Any]:
+    """Return a map in a form in which none of its keys can be mistaken for a tag."""
+    return tag("dict", list(map(list, plain.items()))) if any(map(_is_reserved, plain)) else plain
 
 
 def _is_array(value: Any) -> bool:
@@ -325,12 +345,14 @@ def differences(
     """
     if shape.kind == "union":
         shape = member_for(before, shape) or ANY
-    if shape.kind == "any" or before is after:
+    if before is after or (shape.kind == "any" and before is not None and after is not None):
         return
     parts: Iterable[tuple[Any, Any, Shape, str]] = ()
-    if shape.kind in ("scalar", "custom"):
+    if before is None or after is None:
+        yield path, is_validated
+    elif shape.kind in ("scalar", "custom"):
         is_input = type(before) is not type(after) and isinstance(before, PRIMITIVES)
-        if not is_input and not _is_equal(before, after):
+        if (is_validated or not is_input) and not _is_equal(before, after):
             yield path, is_validated
     elif not is_instance(before, shape):
         return
@@ -345,6 +367,10 @@ def differences(
             (getattr(before, f.name, None), getattr(after, f.name, None), f.shape, f".{f.name}")
             for f in shape.fields.values()
         )
+        for field in shape.fields.values():
+            name, is_excluded = field.name, field.info and field.info.exclude
+            if is_excluded and not _is_equal(getattr(before, name), getattr(after, name)):
+                yield f"{path}.{name}", True
         if shape.is_model and not shape.is_root_model:
             for field in shape.fields.values():
                 if field.name in after.model_fields_set - before.model_fields_set:

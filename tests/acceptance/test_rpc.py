@@ -698,7 +698,7 @@ def test_calls_may_be_json() -> None:
 
         assert await ask("shop.count", "eA==", {"1": 1.5, "2": 1.5}) == b'{"3":"eA=="}'
         assert [item async for item in ask("shop.export", 2)] == [b'[0,"eA=="]', b'[1,"eA=="]']
-        with pytest.raises(RejectedError, match=r"shop\.count: the handler declares .* 'first'"):
+        with pytest.raises(RejectedError, match=r"shop\.count: argument 'first' is not a valid"):
             await ask("shop.count", 1, {})
 
     run_cluster(scenario, 2, seed=33, services=lambda number: (service,) if number == 1 else ())

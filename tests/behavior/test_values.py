@@ -7,6 +7,7 @@ from datetime import timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any
+from uuid import UUID, uuid4
 
 import pydantic
 import pytest
@@ -102,8 +103,12 @@ async def test_a_violated_constraint_is_a_rejection_and_the_handler_does_not_run
     bank, paid = microos.Service("bank"), []
 
     @bank.rpc
-    async def pay(cents: pydantic.PositiveInt, note: Annotated[str, Field(pattern="^a")]) -> None:
-        paid.append(cents)
+    async def pay(cents: pydantic.PositiveInt, note: str = Field("a", pattern="^a")) -> None:
+        paid.append(note)
+
+    @bank.rpc
+    async def parse(text: str) -> None:
+        Item.model_validate({"count": text})
 
     await app.open(bank)
     node = await app.open()
@@ -113,7 +118,26 @@ async def test_a_violated_constraint_is_a_rejection_and_the_handler_does_not_run
             await node.call(pay, *arguments)
         assert caught.value.facts["path"] == path
         assert "top-secret" not in str(caught.value)
-    assert paid == []
+    await node.call(pay, 5)  # type: ignore[call-overload]
+    assert paid == ["a"]
+    with pytest.raises(microos.RemoteError, match="valid integer") as failed:
+        await node.call(parse, "top-secret")
+    assert "top-secret" not in str(failed.value)
+
+
+class Reference(BaseModel):
+    owner_id: UUID | str = Field(alias="ownerId")
+
+
+async def test_a_table_is_searched_by_the_name_or_the_alias_of_a_field(app: App) -> None:
+    node, owner = await app.open(), uuid4()
+    await node.db.serve("shop", "sqlite://")
+    table = node.db.table("refs", Reference, database="shop")
+
+    await table.put("a", Reference(ownerId=owner))
+
+    assert await table.count(owner_id=owner) == await table.count(ownerId__in=[owner]) == 1
+    assert len(await table.search(owner_id__gte="0", order_by="owner_id")) == 1
 
 
 @dataclasses.dataclass

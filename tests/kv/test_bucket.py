@@ -192,10 +192,10 @@ UNFIT: list[tuple[Any, object, str]] = [
     (Named, {"name": 1}, "expected Named, found dict: "),
     (Paid, Refused("stolen"), "expected Paid, found Refused: "),
     (list[int], ["1"], "expected list[int], found list: "),
-    (Annotated[int, msgspec.Meta(ge=0)], -1, "found int: Expected `int` >= 0"),
-    (Any, object(), "expected Any, found object: "),
-    (Any, 2**70, "expected Any, found int: "),
-    (Any, "\ud800", "expected Any, found str: "),
+    (Annotated[int, msgspec.Meta(ge=0)], -1, "invalid int: Expected `int` >= 0"),
+    (Any, object(), "object objects cannot be encoded"),
+    (Any, 2**70, "does not fit into 64 bits"),
+    (Any, "\ud800", "lone surrogate"),
 ]
 
 

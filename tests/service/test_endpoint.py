@@ -160,7 +160,7 @@ def test_no_arguments_are_an_empty_array() -> None:
     assert NOTHING.arguments(NOTHING.encode(())) == ()
 
 
-FIRST, COUNT = "argument 'order' as Order", "1..3 arguments"
+FIRST, COUNT = "argument 'order' is not a valid Order", "expected 1..3 arguments"
 
 
 @pytest.mark.parametrize(
@@ -168,9 +168,9 @@ FIRST, COUNT = "argument 'order' as Order", "1..3 arguments"
     [
         (({**MAP, "id": 3},), FIRST, "$[0].id", "Expected `str`, got `int`"),
         (({"id": "o", "card": "v"},), FIRST, "$[0]", "Object missing required field `total_cents`"),
-        ((ORDER, "2"), "argument 'count' as int", "$[1]", "Expected `int`, got `str`"),
-        ((), COUNT, "$", "0 arguments"),
-        ((ORDER, 2, "gift", 4), COUNT, "$", "4 arguments"),
+        ((ORDER, "2"), "argument 'count' is not a valid int", "$[1]", "Expected `int`, got `str`"),
+        ((), COUNT, "$", "got 0"),
+        ((ORDER, 2, "gift", 4), COUNT, "$", "got 4"),
         ({"order": ORDER}, COUNT, "$", "Expected `array`, got `object`"),
         (None, COUNT, "$", "Expected `array`, got `None`"),
     ],
@@ -182,10 +182,7 @@ def test_a_wrong_argument_is_a_bad_request_that_names_the_argument_and_its_type(
         PLACE.arguments(encode(value))
 
     place = "" if path == "$" else f" - at `{path}`"
-    assert str(caught.value) == (
-        f"shop.place: the handler declares {declared}, but the caller sent something else: "
-        f"{fault}{place}; pass what the handler declares"
-    )
+    assert str(caught.value) == f"shop.place: {declared}: {fault}{place}"
     assert caught.value.reason == "bad_request"
     assert caught.value.facts == {"endpoint": "shop.place", "path": path, "fault": fault}
 
@@ -193,7 +190,7 @@ def test_a_wrong_argument_is_a_bad_request_that_names_the_argument_and_its_type(
 def test_an_argument_that_looks_like_a_path_does_not_confuse_the_error() -> None:
     async def paint(color: Literal["red"]) -> None: ...
 
-    with pytest.raises(RejectedError, match=r"declares argument 'color' as ") as caught:
+    with pytest.raises(RejectedError, match=r"argument 'color' is not a valid ") as caught:
         endpoint(paint).arguments(encode((" - at `$[9]`",)))
 
     assert caught.value.facts["path"] == "$[0]"

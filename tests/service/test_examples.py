@@ -87,7 +87,7 @@ async def test_a_declared_handler_is_still_an_ordinary_function() -> None:
 async def test_mypy_and_the_callee_refuse_a_wrong_argument() -> None:
     node = Node(payments)
 
-    with pytest.raises(RejectedError, match="argument 'order_id' as str"):
+    with pytest.raises(RejectedError, match="argument 'order_id' is not a valid str"):
         await node.call(charge, 1, "visa", 3)  # type: ignore[arg-type]
 
 

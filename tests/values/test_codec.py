@@ -1,6 +1,7 @@
 """What the codec rejects, hides and reduces. `test_features.py` shows what it preserves."""
 
 import dataclasses
+import json
 import traceback
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
@@ -13,6 +14,7 @@ import msgpack  # type: ignore[import-untyped]
 import msgspec
 import pydantic
 import pytest
+import sqlmodel
 from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
@@ -125,6 +127,23 @@ def test_only_declared_fields_are_encoded(hint: Any, value: Any) -> None:
         assert SECRET.encode() not in data
 
 
+def test_an_invalid_dict_is_rejected_before_its_undeclared_fields_are_sent() -> None:
+    @microos.Service("users").rpc
+    def greet(user: User) -> None: ...
+
+    with pytest.raises(microos.RejectedError, match=r"`\$\[0\]\.name`"):
+        contract_of(greet).encode(({"name": 1, "password": SECRET},))
+
+
+def test_pydantic_validators_get_the_orm_object_itself() -> None:
+    class Author(BaseModel):
+        books: Annotated[list[str], pydantic.BeforeValidator(lambda b: getattr(b, "all", b))]
+
+    query = (SimpleNamespace(books=SimpleNamespace(all=["Dune"])) for _ in range(1))
+
+    assert round_trip(list[Author], query)[0].books == ["Dune"]
+
+
 # Unset fields.
 
 
@@ -173,7 +192,50 @@ def test_a_sender_cannot_bypass_validation_by_calling_a_field_unset() -> None:
         codec_of(Patch, "test").decode(data)
 
 
+def test_outside_input_cannot_pass_a_field_off_as_unset() -> None:
+    forged = {"name": "ann", "$microos.unset": {"name": False}}
+    codec = codec_of(OpenUser, "test")
+
+    assert "name" in round_trip(Any, forged, OpenUser).model_fields_set
+    assert (
+        "name"
+        in codec.decode(json.dumps(forged).encode(), "json", is_foreign=True).model_fields_set
+    )
+    with pytest.raises(TypeError, match="extra fields must not start"):
+        codec.encode(OpenUser.model_validate(forged))
+
+
 # Serializers and validators.
+
+
+class Legacy(BaseModel, strict=True):
+    at: datetime
+    count: int
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def upgrade(cls, data: Any) -> Any:
+        return data
+
+
+@dataclasses.dataclass
+class Cart:
+    owner: User
+    is_paid: bool = dataclasses.field(init=False, default=False)
+
+
+class Hero(sqlmodel.SQLModel, table=True):
+    id: pydantic.PositiveInt = sqlmodel.Field(primary_key=True)
+    born: datetime | None = None
+
+
+def test_types_that_pydantic_alone_would_read_back_wrongly() -> None:
+    now, cart = datetime.now(UTC), Cart(User(name="ann"))
+    cart.is_paid = True
+
+    assert round_trip(Legacy, Legacy(at=now, count=1)).at == now
+    assert round_trip(Cart, cart).is_paid
+    assert round_trip(list[Hero], [Hero(id=1, born=now)])[0].born == now
 
 
 class Order(BaseModel):
@@ -213,7 +275,7 @@ class Masked(BaseModel):
 
 
 class Hidden(BaseModel):
-    note: str = Field(default="", exclude=True)
+    note: str | None = Field(default=None, exclude=True)
 
 
 @dataclasses.dataclass
@@ -235,6 +297,7 @@ class Twin(BaseModel):
         (list[Masked], [Masked(card=SECRET)], "$[0].card"),
         (Any, {"a": Hidden(note=SECRET)}, "$.note"),
         (Prefixed, Prefixed(SECRET), "$.name"),
+        (Any, Prefixed(SECRET), "$.name"),
         (list[User | Twin], [Twin(name=SECRET)], "$[0]"),
     ],
 )
@@ -262,7 +325,7 @@ class Checked(BaseModel):
     @pydantic.field_validator("token")
     @classmethod
     def check(cls, token: str) -> str:
-        raise ValueError(f"{token} is not a token")
+        raise ValueError(f"{[token.strip()]} is not a token")
 
 
 @dataclasses.dataclass
@@ -271,6 +334,14 @@ class Crashing:
 
     def __post_init__(self) -> None:
         raise KeyError(self.token)
+
+
+@dataclasses.dataclass
+class Picky:
+    token: str
+
+    def __post_init__(self) -> None:
+        raise ValueError(f"bad token {self.token}")
 
 
 @dataclasses.dataclass
@@ -288,7 +359,10 @@ class Limited:
         (Annotated[SecretStr, Field(max_length=3)], SECRET),
         (Annotated[str, Field(pattern="^a$")], SECRET),
         (Annotated[Card | Cash, Field(discriminator="kind")], {"kind": SECRET}),
-        (Checked, {"token": SECRET}),
+        (Checked, {"token": f" {SECRET}"}),
+        (Picky, {"token": SECRET}),
+        (Legacy, {"at": "2026-01-02T00:00:00", "count": "5"}),
+        (Hero | None, {"id": -1}),
         (Crashing, {"token": SECRET}),
         (Box[Limited], {"content": {"count": 0}}),
         (pydantic.StrictInt, "5"),
