@@ -134,7 +134,7 @@ def _parameter(name: str, parameter: inspect.Parameter, hint: Any, of_async: boo
     kind, is_stream = _item_type(name, parameter.name, hint, of_async)
     default = msgspec.NODEFAULT if parameter.default is parameter.empty else parameter.default
     if type(default).__name__ == "FieldInfo":
-        field = default
+        field: Any = default
         kind = Annotated[kind, *field.metadata] if field.metadata else kind
         default = (
             msgspec.NODEFAULT

@@ -118,7 +118,7 @@ async def test_a_violated_constraint_is_a_rejection_and_the_handler_does_not_run
             await node.call(pay, *arguments)
         assert caught.value.facts["path"] == path
         assert "top-secret" not in str(caught.value)
-    await node.call(pay, 5)  # type: ignore[call-overload]
+    await node.call(pay, 5)
     assert paid == ["a"]
     with pytest.raises(microos.RemoteError, match="valid integer") as failed:
         await node.call(parse, "top-secret")
