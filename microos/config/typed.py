@@ -23,6 +23,10 @@ from microos.values.shapes import ANY, Field, Shape, members_of, union_of
 T = TypeVar("T")
 
 UNITS = {"d": 86_400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
+_BOOLEANS = {
+    **dict.fromkeys(("true", "1", "yes", "on"), True),
+    **dict.fromkeys(("false", "0", "no", "off"), False),
+}
 _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|us|d|h|m|s)")
 _DURATION = re.compile(rf"(?:{_PART.pattern})+")
 
@@ -97,11 +101,13 @@ def parse_assignments(
 
 def _parsed(text: str, shape: Shape) -> Any:
     """Return a string from the environment as JSON, unless its type is written as a string."""
+    members = members_of(shape)
+    if [member.cls for member in members] == [bool] and text.lower() in _BOOLEANS:
+        return _BOOLEANS[text.lower()]
     try:
         value = msgspec.json.decode(text.encode("utf-8", "surrogateescape"))
     except DECODE_ERRORS:
         return text
-    members = members_of(shape)
     takes_text = [_takes_text(member) for member in members]
     if value is None:
         return None if shape.is_nullable or not all(takes_text) else text

@@ -15,6 +15,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
@@ -23,8 +24,8 @@ from msgspec import Meta
 from microos import limits
 from microos.access import check_resource, user
 from microos.codec import DECODE_ERRORS
-from microos.control.verbs import decide
-from microos.errors import ConflictError, RejectedError, UncertainError
+from microos.control.verbs import decide, plain
+from microos.errors import ConflictError, RejectedError, UnauthorizedError, UncertainError
 from microos.http.answers import Detail
 from microos.http.api import schemas_of
 from microos.trace.recorder import SERVER, current_span, span
@@ -262,10 +263,49 @@ def save(request: Request, name: str) -> Saved:
 
     condition = _condition(request, present, asked.if_version)
     try:
-        version = config.set(name, asked.value, if_version=condition, reason=asked.reason)
+        value = _as_stored(request, name)
+        version = config.set(name, value, if_version=condition, reason=asked.reason)
     except TypeError as error:  # MessagePack has no numbers above 64 bits.
         raise RejectedError(str(error)) from error
     return Saved(name, version)
+
+
+def _as_stored(request: Request, name: str) -> Any:
+    """Return the submitted value, with its unedited parts in the form in which they are stored.
+
+    An editor submits the JSON that it was shown, in which bytes and decimals are strings and NaN is
+    null. Storing that would corrupt fields that nobody has touched.
+    """
+    edited, stored = request.body.value, []
+    with suppress(UnauthorizedError):
+        stored = [version.value for version in request.node.config.history(name)]
+    for earlier in stored:  # The console rolls back by submitting an earlier version.
+        if isinstance(earlier, dict) and _is_shown_as(earlier, edited):
+            return earlier
+    return _with_unedited(stored[0], edited) if stored else edited
+
+
+def _with_unedited(stored: Any, edited: Any) -> Any:
+    if _is_shown_as(stored, edited):
+        return stored
+    if isinstance(stored, dict) and isinstance(edited, dict):
+        keys = {shown: key for key in stored for shown in plain({key: None})}
+        return {
+            keys.get(shown, shown): _with_unedited(stored[keys[shown]], item)
+            if shown in keys
+            else item
+            for shown, item in edited.items()
+        }
+    if isinstance(stored, list | tuple) and isinstance(edited, list):
+        if len(stored) == len(edited):
+            return list(map(_with_unedited, stored, edited))
+        return [next((old for old in stored if _is_shown_as(old, new)), new) for new in edited]
+    return edited
+
+
+def _is_shown_as(stored: Any, edited: Any) -> bool:
+    # Compare the encodings, because `==` ignores the order of keys and equates 1 with true.
+    return msgspec.json.encode(plain(stored)) == msgspec.json.encode(edited)
 
 
 class Draft(msgspec.Struct, forbid_unknown_fields=True):
@@ -283,7 +323,7 @@ class Checked(msgspec.Struct):
 def validate(request: Request, name: str) -> Checked:
     """Compare a value with the types that the running programs declare. This changes nothing."""
     try:
-        faults = request.node.config.check(name, request.body.value)
+        faults = request.node.config.check(name, _as_stored(request, name))
     except (RejectedError, TypeError) as error:
         return Checked([Detail(name, str(error))])
     return Checked([Detail(fault.path, fault.message) for fault in faults])

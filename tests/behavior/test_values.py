@@ -186,7 +186,7 @@ async def test_environment_values_are_parsed_by_the_declared_type(app: App) -> N
         "price": "0.10",
         "ports": "[80, 443]",
         "labels.commit": "1234e56",
-        "isdebug": "true",
+        "isdebug": "True",
     }
     node = await app.open(config={"values": [f"app.{key}={text}" for key, text in texts.items()]})
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from decimal import Decimal
 from functools import cache
 from itertools import count
 from pathlib import Path
@@ -228,6 +230,21 @@ def test_a_config_value_is_checked_against_the_types_of_all_programs(gateway: Ga
     assert [path for path, _ in errors({})] == ["orders.book"]
     assert [path for path, _ in errors("(secret)")] == ["orders"]
     assert node.config.get("orders") is None
+
+
+def test_editing_a_config_document_as_json_keeps_the_other_fields(gateway: Gateway) -> None:
+    node, headers = gateway.node, gateway.token("admin")
+    fees = {"rate": 1, "key": b"\xff", "caps": [math.inf], "by_id": {7: Decimal("0.10")}}
+    node.config.set("fees", fees)
+    shown = gateway.ask("GET", "/config/fees", headers)[1]["value"]
+
+    def save(value: Any) -> Any:
+        assert gateway.ask("PUT", "/config/fees", headers, json={"value": value})[0] == 200
+        return node.config.get("fees")
+
+    assert save(shown | {"rate": 2, "caps": [None, 5]}) == fees | {"rate": 2, "caps": [math.inf, 5]}
+    assert save({"rate": 3}) == {"rate": 3}
+    assert save(shown) == fees
 
 
 @pytest.mark.criterion("NODE-4")
