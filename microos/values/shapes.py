@@ -39,6 +39,9 @@ SCALARS = (*PRIMITIVES, bytearray, memoryview, Enum, date, datetime, time, timed
 WHOLE_MODEL = "*"
 """Stands for a model serializer among the names of fields."""
 
+_NEUTRAL_ANNOTATIONS = ("SerializeAsAny", "Discriminator", "Tag", "_AllowAnyJson")
+"""Annotations of pydantic that leave the serialized form alone. The last is `JsonValue`'s."""
+
 Kind = Literal["any", "scalar", "list", "tuple", "dict", "record", "union", "custom"]
 
 
@@ -175,8 +178,8 @@ def _is_for_pydantic(annotation: Any) -> bool:
 
 def _changes_serialization(annotation: Any) -> bool:
     """Return whether an annotation may give a value a serialized form of its own."""
-    name = type(annotation).__name__
-    is_neutral = name.endswith("Validator") or name in ("SerializeAsAny", "Discriminator", "Tag")
+    name = (annotation if isinstance(annotation, type) else type(annotation)).__name__
+    is_neutral = name.endswith("Validator") or name in _NEUTRAL_ANNOTATIONS
     return hasattr(annotation, "__get_pydantic_core_schema__") and not is_neutral
 
 

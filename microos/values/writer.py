@@ -190,6 +190,8 @@ class Writer:
         config = getattr(shape.cls, "__struct_config__", None)
         if config is None:
             return plain
+        if config.array_like and len(plain) < len(fields):
+            raise InvalidValueError("an array_like Struct cannot have UNSET fields")
         if config.tag is not None:
             plain = {config.tag_field: config.tag, **plain}
         return list(plain.values()) if config.array_like else plain

@@ -196,6 +196,10 @@ SUPPORTED: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
         Tree,
         st.recursive(integers, lambda inner: st.lists(inner) | st.dictionaries(keys, inner)),
     ),
+    "json_value": (
+        pydantic.JsonValue,
+        st.recursive(st.none() | floats, lambda v: st.lists(v) | st.dictionaries(keys, v)),
+    ),
     "any": (Any, untyped),
     "constrained": (Annotated[str, Field(max_length=5)], texts),
     "secret": (SecretStr, texts.map(SecretStr)),
