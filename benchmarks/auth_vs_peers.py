@@ -40,7 +40,7 @@ import joserfc.jwt
 import trio
 
 import microos
-from microos.access import Identity, Policy, Rule, user
+from microos.access import Identity, Policy, Rule, acting_as
 from microos.auth.machine import AuthMachine
 from microos.auth.messages import Account
 from microos.auth.tokens import ALGORITHM, Tokens, new_key
@@ -198,10 +198,10 @@ async def calls() -> str:
     times: dict[bool, list[float]] = {True: [], False: []}
 
     async def call(node: microos.Node, identity: Identity | None) -> None:
-        user.set(identity)
         endpoint = echo if identity is None else protected
-        for _ in range(CALLS // IN_FLIGHT):
-            await node.call(endpoint, bytes(64))
+        with acting_as(identity):
+            for _ in range(CALLS // IN_FLIGHT):
+                await node.call(endpoint, bytes(64))
 
     async with (
         microos.open(bench, settings=settings) as callee,

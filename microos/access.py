@@ -30,10 +30,9 @@ do not concern them.
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from contextvars import ContextVar, Token
+from contextvars import ContextVar
 from typing import Annotated, Literal
 
 import msgspec
@@ -319,6 +318,9 @@ class acting_as:
 
     Args:
         identity: From `node.auth.verify`. With None, calls carry this service's own token.
+
+    Raises:
+        RuntimeError: If the same object is entered a second time.
     """
 
     __slots__ = ("_token", "identity")
@@ -327,6 +329,11 @@ class acting_as:
         self.identity = identity
 
     def __enter__(self) -> None:
+        if hasattr(self, "_token"):
+            raise RuntimeError(
+                "an acting_as object can be entered only once, because its identity ends with its "
+                "block; call acting_as(identity) again for each block"
+            )
         # The context holds this object rather than the identity, so that `end` reaches every copy.
         self._token = _acting.set(None if self.identity is None else self)
 
@@ -335,7 +342,7 @@ class acting_as:
         with suppress(ValueError):  # The block may end in another context, as in FastAPI's threads.
             _acting.reset(self._token)
 
-    def end(self, *_: object) -> None:
+    def end(self) -> None:
         """End the identity in every context that has inherited it."""
         self.identity = None
 
@@ -344,7 +351,7 @@ _acting: ContextVar[acting_as | None] = ContextVar("microos_user", default=None)
 
 
 class _User:
-    """The account that the running code works for, with the interface of a `ContextVar`."""
+    """The account that the running code works for. Use `acting_as` to change it."""
 
     def get(self) -> Identity | None:
         """Return the account, or None if there is none or its request has ended."""
@@ -354,25 +361,6 @@ class _User:
     def was_set(self) -> bool:
         """Return whether the running code works for an account, or was started by code that did."""
         return _acting.get() is not None
-
-    def set(self, identity: Identity | None) -> Token[acting_as | None]:
-        """Act for an account until `reset`, or until the current asyncio task ends.
-
-        Prefer `acting_as`: in a thread pool, an identity that isn't reset reaches the next job.
-        """
-        if identity is None:
-            return _acting.set(None)
-        acting, asyncio = acting_as(identity), sys.modules.get("asyncio")
-        if asyncio and asyncio._get_running_loop() and (task := asyncio.current_task()):
-            task.add_done_callback(acting.end)
-        return _acting.set(acting)
-
-    def reset(self, token: Token[acting_as | None]) -> None:
-        """End the identity that `set` began, and restore the previous one."""
-        acting = _acting.get()
-        _acting.reset(token)
-        if acting is not None and acting is not token.old_value:
-            acting.end()
 
 
 user = _User()

@@ -55,7 +55,9 @@ class MicroosError(Exception):
         # Not in `__init__`, which subclasses such as dataclasses replace without calling it.
         error = super().__new__(cls, *args)
         creator = sys._getframe(1).f_globals.get("__name__", "")
-        vars(error).update(facts={}, _origin="microos" if is_ours(creator) else "application")
+        vars(error).update(
+            facts={}, _origin="microos" if is_microos_module(creator) else "application"
+        )
         return error
 
     def __init__(self, message: str = "", *, reason: str | None = None, **facts: object) -> None:
@@ -210,13 +212,13 @@ def name_of(error: MicroosError) -> str:
     return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == __name__)
 
 
-def is_ours(module: str) -> bool:
+def is_microos_module(module: str) -> bool:
     """Return whether a module belongs to microos, as opposed to the application."""
     return module.startswith("microos.")
 
 
 def about_request(error: E) -> E:
-    """Mark an error as a verdict on the incoming request, so that the caller gets it unchanged.
+    """Mark an error as describing the incoming request, so that the caller gets it unchanged.
 
     Any other error that microos raises while it serves a call counts as a failure of the handler.
     """

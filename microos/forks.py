@@ -9,8 +9,9 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -18,6 +19,9 @@ T = TypeVar("T")
 
 process = os.getpid()
 """The id of this process. Reading a variable is faster than calling `os.getpid`."""
+
+_has_forked = ContextVar("microos_has_forked", default=False)
+"""True in a child, but only in the task that called `fork`."""
 
 _open: WeakKeyDictionary[object, Callable[[object], object]] = WeakKeyDictionary()
 
@@ -30,7 +34,7 @@ def close_in_children(owner: T, close: Callable[[T], object]) -> None:
 def exit_child(error: BaseException | None) -> NoReturn:
     """End a forked process as the interpreter would after `error`, but without unwinding further.
 
-    Unwinding would run the inherited trio event loop, and with it a second copy of the node.
+    Unwinding would run the inherited event loop, and with it a second copy of the parent's tasks.
     """
     status = 0 if error is None else 1
     try:
@@ -48,9 +52,21 @@ def exit_child(error: BaseException | None) -> NoReturn:
         os._exit(status)
 
 
+async def exit_if_forked(function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+    """Await an application callback. A child that it forks exits when it leaves the callback."""
+    parent = process
+    try:
+        return await function(*arguments)
+    finally:
+        # If another task forked, the child is only cancelling this one on its way out.
+        if process != parent and _has_forked.get():
+            exit_child(sys.exception())
+
+
 def _close_all() -> None:
     global process
     process = os.getpid()
+    _has_forked.set(True)
     for owner, close in list(_open.items()):
         with suppress(Exception):  # The others must be closed as well.
             close(owner)

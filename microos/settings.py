@@ -375,7 +375,8 @@ class RpcSettings(Section, frozen=True, kw_only=True):
 
     threads: _Number = 40
     """Most `def` handlers that run at once, each in a thread. Further calls wait. Calls that
-    handlers make have as many threads again for each nesting depth, so they can't deadlock."""
+    handlers make have as many threads again for each nesting depth, so they can't deadlock.
+    Handlers that take or yield a stream have separate pools of the same size."""
 
     idle: _Seconds = 300.0
     """Longest time in which the reader of a stream may leave waiting items unread. The stream then

@@ -16,7 +16,7 @@ class NodeService(Service):
     """The only service with a reserved name."""
 
     is_reserved = True
-    has_exact_errors = True
+    _passes_errors_through = True
 
 
 def node_service(node: NodeView) -> Service:

@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from microos import limits, wire
-from microos.access import ADMIN, LEARNING, Access, Actor, Identity, actor, user
+from microos.access import ADMIN, LEARNING, Access, Actor, Identity, acting_as, actor
 from microos.clock import Clock
 from microos.codec import encode_in_order
 from microos.control.messages import (
@@ -195,20 +195,21 @@ class Connection:
 
     async def _last_message(self, request: Request) -> Answer | Failure | End:
         """Run one request and return its last message. Microos errors become a Failure."""
+        identity = None
         try:
             if request.verb in SCOPES:
                 identity = await self._authorize(request)
                 actor.set(Actor(identity))
-                user.set(identity)
-            if request.verb in self._streams:
-                kind, stream = self._streams[request.verb]
-                self._running[request.id].is_stream = True
-                answer = await stream(msgspec.convert(request.arguments, kind), request)
-                return answer or End(request.id)
-            if request.verb in self._verbs:
-                kind, verb = self._verbs[request.verb]
-                arguments: Any = msgspec.convert(request.arguments, kind)
-                return Answer(request.id, await verb(arguments, request.timeout))
+            with acting_as(identity):
+                if request.verb in self._streams:
+                    kind, stream = self._streams[request.verb]
+                    self._running[request.id].is_stream = True
+                    answer = await stream(msgspec.convert(request.arguments, kind), request)
+                    return answer or End(request.id)
+                if request.verb in self._verbs:
+                    kind, verb = self._verbs[request.verb]
+                    arguments: Any = msgspec.convert(request.arguments, kind)
+                    return Answer(request.id, await verb(arguments, request.timeout))
         except MicroosError as error:
             return _failure(request, error)
         except ImportError as error:  # The node lacks an extra, which the message names.

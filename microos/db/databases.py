@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypeVar, overload
 
 import msgspec
 
-from microos.access import actor, user
+from microos.access import acting_as, actor
 from microos.codec import Decoder, encode
 from microos.config.config import Config
 from microos.db.backend import Kind
@@ -128,17 +129,18 @@ class Databases(Handle):
     ) -> T:
         endpoint = _Endpoint(f"db.{database}.{function}", function in IDEMPOTENT, decode)
         # A program uses data as its service, also within the call of a user. A command does not.
-        before = user.set(None) if actor.get() is None else None
+        acting = acting_as(None) if actor.get() is None else nullcontext()
         known_by = self._clock.now() + SPREAD
         try:
-            while True:
-                try:
-                    result: T = await self._router.call(endpoint, arguments, timeout=timeout)
-                    break
-                except NoMemberError as error:
-                    if error.reason != "unknown_service" or self._clock.now() >= known_by:
-                        raise
-                await self._clock.sleep_until(self._clock.now() + SPREAD / 20)
+            with acting:
+                while True:
+                    try:
+                        result: T = await self._router.call(endpoint, arguments, timeout=timeout)
+                        break
+                    except NoMemberError as error:
+                        if error.reason != "unknown_service" or self._clock.now() >= known_by:
+                            raise
+                    await self._clock.sleep_until(self._clock.now() + SPREAD / 20)
         except NoMemberError as error:
             known = ", ".join(sorted({each.database for each in self.all()})) or "none"
             raise NoMemberError(
@@ -147,9 +149,6 @@ class Databases(Handle):
                 f"{database}=URL`",
                 reason=error.reason,
             ) from error
-        finally:
-            if before is not None:
-                user.reset(before)
         return result
 
     async def serve(self, name: str, url: str, *, threads: int = THREADS) -> None:

@@ -294,7 +294,7 @@ class DatabaseService(Service):
     """The service of a database. Its handlers run in the node's own thread."""
 
     is_reserved = True
-    has_exact_errors = True
+    _passes_errors_through = True
 
 
 def service_of(served: ServedDatabase, publish_events: Callable[[], Awaitable[None]]) -> Service:

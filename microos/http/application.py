@@ -41,7 +41,7 @@ from starlette.routing import BaseRoute, Mount, Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos import blocking
-from microos.access import Identity, actor, user
+from microos.access import Identity, acting_as, actor, user
 from microos.auth.secrets import network_of
 from microos.errors import LimitError, MicroosError, OverloadedError, RejectedError
 from microos.http import actions, api, contents, oauth
@@ -267,16 +267,16 @@ class Guard:
                 refusal.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
             await refusal(scope, receive, send)
             return
-        before = actor.set(acting), user.set(acting.identity)
+        before = actor.set(acting)
         # Names may contain a slash, so the routes see the path before `%2F` is decoded.
         root, raw = scope["root_path"], scope["raw_path"].decode("ascii")
         scope["path"] = root + raw[len(quote(root)) :]
         try:
-            with own_work() if scope["method"] == "GET" else nullcontext():
+            is_read = scope["method"] == "GET"
+            with acting_as(acting.identity), own_work() if is_read else nullcontext():
                 await self._app(scope, receive, send)
         finally:
-            actor.reset(before[0])
-            user.reset(before[1])
+            actor.reset(before)
 
 
 def _api(source: Source) -> list[BaseRoute]:

@@ -35,7 +35,7 @@ from microos.errors import (
 from microos.kv.watches import KeyWatches
 from microos.node.alarm import Alarm
 from microos.node.calls import TOGETHER_FROM, Later, Outcome
-from microos.node.capacity import Capacity
+from microos.node.capacity import WeightedSemaphore
 from microos.node.combiner import Combiner
 from microos.node.durations import Durations
 from microos.node.kernel import Kernel
@@ -130,7 +130,7 @@ class StoreDriver:
         self.updates: Combiner[bytes | None] = Combiner(
             "kv.updates", runtime.clock, runtime.random("kv.updates"), kernel.spawn
         )
-        self._capacity = Capacity("kv.operations", self._clock, limits.KV_OPERATIONS_MAX)
+        self._capacity = WeightedSemaphore("kv.operations", self._clock, limits.KV_OPERATIONS_MAX)
         self._backlog: dict[NodeId, int] = {}
         """By node: bytes of the requests that it has not responded to yet."""
         self._watches = KeyWatches(self._clock, lambda: self.core, self._post)

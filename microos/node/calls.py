@@ -183,29 +183,19 @@ class Waiter:
         return outcome
 
 
-def never() -> bool:
-    """The `gives_up` of a call that only its connection or its deadline may end."""
-    return False
+FailIfPeerDead = bool | Callable[[], bool]
+"""Whether a call fails when gossip declares its callee dead, or a function that decides it then.
+
+Application calls usually stay in flight: a process that holds the GIL or is stopped looks dead, but
+it will still respond. The cluster's own requests fail, because they can be repeated elsewhere.
+"""
 
 
-class Patient(partial[None]):
-    """Wraps the `done` of a call that stays in flight when gossip declares its callee dead.
+class _PendingCall(msgspec.Struct):
+    """An outgoing call that waits for its outcome."""
 
-    A process that holds the GIL or is stopped looks dead, but it will still respond.
-    """
-
-    gives_up: Callable[[], bool] = staticmethod(never)
-    """Asked at the verdict. True fails the call after all, so that it can be retried elsewhere."""
-
-
-def _patient(
-    done: Callable[[Outcome], None], gives_up: Callable[[], bool] | None
-) -> Callable[[Outcome], None]:
-    if gives_up is None:
-        return done
-    patient = Patient(done)
-    patient.gives_up = gives_up
-    return patient
+    done: Callable[[Outcome], None]
+    fail_if_peer_dead: FailIfPeerDead
 
 
 TOGETHER_FROM = 4
@@ -231,7 +221,7 @@ class _Peer:
         self.linked = False
         self.early: list[bytes] = []
         """Frames handed over before there was a link: if the dial fails, they were never sent."""
-        self.waiting: dict[int, Callable[[Outcome], None]] = {}
+        self.waiting: dict[int, _PendingCall] = {}
         self.scopes: dict[int, trio.CancelScope | None] = {}
         """By call: cancels its handler. None: the handler has not started."""
         self.streams: dict[tuple[bool, int], ItemSender] = {}
@@ -337,6 +327,7 @@ class Calls:
         gather: bool = False,
         peer: _Peer | None = None,
         begun: Callable[[_Peer, int], None] | None = None,
+        fail_if_peer_dead: FailIfPeerDead = True,
     ) -> Callable[[], None]:
         """Make one attempt without waiting for it; return the function that cancels it.
 
@@ -371,7 +362,7 @@ class Calls:
             error.load = None
             done(error)
             return _nothing
-        peer.waiting[id] = done
+        peer.waiting[id] = _PendingCall(done, fail_if_peer_dead)
         if begun is not None:
             begun(peer, id)
         if gather:
@@ -399,14 +390,12 @@ class Calls:
         span: bytes = b"",
         token: str = "",
         streams: CallerStreams | None = None,
-        gives_up: Callable[[], bool] | None = None,
+        fail_if_peer_dead: FailIfPeerDead = True,
     ) -> Awaitable[Answer]:
         """Make one attempt at one node; `await` it for the answer.
 
         Args:
             streams: Items that travel while the call lasts.
-            gives_up: Returns whether to fail the call when gossip declares the node dead. By
-                default it fails, which suits the repeatable requests of microos itself.
 
         Raises:
             MicroosError: Raised by the callee, or the reason why the attempt failed. Its `load`
@@ -425,21 +414,23 @@ class Calls:
                 span=span,
                 token=token,
                 gather=True,
+                fail_if_peer_dead=fail_if_peer_dead,
             )
-            return self._attempt_with_streams(endpoint, streams, post, gives_up)
+            return self._attempt_with_streams(endpoint, streams, post)
         waiter = Waiter()
         cancel = self.post(
             node,
             endpoint,
             body,
             deadline,
-            _patient(waiter.settle, gives_up),
+            waiter.settle,
             attempt=attempt,
             metadata=metadata,
             flags=flags,
             span=span,
             token=token,
             gather=True,
+            fail_if_peer_dead=fail_if_peer_dead,
         )
         return waiter.wait(cancel)
 
@@ -450,7 +441,6 @@ class Calls:
         endpoint: str,
         streams: CallerStreams,
         post: Callable[..., Callable[[], None]],
-        gives_up: Callable[[], bool] | None,
     ) -> Answer:
         """Make one attempt while its items travel.
 
@@ -496,7 +486,7 @@ class Calls:
                 waiter.settle(outcome)
 
         try:
-            cancel = post(done=_patient(done, gives_up), begun=begun)
+            cancel = post(done=done, begun=begun)
             return await waiter.wait(cancel)
         finally:
             disconnect()
@@ -563,19 +553,20 @@ class Calls:
             self._idle.set()
 
     def died(self, node: NodeId) -> None:
-        """Fail the calls to a node that gossip has declared dead, except the `Patient` ones.
+        """Fail the calls to a node that gossip has declared dead, as `FailIfPeerDead` says.
 
         The node may only be busy, so its link stays open and the handlers that run for it continue.
         """
         peer = self._peers.get(node)
         if peer is None or not peer.linked:
             return
-        for id, done in list(peer.waiting.items()):
-            if isinstance(done, Patient) and not done.gives_up():
+        for id, pending in list(peer.waiting.items()):
+            fails = pending.fail_if_peer_dead
+            if not (fails() if callable(fails) else fails):
                 continue
             if peer.waiting.pop(id, None) is not None:
                 peer.connection.cancel(id)
-                done(
+                pending.done(
                     UncertainError(
                         f"{self._name_of(node)} died before it answered; the call may have been "
                         "executed, so repeat it only if it is idempotent",
@@ -670,9 +661,9 @@ class Calls:
         """Hand one event to the task that waits for it."""
         match event:
             case Answer():
-                done = peer.waiting.pop(event.id, None)
-                if done is not None:
-                    done(event)
+                pending = peer.waiting.pop(event.id, None)
+                if pending is not None:
+                    pending.done(event)
             case CallArrived():
                 # A call of this node itself arrives in the context of its caller. The handler must
                 # not have the rights of the account that runs a command there.
@@ -683,10 +674,10 @@ class Calls:
                     if before is not None:
                         actor.reset(before)
             case Failed():
-                done = peer.waiting.pop(event.id, None)
-                if done is not None:
+                pending = peer.waiting.pop(event.id, None)
+                if pending is not None:
                     event.error.load = event.load
-                    done(event.error)
+                    pending.done(event.error)
             case CallSent():
                 peer.on_sent.pop(event.id, _nothing)()
             case Cancelled():

@@ -11,7 +11,7 @@ from microos.errors import OverloadedError
 from microos.node.statistics import QueueStatistics
 
 
-class Capacity:
+class WeightedSemaphore:
     """A weighted semaphore that serves its callers in order of arrival.
 
     Args:

@@ -35,7 +35,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.handle import run_here
-from microos.node.capacity import Capacity
+from microos.node.capacity import WeightedSemaphore
 from microos.node.statistics import QueueStatistics
 from microos.types import Random
 
@@ -113,7 +113,7 @@ class Combiner(Generic[S]):
         self._queues: dict[Hashable, deque[_Update[S]]] = {}
         self._commits: dict[Hashable, tuple[list[_Update[S]], trio.CancelScope]] = {}
         """By key: the batch that is being read and written, and what ends it."""
-        self._capacity = Capacity(name, clock, limits.UPDATES_MAX)
+        self._capacity = WeightedSemaphore(name, clock, limits.UPDATES_MAX)
 
     async def update(
         self,

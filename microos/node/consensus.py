@@ -39,7 +39,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.node.alarm import Alarm
-from microos.node.capacity import Capacity
+from microos.node.capacity import WeightedSemaphore
 from microos.node.disk_retry import PAUSE
 from microos.node.runtime import Runtime
 from microos.node.snapshots import ReceivedSnapshot
@@ -189,7 +189,9 @@ class Consensus:
         self._writing: list[Persist] = []
         self._pending: dict[tuple[int, int], PendingCommand] = {}
         """By (session, sequence)."""
-        self._capacity = Capacity("consensus.commands", self._clock, limits.LOG_REQUESTS_MAX)
+        self._capacity = WeightedSemaphore(
+            "consensus.commands", self._clock, limits.LOG_REQUESTS_MAX
+        )
         self._reads: dict[int, PendingRead] = {}
         """By context."""
         self._context = 0
@@ -358,7 +360,8 @@ class Consensus:
         if pending.overloaded:
             raise OverloadedError(
                 f"the command was not sent: more than {self._settings.uncommitted_bytes_max} bytes "
-                "were uncommitted until its deadline; write less at once or use a longer timeout"
+                "were uncommitted until its deadline; reduce write concurrency or use a longer "
+                "timeout"
             )
         if pending.sent:
             raise UncertainError(f"sent to the group and not answered in time: {self.reason()}")

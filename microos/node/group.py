@@ -16,7 +16,7 @@ import trio
 from microos import limits
 from microos.errors import NoQuorumError
 from microos.node.autopilot_driver import AutopilotDriver
-from microos.node.capacity import Capacity
+from microos.node.capacity import WeightedSemaphore
 from microos.node.consensus import Consensus, Storage
 from microos.node.files import OpenLog
 from microos.node.runtime import Runtime
@@ -108,7 +108,7 @@ class Group:
             on_arrived=self._snapshot_arrived,
             is_leader=lambda node: node == self.consensus.leader,
         )
-        self._reads = Capacity("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
+        self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
         self.consensus = Consensus(
             runtime=runtime,
             settings=settings,

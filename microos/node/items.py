@@ -115,17 +115,21 @@ class ItemSender:
         """Whether an item has been sent."""
         return bool(self._position or self._sent)
 
+    def check_size(self, item: bytes) -> None:
+        """Raise `LimitError` if an item is too long. This method is thread-safe."""
+        if len(item) > limits.STREAM_ITEM_MAX:
+            raise LimitError(
+                f"{self._endpoint}: an item of the stream has {len(item)} bytes, and the limit is "
+                f"{limits.STREAM_ITEM_MAX}; split it into several"
+            )
+
     async def send(self, item: bytes) -> None:
         """Send one item; wait while the window is full.
 
         Raises:
             LimitError: The item is too long.
         """
-        if len(item) > limits.STREAM_ITEM_MAX:
-            raise LimitError(
-                f"{self._endpoint}: an item of the stream has {len(item)} bytes, and the limit is "
-                f"{limits.STREAM_ITEM_MAX}; split it into several"
-            )
+        self.check_size(item)
         while (
             self._waiting_bytes >= limits.STREAM_WINDOW_BYTES
             or len(self._waiting) >= limits.STREAM_WINDOW_ITEMS

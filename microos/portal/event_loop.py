@@ -224,7 +224,7 @@ class AsyncioBridge:
         return await self.adapt(run)()
 
     def adapt(
-        self, function: Callable[..., Any], *, is_handler: bool = True
+        self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
         """Return an async function that runs one of the program in the program's event loop."""
 
@@ -282,7 +282,7 @@ class _Call:
 
     async def _run(self) -> Any:
         try:
-            return await self._function()
+            return await forks.exit_if_forked(self._function)
         except SystemExit as error:  # It would end the event loop.
             raise RuntimeError(f"a function of the program raised {error!r}") from error
 

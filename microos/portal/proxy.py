@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 import trio
 
+from microos import forks
 from microos.handle import Handle, call_with_bridge, is_for_any_thread
 from microos.portal.portal import Portal
 
@@ -28,12 +29,14 @@ class Adapter(Protocol):
     """Lets a node run the functions of its program. Its methods are called in the node's thread."""
 
     def adapt(
-        self, function: Callable[..., Any], *, is_handler: bool = True
+        self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
         """Return an async function that runs a function of the program in the right thread.
 
         Args:
             is_handler: It counts for `rpc.threads`. Middleware must not: it waits for a handler.
+            has_streams: It runs in a separate thread pool, because its caller sets its pace and
+                could otherwise starve the other handlers.
         """
 
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
@@ -47,12 +50,12 @@ class Adapter(Protocol):
 
 
 class OwnLoop:
-    """The program runs in the event loop of its node, so nothing needs to be adapted."""
+    """The program runs in the event loop of its node, so nothing changes threads."""
 
     def adapt(
-        self, function: Callable[..., Any], *, is_handler: bool = True
+        self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
-        return function
+        return functools.partial(forks.exit_if_forked, function)
 
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
         return function
@@ -66,8 +69,6 @@ class OwnLoop:
 
 def adapt_middleware(function: Callable[..., Any], adapter: Adapter) -> Callable[..., Any]:
     """Return middleware of the program as the node can call it."""
-    if isinstance(adapter, OwnLoop):
-        return function
     run = adapter.adapt(function, is_handler=False)
 
     @functools.wraps(function)

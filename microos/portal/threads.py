@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import sys
 from _thread import allocate_lock
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
@@ -127,11 +128,52 @@ def after_abandoned(function: Callable[[], None]) -> None:
         job.on_end.append(function)
 
 
+class _HandlerPool:
+    """Limits how many `def` handlers run concurrently, and detects when all of them are stuck."""
+
+    def __init__(self, threads: int, observe: Callable[[str, object], None]) -> None:
+        self._threads = [trio.CapacityLimiter(threads) for _ in range(limits.RPC_DEPTHS)]
+        """By nesting depth, because a handler keeps its thread while it waits for a nested call."""
+        self._observe = observe
+        self._abandoned: list[_Job] = []
+        """Handlers that still ran after their deadline."""
+        self._is_stuck = False
+
+    async def run(self, handler: Callable[[], Any]) -> Any:
+        """Wait for a free thread, and run a handler in it."""
+        self._check_threads()
+        limiter = self._threads[call_depth.get()]
+        return await _run_in_thread(handler, limiter, self._abandoned.append)
+
+    def _check_threads(self) -> None:
+        """Refuse a call that would wait for threads which may never be free again.
+
+        Raises:
+            OverloadedError: All threads run handlers whose deadline has passed.
+        """
+        count = int(self._threads[0].total_tokens)
+        if len(self._abandoned) < count:
+            return
+        self._abandoned[:] = [job for job in self._abandoned if not job.ended.is_set()]
+        latest = trio.current_time() - STUCK_AFTER
+        stuck = sum(job.abandoned_at <= latest for job in self._abandoned)
+        was_stuck, self._is_stuck = self._is_stuck, stuck >= count
+        if self._is_stuck:
+            if not was_stuck:
+                self._observe("node", ThreadsStuck(count))
+            overloaded = OverloadedError(
+                f"not started: all {count} threads of this instance run handlers that have not "
+                "returned by their deadline; give what they wait for a timeout",
+                reason="shed",
+            )
+            raise about_request(overloaded)
+
+
 class ThreadBridge:
     """Lets the threads of a program use a node.
 
     Args:
-        threads: Most handlers that run at once.
+        threads: The size of each thread pool for handlers.
         observe: Called with ("node", `ThreadsStuck`).
     """
 
@@ -140,12 +182,8 @@ class ThreadBridge:
     ) -> None:
         self._portal = portal
         self.check_process = portal.check_process
-        self._threads = [trio.CapacityLimiter(threads) for _ in range(limits.RPC_DEPTHS)]
-        """By nesting depth, because a handler keeps its thread while it waits for a nested call."""
-        self._observe = observe
-        self._abandoned: list[_Job] = []
-        """Handlers that still ran after their deadline."""
-        self._is_stuck = False
+        self._call_pool = _HandlerPool(threads, observe)
+        self._stream_pool = _HandlerPool(threads, observe)
         self.is_in_event_loop: Callable[[], bool] = bool
         """Whether the program's event loop runs in this thread."""
 
@@ -247,7 +285,7 @@ class ThreadBridge:
         return await _run_in_thread(function, _no_limit)
 
     def adapt(
-        self, function: Callable[..., Any], *, is_handler: bool = True
+        self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
         """Return an async function that runs a function in a worker thread.
 
@@ -265,41 +303,26 @@ class ThreadBridge:
             own = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
             if not is_handler:
                 return await _run_in_thread(partial(function, *own), _no_limit)
-            self._check_threads()
-            return await _run_in_thread(
-                partial(function, *own), self._threads[call_depth.get()], self._abandoned.append
-            )
+            pool = self._stream_pool if has_streams else self._call_pool
+            return await pool.run(partial(function, *own))
 
         return run
-
-    def _check_threads(self) -> None:
-        """Refuse a call that would wait for threads which may never be free again.
-
-        Raises:
-            OverloadedError: All threads run handlers whose deadline has passed.
-        """
-        count = int(self._threads[0].total_tokens)
-        if len(self._abandoned) < count:
-            return
-        self._abandoned[:] = [job for job in self._abandoned if not job.ended.is_set()]
-        latest = trio.current_time() - STUCK_AFTER
-        stuck = sum(job.abandoned_at <= latest for job in self._abandoned)
-        was_stuck, self._is_stuck = self._is_stuck, stuck >= count
-        if self._is_stuck:
-            if not was_stuck:
-                self._observe("node", ThreadsStuck(count))
-            overloaded = OverloadedError(
-                f"not started: all {count} threads of this instance run handlers that have not "
-                "returned by their deadline; give what they wait for a timeout",
-                reason="shed",
-            )
-            raise about_request(overloaded)
 
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
         async def call(*arguments: Any) -> Any:
             return await function(*arguments)
 
         return lambda *arguments: self.run(call(*arguments))
+
+
+def _exit_if_forked(function: Callable[[], Any]) -> Any:
+    """Call a function. A child that it forks exits afterwards instead of idling in the pool."""
+    parent = forks.process
+    try:
+        return function()
+    finally:
+        if forks.process != parent:
+            forks.exit_child(sys.exception())
 
 
 async def _run_in_thread(
@@ -316,7 +339,7 @@ async def _run_in_thread(
     def run() -> tuple[Any, Exception | None]:
         _job.set(job)
         try:
-            return job.run(function), None
+            return job.run(partial(_exit_if_forked, function)), None
         except Exception as error:  # trio would assign its traceback, which a frozen class forbids.
             return None, error
         except BaseException as error:  # It would end the node.

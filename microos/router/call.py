@@ -23,7 +23,7 @@ from typing import Any
 from microos.access import actor
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.handle import Executor
-from microos.node.calls import CallerStreams, Patient, Waiter, never
+from microos.node.calls import CallerStreams, Waiter
 from microos.node.durations import Durations
 from microos.node.kernel import Kernel
 from microos.router.hedges import Hedgeable, Hedges
@@ -291,7 +291,9 @@ class Caller:
                     span=span.packed(number),
                     token=call.token,
                     streams=streams,
-                    gives_up=partial(_can_move, call, endpoint, tries) if streams else never,
+                    fail_if_peer_dead=(
+                        partial(_can_move, call, endpoint, tries) if streams else False
+                    ),
                 )
             now = self._clock.now()
             if streams is None:
@@ -329,7 +331,8 @@ class Caller:
             call.endpoint,
             body,
             call.deadline,
-            Patient(waiter.settle),
+            waiter.settle,
+            fail_if_peer_dead=False,
             attempt=call.attempt,
             metadata=call.sent_metadata,
             flags=call.flags,

@@ -16,10 +16,11 @@ Source: Dean and Barroso, "The Tail at Scale" (CACM 2013), hedged requests.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from microos.errors import MicroosError
-from microos.node.calls import Outcome, Patient, Waiter
+from microos.node.calls import Outcome, Waiter
 from microos.node.kernel import Kernel
 from microos.router.middleware import Call
 from microos.router.retry import Tries, never_started
@@ -89,7 +90,8 @@ class Hedges:
             call.endpoint,
             body,
             call.deadline,
-            Patient(self._ended, hedge),
+            partial(self._ended, hedge),
+            fail_if_peer_dead=False,
             attempt=call.attempt,
             metadata=call.sent_metadata,
             flags=call.flags,

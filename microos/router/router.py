@@ -124,7 +124,7 @@ class Router(Handle):
 
         Raises:
             NoMemberError: `unknown_service`, `none_usable`.
-            CircuitOpenError: All instances fail. The fact `retry_after` is the time to wait [s].
+            CircuitOpenError: All circuits are open. The fact `retry_after` is the seconds to wait.
             UnavailableError: The call was not executed; `deadline`, `draining` and others.
             UncertainError: The call may have been executed; `deadline`, `connection_lost`.
             RejectedError: The callee refused the arguments or the caller.
@@ -152,7 +152,7 @@ class Router(Handle):
 
         Raises:
             NoMemberError: No instance is known.
-            CircuitOpenError: All instances fail.
+            CircuitOpenError: The circuits of all instances are open.
             UnavailableError: `retries`: the policy allows no further retry.
         """
         endpoint, now = self._endpoint(f"{service}.*"), self._clock.now()

@@ -21,7 +21,7 @@ from inspect import get_annotations
 from pathlib import PurePath
 from typing import Any, get_type_hints
 
-from microos.errors import MicroosError, causes, is_ours
+from microos.errors import MicroosError, causes, is_microos_module
 from microos.rpc.failure import CAPTURED, RECEIVED
 from microos.rpc.messages import CLASSES_MAX, Subclass
 from microos.values import UNTYPED, Codec, codec_of
@@ -35,7 +35,7 @@ DECLARED, UNDECLARED = b"d", b"u"
 
 def is_application_error(error: MicroosError) -> bool:
     """Return whether the application has defined the error's class, here or on another node."""
-    return not is_ours(type(error).__module__) or RECEIVED in vars(error)
+    return not is_microos_module(type(error).__module__) or RECEIVED in vars(error)
 
 
 def has_application_errors(error: MicroosError) -> bool:
@@ -51,7 +51,12 @@ def capture(error: MicroosError) -> None:
     for each in filter(is_application_error, causes(error)):
         kind = type(each)
         bases = (base for base in kind.__mro__ if issubclass(base, MicroosError))
-        names = [name for base in bases if not is_ours(base.__module__) for name in _names(base)]
+        names = [
+            name
+            for base in bases
+            if not is_microos_module(base.__module__)
+            for name in _names(base)
+        ]
         fields = {name: _encode(kind, name, value) for name, value in _attributes(each).items()}
         vars(each)[CAPTURED] = Subclass(names[:CLASSES_MAX], fields)
 
@@ -157,7 +162,7 @@ def _is_field(name: str) -> bool:
 def _codec(kind: type[MicroosError], name: str) -> Codec[Any]:
     """Return the codec for an attribute's annotation, or that of the parameter with its name."""
     for base in kind.__mro__:
-        if is_ours(base.__module__):
+        if is_microos_module(base.__module__):
             continue
         for owner, key in ((base, name), (vars(base).get("__init__"), name.lstrip("_"))):
             with suppress(Exception):  # The annotation cannot be resolved, or is not supported.

@@ -63,7 +63,7 @@ from microos.rpc.effects import (
     Failed,
 )
 from microos.rpc.failure import error_of, failure_of
-from microos.rpc.lanes import Lane, Lanes, Outgoing, SendQueue
+from microos.rpc.lanes import Lane, Lanes, OutgoingMessage, SendQueue
 from microos.rpc.messages import (
     FOREVER_MS,
     METADATA_KEY_TEXT,
@@ -109,7 +109,7 @@ class Connection:
         self._pending: dict[int, float] = {}
         """Deadlines by id [s]."""
         self._pending_lanes: dict[int, Lane] = {}
-        self._queued_calls: dict[int, Outgoing] = {}
+        self._queued_calls: dict[int, OutgoingMessage] = {}
         """Pending calls that wait for a slot or for the link."""
         self._untaken: dict[int, None] = {}
         """Calls whose last frame the next `take` returns."""
@@ -123,7 +123,7 @@ class Connection:
         self._running: dict[int, float] = {}
         """Deadlines by id [s]."""
         self._running_lanes: dict[int, Lane] = {}
-        self._queued_responses: dict[int, Outgoing] = {}
+        self._queued_responses: dict[int, OutgoingMessage] = {}
         self._partial_calls: Arrivals[Call] = Arrivals(arriving or ArrivingTotal())
         """Invariant: each is running, and its handler has not started."""
         self._tokens: dict[str, str] = {}
@@ -200,8 +200,8 @@ class Connection:
             self._untaken[id] = None
             self._emit(Call(id, endpoint, budget_ms, attempt, pairs, 0, body, flags, span, token))
         else:
-            first = Call(id, endpoint, 0, attempt, pairs, 0, b"", flags, span, token)
-            lane.waiting[id] = self._queued_calls[id] = Outgoing(first, body, lane)
+            header = Call(id, endpoint, 0, attempt, pairs, 0, b"", flags, span, token)
+            lane.waiting[id] = self._queued_calls[id] = OutgoingMessage(header, body, lane)
             self._admit(lane)
         if deadline < self.deadline:
             self.deadline = deadline
@@ -268,7 +268,7 @@ class Connection:
         if lane is None:
             return
         if len(body) > CHUNK or self.is_blocked:
-            self._queue_response(Outgoing(Answer(id, load, 0, b"", pairs), body, lane))
+            self._queue_response(OutgoingMessage(Answer(id, load, 0, b"", pairs), body, lane))
         else:
             self._emit(Answer(id, load, 0, body, pairs))
 
@@ -306,12 +306,12 @@ class Connection:
 
     def _send_failure(self, failure: Failure, lane: Lane) -> None:
         if self.is_blocked:
-            self._queue_response(Outgoing(failure, b"", lane))
+            self._queue_response(OutgoingMessage(failure, b"", lane))
         else:
             self._emit(failure)
 
-    def _queue_response(self, response: Outgoing) -> None:
-        self._queued_responses[response.first.id] = response
+    def _queue_response(self, response: OutgoingMessage) -> None:
+        self._queued_responses[response.header.id] = response
         response.lane.responses += 1
         response.lane.backlog += len(response.body)
         self._send_queue.add(response)
@@ -323,31 +323,31 @@ class Connection:
         response.lane.backlog -= len(response.body)
         self._send_queue.remove(response)
 
-    def _send_next_frame(self, message: Outgoing, now: float) -> int:
+    def _send_next_frame(self, message: OutgoingMessage, now: float) -> int:
         """Send the next frame of a queued message; return its size."""
-        first, body, offset = message.first, message.body, message.offset
-        id, piece, size = first.id, body[offset : offset + CHUNK], len(body) * (len(body) > CHUNK)
-        frame: Frame = first
+        header, body, offset = message.header, message.body, message.offset
+        id, piece, size = header.id, body[offset : offset + CHUNK], len(body) * (len(body) > CHUNK)
+        frame: Frame = header
         if offset:
-            frame = Chunk(id, isinstance(first, Call), offset, piece)
-        elif isinstance(first, Answer):
-            frame = replace(first, size=size, body=piece)
-        elif isinstance(first, Call):
+            frame = Chunk(id, isinstance(header, Call), offset, piece)
+        elif isinstance(header, Answer):
+            frame = replace(header, size=size, body=piece)
+        elif isinstance(header, Call):
             left = self._pending[id] - now
             budget_ms = int(left * 1000.0) if left < FOREVER else FOREVER_MS
             if budget_ms <= 0:
                 self._events.append(Failed(id, _overloaded(message)))
                 self._remove_pending(id)
                 return 0
-            token = first.token if size else first.token and self._abbreviate(first.token, id)
-            frame = replace(first, budget_ms=budget_ms, size=size, body=piece, token=token)
+            token = header.token if size else header.token and self._abbreviate(header.token, id)
+            frame = replace(header, budget_ms=budget_ms, size=size, body=piece, token=token)
         message.offset += len(piece)
         if message.offset < len(body):
             pass
-        elif isinstance(first, Call):
+        elif isinstance(header, Call):
             self._send_queue.remove(self._queued_calls.pop(id))
             self._untaken[id] = None
-            if first.flags & STREAMS:
+            if header.flags & STREAMS:
                 self._events.append(CallSent(id))
         else:
             self._unqueue_response(id)
@@ -701,12 +701,12 @@ def _remember(table: dict[str, str], key: str, value: str) -> None:
     table[key] = value
 
 
-def _overloaded(call: Outgoing) -> OverloadedError:
-    assert isinstance(call.first, Call)
+def _overloaded(call: OutgoingMessage) -> OverloadedError:
+    assert isinstance(call.header, Call)
     return OverloadedError(
-        f"{call.first.endpoint} was not started: the call waited until its deadline behind earlier "
-        f"calls to the node, of which {call.lane.slots} can be in flight; make fewer concurrent "
-        "calls or use a longer timeout",
+        f"{call.header.endpoint} was not started: the call waited until its deadline behind "
+        f"earlier calls to the node, of which {call.lane.slots} can be in flight; make fewer "
+        "concurrent calls or use a longer timeout",
         reason="pending",
     )
 

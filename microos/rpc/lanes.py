@@ -52,7 +52,7 @@ class Lane:
         self.slots = slots
         self.used = 0
         """Outgoing calls that hold a slot."""
-        self.waiting: OrderedDict[int, Outgoing] = OrderedDict()
+        self.waiting: OrderedDict[int, OutgoingMessage] = OrderedDict()
         """Outgoing calls that wait for a slot, oldest first. Empty unless all slots are used."""
         self.running = 0
         """Incoming calls that have no response yet."""
@@ -82,13 +82,13 @@ class Lanes(dict[tuple[str, int, int], Lane]):
         return lane
 
 
-class Outgoing:
+class OutgoingMessage:
     """A call or a response that has not been sent completely."""
 
-    __slots__ = ("body", "first", "lane", "offset", "queue")
+    __slots__ = ("body", "header", "lane", "offset", "queue")
 
-    def __init__(self, first: Call | Answer | Failure, body: bytes, lane: Lane) -> None:
-        self.first = first
+    def __init__(self, header: Call | Answer | Failure, body: bytes, lane: Lane) -> None:
+        self.header = header
         """Its first frame, without the body."""
         self.body = body
         self.lane = lane
@@ -103,19 +103,19 @@ class SendQueue:
     """Messages that wait for the link: first in, first out per lane, and round robin among them."""
 
     def __init__(self) -> None:
-        self.queues: OrderedDict[Lane | str, OrderedDict[Outgoing, None]] = OrderedDict()
+        self.queues: OrderedDict[Lane | str, OrderedDict[OutgoingMessage, None]] = OrderedDict()
         """The queues that are not empty, in the order of their turns. Read-only."""
 
-    def add(self, message: Outgoing) -> None:
+    def add(self, message: OutgoingMessage) -> None:
         self.queues.setdefault(message.queue, OrderedDict())[message] = None
 
-    def remove(self, message: Outgoing) -> None:
+    def remove(self, message: OutgoingMessage) -> None:
         queue = self.queues[message.queue]
         del queue[message]
         if not queue:
             del self.queues[message.queue]
 
-    def take_turn(self, send_frame: Callable[[Outgoing], int]) -> None:
+    def take_turn(self, send_frame: Callable[[OutgoingMessage], int]) -> None:
         """Let the next queue send about one chunk's worth of frames.
 
         Args:

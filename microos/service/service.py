@@ -100,7 +100,7 @@ class Service:
     is_reserved = False
     """Whether this is a service of microos itself."""
 
-    has_exact_errors = False
+    _passes_errors_through = False
     """Whether microos errors of its handlers reach callers unchanged. Only for services of microos
     whose handlers never raise `UnavailableError` after a side effect."""
 

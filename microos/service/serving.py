@@ -4,13 +4,18 @@
 
 An error must tell the caller the truth about *its* request, so only these are sent unchanged:
 
-- a verdict of microos on the request, such as invalid arguments (`errors.about_request`);
+- an error of microos about the request itself, such as invalid arguments (`errors.about_request`);
 - a `RejectedError` that the application has created, or whose class it has defined;
 - an `UnavailableError` that middleware creates before the handler has started.
 
 Everything else becomes a `RemoteError` with an id, which is also logged with the traceback. That
 includes the errors of nested calls, locks and the store: sent unchanged, they would claim that
 nothing had happened, or that the caller's own request was invalid. They travel as its cause.
+
+Who created an error is recorded by `MicroosError.__new__`, which looks at the calling frame
+(`sys._getframe(1)`): code in a `microos.*` module counts as microos, and any other as the
+application. So `raise ConflictError(...)` in a handler rejects the call, whereas the same class
+raised by a bucket inside that handler fails it.
 
 Exceptions of the user's code are caught here. Cancellation is not caught here. The
 middleware of an endpoint is composed once, when the node opens; an endpoint without
@@ -145,7 +150,7 @@ def serve_endpoints(
             raise ValueError(f"two services are named {service.name!r}; rename one of them")
         names[service.name] = None
         boundary = _ErrorBoundary(
-            observe, entropy, settings.remote_traceback, service.has_exact_errors
+            observe, entropy, settings.remote_traceback, service._passes_errors_through
         )
         load = LoadLimiter(service.name, clock) if service.adaptive_limit else None
         for endpoint in service.endpoints:
@@ -185,9 +190,9 @@ def _bind(
     adapter, is_coroutine = runner.adapter, is_async(endpoint.handler)
     if endpoint.yields:
         send_all = _send_async_items if is_coroutine else _send_items
-        handler = adapter.adapt(partial(send_all, endpoint.handler))
+        handler = adapter.adapt(partial(send_all, endpoint.handler), has_streams=True)
     else:
-        handler = adapter.adapt(endpoint.handler)
+        handler = adapter.adapt(endpoint.handler, has_streams=has_streams)
     # Without middleware or streams, one visit to the application's thread does all the work.
     serve = adapter.adapt(partial(_serve_async if is_coroutine else _serve, endpoint))
     decode = adapter.adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
@@ -446,12 +451,14 @@ class _ErrorBoundary(NamedTuple):
     observe: Callable[[str, object], None]
     entropy: Callable[[int], bytes]
     remote_traceback: bool
-    has_exact_errors: bool
+    passes_errors_through: bool
 
     def error_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> MicroosError:
         """Return the error that tells the caller the truth about what a handler has raised."""
         found = without_groups(error)  # A nursery puts exceptions into groups.
-        if isinstance(found, MicroosError) and (self.has_exact_errors or _is_for_caller(found)):
+        if isinstance(found, MicroosError) and (
+            self.passes_errors_through or _is_for_caller(found)
+        ):
             return found
         failure = self.remote_error(called, error)
         failure.__cause__ = _microos_error_in(error) or error

@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeVar
 import trio
 
 from microos import forks
-from microos.errors import RemoteError, UnavailableError, UncertainError
+from microos.errors import RejectedError, RemoteError, UnavailableError, UncertainError
 from microos.handle import Handle, in_caller, in_node
 from microos.node.calls import CallerStreams
 from microos.node.items import ItemReceiver, ItemSender
@@ -64,7 +64,14 @@ class Stream(Handle, Generic[T]):
         Raises:
             MicroosError: As `Node.call`. The items before the error have been returned.
         """
-        return self._results.decode(await in_node(self._receive()))
+        try:
+            item = await in_node(self._receive())
+        except UnavailableError as error:
+            # A stopped node rejects the read, but the handler may have started long before.
+            if error.reason == "stopped" and self._scope is not None:
+                raise _node_has_stopped() from error
+            raise
+        return self._results.decode(item)
 
     async def _receive(self) -> Any:
         if self._scope is None:
@@ -148,19 +155,32 @@ async def call_with_arguments(
 
     Raises:
         Exception: What `arguments` has raised, else the error of the call. An `UnavailableError`
-            of `arguments` becomes an `UncertainError` if the handler may have started.
+            or `RejectedError` of `arguments` would claim that the call had no effect, so it becomes
+            the cause of an `UncertainError` if the handler may have started.
     """
     sender, results = ItemSender(name), None if streams is None else streams.results
     failure: Exception | None = None
+    has_invalid_item = False
+    """Then `failure` is a rejection of this call's own argument, not an error of the iterator."""
+
+    def encode_item(item: Any) -> bytes:
+        nonlocal has_invalid_item
+        try:
+            encoded = encode(item)
+            sender.check_size(encoded)
+        except RejectedError:
+            has_invalid_item = True
+            raise
+        return encoded
 
     async def send() -> None:
         nonlocal failure
         try:
             if isinstance(arguments, ForeignIterator):
-                await arguments.drain(encode, sender.send)
+                await arguments.drain(encode_item, sender.send)
             else:
                 async for item in arguments:
-                    await sender.send(encode(item))
+                    await sender.send(encode_item(item))
         except Exception as error:
             failure = error
             told = RemoteError(
@@ -187,7 +207,8 @@ async def call_with_arguments(
         except Exception as caught:
             error = caught
         nursery.cancel_scope.cancel()
-    if isinstance(failure, UnavailableError) and not isinstance(error, UnavailableError):
+    denies_effects = isinstance(failure, UnavailableError | RejectedError)
+    if denies_effects and not has_invalid_item and not isinstance(error, UnavailableError):
         raise UncertainError(
             f"{name}: the handler may have run, but the stream that was passed to it failed: "
             f"{failure}",

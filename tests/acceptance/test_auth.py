@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from base64 import b64encode, urlsafe_b64encode
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -14,7 +13,7 @@ import trio
 
 import microos
 from microos._node import Node
-from microos.access import Identity, user
+from microos.access import acting_as
 from microos.auth import issuer, passwords
 from microos.auth.issuer import Issuer, Token
 from microos.auth.machine import REPETITION
@@ -83,16 +82,6 @@ def services(machine: int) -> list[Service]:
 
 FOLLOW = [microos.remote(f"s{n}.follow", returns=list[Seen], timeout=5.0) for n in range(3)]
 PLAIN = [microos.remote(f"s{n}.plain", returns=str) for n in range(3)]
-
-
-@contextmanager
-def acting_for(identity: Identity | None) -> Iterator[None]:
-    """Make calls for an account, as a handler does."""
-    before = user.set(identity)
-    try:
-        yield
-    finally:
-        user.reset(before)
 
 
 async def is_valid(node: Node, token: str) -> bool:
@@ -200,7 +189,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
         callee = PLAIN[int(b.name[1])]
         for who in (None, identity):
             counts = []
-            with acting_for(who):
+            with acting_as(who):
                 for _ in range(20):
                     frames.clear()
                     await c.call(callee)
@@ -461,7 +450,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
         await a.auth.create("ann", secret="correct horse", scopes=["write"], user=True)
         token = await a.auth.issue("ann", "correct horse", lifetime=3)
         identity = await a.auth.verify(token.access_token)
-        with acting_for(identity):
+        with acting_as(identity):
             seen = await a.call(FOLLOW[1], [2, 0])
             assert seen == [("ann", "s0"), ("ann", "s1"), ("ann", "s2")]
 
@@ -613,7 +602,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
         await a.auth.deny("s1.*")
         await cluster.sleep(0.5)
         token = await a.auth.issue("billing", secrets[3])
-        with acting_for(await a.auth.verify(token.access_token)):
+        with acting_as(await a.auth.verify(token.access_token)):
             assert await reasons(partial(a.call, PLAIN[1])) == ["forbidden"]
         await cluster.sleep(1.0)
 
@@ -650,7 +639,7 @@ def test_a_running_stream_ends_when_its_token_is_revoked() -> None:
         secret = await a.auth.create("ann", scopes=["write"])
         identity = await a.auth.verify((await a.auth.issue("ann", secret)).access_token)
         count = microos.remote("s1.count", yields=int)
-        with acting_for(identity):
+        with acting_as(identity):
             async with a.call(count) as items:
                 await anext(items)
                 await a.auth.revoke(identity.token)
@@ -676,7 +665,7 @@ def test_a_user_cannot_choose_the_rights_of_a_service() -> None:
 
         # The service `s2` may not pass on this token, and must not use its own instead.
         token = await cluster[2].auth.issue("ann", secret, audience=["s2"])
-        with acting_for(await cluster[2].auth.verify(token.access_token)):
+        with acting_as(await cluster[2].auth.verify(token.access_token)):
             assert await a.call(FOLLOW[2], []) == [("ann", "s0")]
             with pytest.raises(microos.RemoteError) as raised:
                 await a.call(FOLLOW[2], [1])
@@ -765,7 +754,7 @@ def test_a_call_succeeds_although_the_callee_has_lost_the_token() -> None:
         a, b = cluster.nodes
         secret = await a.auth.create("ann", scopes=["write"])
         token = await a.auth.issue("ann", secret)
-        with acting_for(await a.auth.verify(token.access_token)):
+        with acting_as(await a.auth.verify(token.access_token)):
             assert await a.call(FOLLOW[1], []) == [("ann", "s0")]
             (peer,) = [peer for peer in b._lifecycle.calls._peers.values() if peer.other is None]
             assert peer.connection._tokens

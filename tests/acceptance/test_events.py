@@ -23,6 +23,7 @@ from microos.event.subscriber import EventsExpired
 from microos.log_record import record_of
 from microos.raft.notes import SnapshotRestored
 from microos.service.service import Service
+from microos.service.serving import HandlerCall, Proceed
 from microos.settings import Settings
 from microos.sim.cluster import Cluster, run_cluster
 from microos.sim.machine import PORT
@@ -629,7 +630,6 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
 
     def services(machine: int) -> list[Service]:
         shop = Service("shop")
-        shop.has_exact_errors = True  # Otherwise its failures would leave the circuit closed.
 
         @shop.check(every=0.5, fail_after=1)
         async def database() -> None:
@@ -638,9 +638,15 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
 
         @shop.rpc
         async def take() -> None:
-            raise UnavailableError("sold out")
+            pass
 
         return [shop, *members(pager, ops)(machine)]
+
+    @microos.middleware("handler")
+    async def decline(call: HandlerCall, proceed: Proceed) -> Any:
+        if call.endpoint == TAKE.name:
+            raise UnavailableError("sold out")
+        return await proceed(call)
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, pager, ops)
@@ -709,6 +715,7 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
         seed=59,
         settings=Settings.local(sync={"ttl": TTL}),
         services=services,
+        middleware=[decline],
         platform_events=True,
     )
 

@@ -13,6 +13,7 @@ import trio
 from microos.errors import (
     CircuitOpenError,
     MicroosError,
+    RemoteError,
     UnavailableError,
     UncertainError,
 )
@@ -121,7 +122,7 @@ RATE = 50.0
 @pytest.mark.parametrize("share", [0.0, 0.5])
 def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> None:
     work = Work(1, 2, 3)
-    work.behavior = dict.fromkeys((1, 2, 3), fail_unavailable)
+    work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
     calls, stop = Calls(), trio.Event()
 
     async def scenario(cluster: Cluster) -> None:
@@ -147,7 +148,7 @@ def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> N
             machines = [run.machine for run in work.runs_of(id)]
             assert len(set(machines)) == len(machines)
 
-    run_cluster(scenario, 4, seed=3, services=work)
+    run_cluster(scenario, 4, seed=3, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.slow
@@ -163,18 +164,23 @@ def test_no_retry_runs_past_the_deadline() -> None:
         await work.wait_until_known(cluster)
         retry = Retry(attempts=100, budget=1.0)
         cluster[0].router.apply("*", Policy(retry=retry, breaker=None))
-        for behavior in (fail_unavailable, fail_after_a_pause, hang):
-            work.behavior = dict.fromkeys((1, 2, 3), behavior)
+        for where, behavior, errors in (
+            (work.declining, fail_unavailable, (UnavailableError, UncertainError)),
+            (work.behavior, fail_after_a_pause, (RemoteError, UncertainError)),
+            (work.behavior, hang, (UncertainError,)),
+        ):
+            work.declining.clear()
+            where.update(dict.fromkeys((1, 2, 3), behavior))
             for id in range(10):
                 begun = cluster.now
-                with pytest.raises((UnavailableError, UncertainError)):
+                with pytest.raises(errors):
                     await cluster[0].call(AGAIN, id, timeout=0.25)
                 assert cluster.now - begun <= 0.25 + TICK
                 await cluster.sleep(0.05)
                 assert all(run.ended <= begun + 0.25 + TICK for run in work.runs)
         assert any(run.call.attempt > 3 for run in work.runs)
 
-    run_cluster(scenario, 4, seed=4, services=work)
+    run_cluster(scenario, 4, seed=4, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.slow
@@ -251,11 +257,11 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
             return refused.facts["retry_after"]
 
         # Three failures and a success are not four failures in a row.
-        work.behavior[1] = fail_unavailable
+        work.declining[1] = fail_unavailable
         assert [await outcome(ONCE, id) for id in range(3)] == ["taken"] * 3
-        del work.behavior[1]
+        del work.declining[1]
         assert await outcome(ONCE, 3) == (1, 3)
-        work.behavior[1] = fail_unavailable
+        work.declining[1] = fail_unavailable
         assert [await outcome(ONCE, id) for id in range(4, 8)] == ["taken"] * 4
         assert moves()[0][:3] == (ONCE.name, "closed", "open")
 
@@ -266,7 +272,7 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
         assert 1.0 <= wait <= 3.0
         assert len(work.runs) == 8
         assert frames[(node.name, "rpc")] == 0
-        del work.behavior[1]
+        del work.declining[1]
         assert await outcome(AGAIN, 9) == (1, 9)
         assert states() == {ONCE.name: "open", AGAIN.name: "closed"}
 
@@ -274,7 +280,7 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
         waits = [moves()[0][3]]
         for turn in range(1, 4):
             await cluster.sleep(waits[-1] + ROUNDING)
-            work.behavior[1] = fail_slowly
+            work.declining[1] = fail_slowly
             results: list[object] = []
 
             async def ask(id: int, results: list[object] = results) -> None:
@@ -293,14 +299,14 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
 
         # Three successes close it.
         await cluster.sleep(waits[-1] + ROUNDING)
-        del work.behavior[1]
+        del work.declining[1]
         for id in range(3):
             assert states()[ONCE.name] == ("open" if id == 0 else "half_open")
             assert await outcome(ONCE, 1000 + id) == (1, 1000 + id)
         assert moves()[-1] == (ONCE.name, "half_open", "closed", 0.0)
         assert all(note.node == 0 for note in cluster.notes if isinstance(note.what, BreakerMoved))
 
-    run_cluster(scenario, 2, seed=5, services=work)
+    run_cluster(scenario, 2, seed=5, services=work, middleware=[work.middleware])
 
 
 async def fail_slowly(id: int) -> None:
@@ -317,7 +323,7 @@ def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await work.wait_until_known(cluster)
-        work.behavior = dict.fromkeys((1, 2, 3), fail_unavailable)
+        work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
         retry, breaker = Retry(attempts=4, budget=1.0), Breaker(consecutive=2)
         cluster[0].router.apply("*", Policy(retry=retry, breaker=breaker))
         async with trio.open_nursery() as nursery:
@@ -331,7 +337,7 @@ def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
         assert cluster[4].id not in {moved.node for moved in opened}
         assert {moved.node for moved in opened} == {cluster[n].id for n in (1, 2, 3)}
 
-    run_cluster(scenario, 5, seed=6, services=work)
+    run_cluster(scenario, 5, seed=6, services=work, middleware=[work.middleware])
 
 
 # Calls while instances join, leave or are missing.
@@ -348,7 +354,7 @@ def test_call_succeeds_although_all_instances_are_replaced_during_its_retries() 
         cluster[0].router.apply("*", Policy(retry=Retry(attempts=100, budget=1.0), breaker=None))
         for id in range(100, 200):  # Successful calls earn the retry budget.
             await cluster[0].call(AGAIN, id)
-        work.behavior = dict.fromkeys((1, 2, 3), fail_unavailable)
+        work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
         answers: list[tuple[int, int]] = []
 
         async def call() -> None:
@@ -361,12 +367,12 @@ def test_call_succeeds_although_all_instances_are_replaced_during_its_retries() 
             await cluster.leave(1)
             await cluster.leave(2)
             assert answers == []
-            del work.behavior[3]
+            del work.declining[3]
 
         assert answers == [(3, 1)]
         assert {run.machine for run in work.runs_of(1)} == {1, 2, 3}
 
-    run_cluster(scenario, 4, seed=7, first=3, services=work)
+    run_cluster(scenario, 4, seed=7, first=3, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.slow
@@ -392,7 +398,7 @@ def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> No
         assert await outcome(cluster) == "success"
 
         cluster[0].router.apply("*", Policy(retry=None))
-        work.behavior[1] = fail_unavailable
+        work.declining[1] = fail_unavailable
         for _ in range(5):
             assert await outcome(cluster) == "UnavailableError taken"
         begun = cluster.now
@@ -410,14 +416,14 @@ def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> No
             cluster.start(number)
         await scenario(cluster)
 
-    run_cluster(machines, 4, seed=8, first=0, services=work)
+    run_cluster(machines, 4, seed=8, first=0, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.slow
 @pytest.mark.criterion("ROUT-18")
 def test_call_fails_at_once_when_all_circuit_breakers_are_open() -> None:
     work = Work(1, 2, 3)
-    work.behavior = dict.fromkeys((1, 2, 3), fail_unavailable)
+    work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
 
     async def scenario(cluster: Cluster) -> None:
         await work.wait_until_known(cluster)
@@ -433,8 +439,8 @@ def test_call_fails_at_once_when_all_circuit_breakers_are_open() -> None:
         assert isinstance(after, float)
         assert 0.0 < after <= 1.5
 
-        work.behavior = {}
+        work.declining = {}
         await cluster.sleep(after + ROUNDING)
         assert (await cluster[0].call(ONCE, 16))[1] == 16
 
-    run_cluster(scenario, 4, seed=9, services=work)
+    run_cluster(scenario, 4, seed=9, services=work, middleware=[work.middleware])

@@ -162,7 +162,7 @@ async def calls_at_once(cluster: Cluster, caller: int, count: int, work: Work) -
 @pytest.mark.parametrize("reporters", [0, 2])
 def test_an_instance_that_fails_two_callers_is_avoided_by_a_third(reporters: int) -> None:
     work = Work(3, 4, 5, 6, 7)
-    work.behavior[3] = fail_unavailable
+    work.declining[3] = fail_unavailable
     calls, stop = Calls(), trio.Event()
 
     async def scenario(cluster: Cluster) -> None:
@@ -182,7 +182,7 @@ def test_an_instance_that_fails_two_callers_is_avoided_by_a_third(reporters: int
         else:
             assert 10 <= found[3] <= 30
 
-    run_cluster(scenario, 8, seed=7, services=work)
+    run_cluster(scenario, 8, seed=7, services=work, middleware=[work.middleware])
 
 
 @pytest.mark.criterion("ROUT-4")

@@ -310,7 +310,7 @@ def test_middleware_of_each_kind_runs_in_the_documented_order() -> None:
         cluster[0].router.apply("work.*", Policy(pick=RoundRobin()))
         first = min((1, 2), key=lambda number: cluster[number].id)
         second = 3 - first
-        work.behavior[first] = fail_unavailable
+        work.declining[first] = fail_unavailable
 
         await cluster[0].call(AGAIN, 1)
 
@@ -325,7 +325,7 @@ def test_middleware_of_each_kind_runs_in_the_documented_order() -> None:
             "C < call", "B < call", "A < call",
         ]  # fmt: skip
 
-    run_cluster(scenario, 3, seed=7, services=work, middleware=chain)
+    run_cluster(scenario, 3, seed=7, services=work, middleware=[*chain, work.middleware])
 
 
 # Retries.
@@ -335,7 +335,7 @@ def test_middleware_of_each_kind_runs_in_the_documented_order() -> None:
 @pytest.mark.criterion("RPC-5")
 def test_each_attempt_uses_another_instance_after_a_growing_random_pause() -> None:
     work = Work(1, 2, 3)
-    work.behavior = dict.fromkeys((1, 2, 3), fail_unavailable)
+    work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
     pauses: list[float] = []
 
     async def scenario(cluster: Cluster) -> None:
@@ -351,7 +351,7 @@ def test_each_attempt_uses_another_instance_after_a_growing_random_pause() -> No
             assert runs[1].begun - runs[0].ended <= ROUND_TRIP_MAX
             pauses.append(runs[2].begun - runs[1].ended)
 
-    run_cluster(scenario, 4, seed=9, services=work)
+    run_cluster(scenario, 4, seed=9, services=work, middleware=[work.middleware])
 
     assert max(pauses) <= 0.05 + ROUND_TRIP_MAX
     assert max(pauses) - min(pauses) > 0.02
@@ -370,9 +370,9 @@ def test_only_unavailable_or_idempotent_calls_are_retried() -> None:
 
         work.behavior = dict.fromkeys(order, fail_uncertain)
         for remote, id, runs in ((ONCE, 1, 1), (AGAIN, 2, 3)):
-            with pytest.raises(UncertainError) as raised:
+            with pytest.raises(RemoteError) as raised:
                 await cluster[0].call(remote, id)
-            assert raised.value.reason == "connection_lost"
+            assert type(root_cause(raised.value)) is UncertainError
             assert len(work.runs_of(id)) == runs
 
         async def fail(id: int) -> None:
@@ -521,7 +521,7 @@ def test_handler_exception_reaches_the_caller_with_type_and_log_id(traceback: bo
 
 @pytest.mark.slow
 @pytest.mark.criterion("RPC-7")
-def test_microos_errors_reach_the_caller_unchanged() -> None:
+def test_only_the_rejections_of_a_handler_reach_the_caller_unchanged() -> None:
     raised: list[MicroosError] = [
         UnavailableError("not now", reason="taken"),
         OverloadedError("too much", reason="rate_limit", retry_after=1.5),
@@ -546,11 +546,15 @@ def test_microos_errors_reach_the_caller_unchanged() -> None:
         for id, wanted in enumerate(raised):
             with pytest.raises(MicroosError) as found:
                 await cluster[0].call(ONCE, id)
-            assert type(found.value) is type(wanted)
-            assert str(found.value) == str(wanted)
-            assert found.value.reason == wanted.reason
-            assert found.value.facts == wanted.facts
-        assert not [n for n in cluster.notes if isinstance(n.what, HandlerFailed)]
+            error: BaseException | None = found.value
+            if not isinstance(wanted, RejectedError):
+                assert type(error) is RemoteError
+                error = error.__cause__
+            assert isinstance(error, MicroosError)
+            assert (type(error), str(error)) == (type(wanted), str(wanted))
+            assert (error.reason, error.facts) == (wanted.reason, wanted.facts)
+        logged = [n for n in cluster.notes if isinstance(n.what, HandlerFailed)]
+        assert len(logged) == sum(not isinstance(each, RejectedError) for each in raised)
 
     run_cluster(scenario, 2, seed=13, services=work)
 

@@ -1,8 +1,9 @@
 """A test service that records its handler runs. Its behavior can be set per machine.
 
 work = Work(1, 2, 3)                           served by machines 1, 2 and 3
-work.behavior[2] = fail_unavailable            handlers on machine 2 raise UnavailableError
-run_cluster(scenario, services=work)
+work.behavior[1] = hang                        handlers on machine 1 never return
+work.declining[2] = fail_unavailable           middleware on machine 2 raises UnavailableError
+run_cluster(scenario, services=work, middleware=[work.middleware])
 
 machine, id = await cluster[0].call(ONCE, id)
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from math import inf
+from typing import Any
 
 import msgspec
 import trio
@@ -19,15 +21,18 @@ import microos
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.service.current import Call, current_call
 from microos.service.service import Service
+from microos.service.serving import HandlerCall, Proceed
 from microos.sim.cluster import Cluster
 
 ONCE = microos.remote("work.once", returns=tuple[int, int])
 AGAIN = microos.remote("work.again", returns=tuple[int, int], idempotent=True)
 """Both return (machine, id)."""
 
+Behavior = dict[int, Callable[[int], Awaitable[None]]]
+
 
 class Run(msgspec.Struct, eq=False):
-    """One run of a handler."""
+    """One run of a handler, or one attempt that middleware declined."""
 
     machine: int
     id: int
@@ -46,33 +51,42 @@ class Work:
 
     def __init__(self, *machines: int) -> None:
         self.machines = machines
-        self.behavior: dict[int, Callable[[int], Awaitable[None]]] = {}
+        self.behavior: Behavior = {}
         """By machine: awaited by every handler before it returns."""
+        self.declining: Behavior = {}
+        """By machine: awaited by `middleware` before the handler starts, and expected to raise."""
         self.runs: list[Run] = []
+
+        @microos.middleware("handler")
+        async def decline(call: HandlerCall, proceed: Proceed) -> Any:
+            machine = int(microos.current_node().name.removeprefix("n"))
+            if call.endpoint in (ONCE.name, AGAIN.name) and machine in self.declining:
+                await self._run(machine, call.arguments[0], self.declining)
+            return await proceed(call)
+
+        self.middleware = decline
 
     def __call__(self, machine: int) -> tuple[Service, ...]:
         if machine not in self.machines:
             return ()
         service = Service("work", version="1")
-        # Like a database node, it can report that the instance itself is unavailable.
-        service.has_exact_errors = True
 
         @service.rpc
         async def once(id: int) -> tuple[int, int]:
-            return await self._run(machine, id)
+            return await self._run(machine, id, self.behavior)
 
         @service.rpc(idempotent=True)
         async def again(id: int) -> tuple[int, int]:
-            return await self._run(machine, id)
+            return await self._run(machine, id, self.behavior)
 
         return (service,)
 
-    async def _run(self, machine: int, id: int) -> tuple[int, int]:
+    async def _run(self, machine: int, id: int, behavior: Behavior) -> tuple[int, int]:
         run = Run(machine, id, current_call(), trio.current_time())
         self.runs.append(run)
         try:
-            if machine in self.behavior:
-                await self.behavior[machine](id)
+            if machine in behavior:
+                await behavior[machine](id)
         finally:
             run.ended = trio.current_time()
         return machine, id
@@ -101,7 +115,7 @@ def names(cluster: Cluster, machine: int, service: str = "work") -> set[str]:
 
 
 async def fail_unavailable(id: int) -> None:
-    """Raise an error that guarantees that nothing happened."""
+    """Decline a call. Use it in `Work.declining`, because a handler can't decline."""
     raise UnavailableError(f"nothing done of {id}", reason="taken")
 
 

@@ -19,8 +19,8 @@ from microos.access import (
     Policy,
     Refused,
     Rule,
+    acting_as,
     actor,
-    user,
 )
 from microos.errors import UnauthorizedError
 
@@ -152,8 +152,8 @@ def test_calls_carry_the_token_of_the_user_or_of_the_service() -> None:
         return [access.token_for(service) for service in ("orders", "billing")]
 
     def of_handler() -> list[str]:
-        user.set(ann)
-        return tokens()
+        with acting_as(ann):
+            return tokens()
 
     def of_command() -> list[str]:
         actor.set(Actor(ann))

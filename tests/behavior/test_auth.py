@@ -10,7 +10,7 @@ import pytest
 
 import microos
 from microos import Node, Service, UnauthorizedError
-from microos.access import user
+from microos.access import acting_as
 from tests.behavior.app import PATIENCE, App
 
 
@@ -93,12 +93,9 @@ async def test_a_token_with_fewer_scopes_does_not_evade_a_rule(app: App) -> None
     await enforce(app, node, server)
     token = await node.auth.issue("ann", secret, scopes=["write"])
 
-    previous = user.set(await node.auth.verify(token.access_token))
-    try:
+    with acting_as(await node.auth.verify(token.access_token)):
         assert await node.call(write) == "ann"
         assert await is_forbidden(node.call, plain)
-    finally:
-        user.reset(previous)
 
 
 @pytest.mark.criterion("CONF-14")

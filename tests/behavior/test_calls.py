@@ -60,8 +60,13 @@ async def test_a_def_handler_uses_its_node_from_a_worker_thread(app: App) -> Non
     assert sorted(totals) == [2, 4, 6, 8, 10]
 
 
-async def test_a_node_accepts_calls_and_writes_as_soon_as_it_is_open(app: App) -> None:
+@pytest.mark.parametrize("bootstraps", [False, True], ids=["joins", "bootstraps"])
+async def test_a_node_accepts_calls_and_writes_as_soon_as_it_is_open(
+    app: App, bootstraps: bool
+) -> None:
     shop = Service("shop")
+    if bootstraps:
+        app.seeds, app.role = [], "member"
 
     @shop.rpc
     async def count(item: str) -> int:

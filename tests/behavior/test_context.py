@@ -10,7 +10,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos.access import acting_as, user
+from microos.access import Identity, acting_as, user
 from tests.behavior.app import PATIENCE, App
 
 tenant = ContextVar("tenant", default="none")
@@ -105,6 +105,15 @@ async def test_a_task_that_outlives_its_request_has_no_identity_and_no_call(app:
     with pytest.raises(RuntimeError, match="no handler is running"):
         inherited[1].run(microos.current_call)
     assert await node.call(whoami) == "nobody"
+
+
+def test_acting_as_rejects_reuse_instead_of_running_anonymously() -> None:
+    as_ann = acting_as(Identity("ann", frozenset()))
+    with as_ann:
+        pass
+
+    with pytest.raises(RuntimeError, match="only once"), as_ann:
+        pass
 
 
 async def test_every_wait_of_a_def_handler_ends_with_its_call(app: App) -> None:

@@ -203,6 +203,32 @@ async def test_a_failing_argument_stream_does_not_deny_that_the_handler_ran(app:
     with pytest.raises(RejectedError):
         await node.call(microos.remote("shop.load", returns=int), words())
 
+    async def conflicting() -> AsyncIterator[int]:
+        yield 1
+        await node.kv.bucket("stock", int).put("book", 1, if_version=5)
+
+    with pytest.raises(UncertainError) as raised:
+        await node.call(load, conflicting())
+    assert isinstance(raised.value.__cause__, ConflictError)
+
+
+async def test_reading_a_stream_of_a_stopped_node_does_not_deny_that_it_ran(app: App) -> None:
+    shop = microos.Service("shop")
+
+    @shop.rpc
+    async def count() -> AsyncIterator[int]:
+        while True:
+            yield 1
+
+    await app.open(shop)
+    async with app.running(rpc={"grace": 0.01}) as node:
+        numbers = node.call(count)
+        assert await anext(numbers) == 1
+
+    with pytest.raises(UncertainError) as raised:
+        [number async for number in numbers]
+    assert raised.value.reason == "connection_lost"
+
 
 VALIDATED_IN: set[str] = set()
 

@@ -25,7 +25,7 @@ from werkzeug.test import Client
 
 import microos
 from microos import blocking
-from microos.access import Identity, acting_as, user
+from microos.access import Identity, acting_as
 from microos.http.identity import AsgiIdentity, WsgiIdentity, current_identity, requires
 from microos.keyring import key_text
 from microos.limits import KEY_SIZE
@@ -234,7 +234,7 @@ def test_a_dependency_without_parentheses_is_refused() -> None:
         FastAPI().get("/salaries", dependencies=[Depends(requires)])(lambda: 1)
 
 
-@pytest.mark.parametrize("how", ["requires", "middleware", "acting_as", "user.set"])
+@pytest.mark.parametrize("how", ["requires", "middleware", "acting_as"])
 def test_the_next_request_on_a_connection_inherits_nothing(
     how: str, tokens: dict[str, Headers]
 ) -> None:
@@ -251,8 +251,6 @@ def test_the_next_request_on_a_connection_inherits_nothing(
         seen["background"] = current_identity()
 
     async def log_in() -> AsyncIterator[None]:
-        if how == "user.set":
-            user.set(ann)
         with acting_as(ann) if how == "acting_as" else nullcontext():
             yield
 

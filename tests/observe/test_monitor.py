@@ -97,7 +97,7 @@ def test_no_call_fails_and_critical_instances_get_none(seed: int) -> None:
                 # In every second round, the calls fail as well. Each has three attempts.
                 do_calls_fail = number % 2 == 1
                 failing = random.sample(shop.machines, random.randint(1, 2 if do_calls_fail else 3))
-                shop.behavior = dict.fromkeys(failing if do_calls_fail else (), fail_unavailable)
+                shop.declining = dict.fromkeys(failing if do_calls_fail else (), fail_unavailable)
                 await shop.set(cluster, dict.fromkeys(failing, "no connection"))
                 await shop.wait_until_health_is_known(cluster)
                 await serve_all(cluster, everyone - {*failing})
@@ -108,7 +108,7 @@ def test_no_call_fails_and_critical_instances_get_none(seed: int) -> None:
                 assert len(shop.received) == 10
                 assert not {*shop.received} & {*failing}
 
-                shop.behavior = {}
+                shop.declining = {}
                 await shop.set(cluster, {})
                 await shop.wait_until_health_is_known(cluster)
                 await serve_all(cluster, everyone)
@@ -118,7 +118,7 @@ def test_no_call_fails_and_critical_instances_get_none(seed: int) -> None:
             await serve_all(cluster, everyone)
             stop.set()
 
-    run_cluster(scenario, 5, seed=seed, services=shop)
+    run_cluster(scenario, 5, seed=seed, services=shop, middleware=[shop.middleware])
 
     assert calls.errors == []
     assert len(calls.took) > 1000

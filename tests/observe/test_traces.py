@@ -357,7 +357,7 @@ def test_expired_traces_are_not_found() -> None:
 
 def test_a_request_that_succeeds_after_a_failed_attempt_has_not_failed() -> None:
     work = Work(1, 2)
-    work.behavior[1] = fail_unavailable
+    work.declining[1] = fail_unavailable
     settings = Settings.local(trace={"sample": 0.0})
 
     async def scenario(cluster: Cluster) -> None:
@@ -376,4 +376,6 @@ def test_a_request_that_succeeds_after_a_failed_attempt_has_not_failed() -> None
         attempts = [bool(span.error) for span in spans if span.kind == "attempt"]
         assert attempts == [True, False]
 
-    run_cluster(scenario, 3, seed=69, services=work, settings=settings)
+    run_cluster(
+        scenario, 3, seed=69, services=work, middleware=[work.middleware], settings=settings
+    )

@@ -60,3 +60,65 @@ THREADS = PROGRAM.replace("async ", "").replace("await ", "").replace("anext", "
 )
 def test_a_child_exits_from_inside_its_parents_blocks(program: str) -> None:
     assert run(program).splitlines() == ["child exits", "3", "parent exits"]
+
+
+IN_CALLBACKS = """
+import asyncio, os, signal, sys, warnings
+import anyio, trio, microos, microos.aio
+
+warnings.simplefilter("ignore", DeprecationWarning)  # About forking a process that has threads.
+shop, statuses = microos.Service("shop"), {}
+
+def fork(place, ending="exit"):
+    if child := os.fork():
+        statuses[place, ending] = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        return
+    signal.alarm(5)
+    sys.excepthook = lambda *_: None
+    if ending != "return":
+        raise SystemExit(3) if ending == "exit" else ValueError()
+
+@shop.rpc
+def in_thread(ending: str) -> None:
+    fork("thread", ending)
+
+@shop.rpc
+async def in_loop(ending: str) -> None:
+    fork("loop", ending)
+
+@shop.on("sold")
+async def subscriber(item: int) -> None:
+    fork("subscriber")
+
+@shop.leader_task
+async def lead() -> None:
+    fork("leader")
+    await anyio.sleep_forever()
+
+@shop.rpc
+async def bystander() -> None:
+    try:
+        while len(statuses) < 8:
+            await anyio.sleep(0.01)
+    finally:
+        os.write(1, b"only in the parent\\n")
+
+async def main(front_end):
+    async with front_end.open(shop, settings=microos.Settings.local(rpc={"timeout": 25})) as node:
+        await node.wait_ready()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(node.call, bystander)
+            await node.publish("sold", 1)
+            for ending in ("exit", "return", "raise"):
+                await node.call(in_thread, ending)
+                await node.call(in_loop, ending)
+    print(sorted({(ending, status) for (_, ending), status in statuses.items()}))
+"""
+
+
+@pytest.mark.parametrize("start", ["asyncio.run(main(microos.aio))", "trio.run(main, microos)"])
+def test_a_child_exits_when_it_leaves_the_callback_that_forked_it(start: str) -> None:
+    assert run(IN_CALLBACKS + start).splitlines() == [
+        "only in the parent",
+        "[('exit', 3), ('raise', 1), ('return', 0)]",
+    ]

@@ -189,7 +189,7 @@ class FakeKernel:
         span: bytes = b"",
         token: str = "",
         streams: object = None,
-        gives_up: object = None,
+        fail_if_peer_dead: object = True,
     ) -> Answer:
         now = self.runtime.clock.now()
         sent = Sent(now, node, endpoint, body, deadline, attempt, dict(metadata or {}), token)
@@ -210,6 +210,7 @@ class FakeKernel:
         span: bytes = b"",
         token: str = "",
         gather: bool = False,
+        fail_if_peer_dead: object = True,
     ) -> Callable[[], None]:
         scope = trio.CancelScope()
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos.access import Identity, user
+from microos.access import Identity, acting_as
 from microos.errors import (
     CircuitOpenError,
     MicroosError,
@@ -514,8 +514,8 @@ async def test_a_hedge_carries_the_token_of_its_call(autojump_clock: MockClock) 
     router = router_on(kernel)
 
     async def look(name: str) -> None:
-        user.set(Identity(name, frozenset(), token=f"token of {name}"))
-        await router.call(LOOK, (name,), timeout=3.0)
+        with acting_as(Identity(name, frozenset(), token=f"token of {name}")):
+            await router.call(LOOK, (name,), timeout=3.0)
 
     async with trio.open_nursery() as nursery:
         for name in ("ann", "bob"):
