@@ -241,6 +241,7 @@ class StoreDriver:
         core = self._core
         if core is not None:
             core.receive(RingChanged(self._kernel.ring()[0]), self._clock.now())
+            core.anti_entropy.exchange_clocks()
             self._watches.reroute()
             self._pump(core)
 

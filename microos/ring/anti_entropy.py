@@ -367,6 +367,17 @@ class AntiEntropy:
         """Return the time until the next comparison [s], with a jitter of ± 25 %."""
         return self._settings.compare_interval * (0.75 + 0.5 * self.context.random.random())
 
+    def exchange_clocks(self) -> None:
+        """Contact the other owners, so that `transit.py` can time their first writes.
+
+        Only the owners of the first ring need this. Later ones make contact to fill their replicas.
+        """
+        ring, me = self.replica.ring, self.replica.me
+        if ring.number == 1 and me in ring.holdings:
+            for owner in ring.holdings:
+                if owner != me:
+                    self._compare(owner, {})
+
     def _compare_with_next(self) -> None:
         """Compare all settled slots shared with one other owner; each owner has its turn."""
         ring, me, replica = self.replica.ring, self.replica.me, self.replica

@@ -43,6 +43,7 @@ from microos.ring.find import FindNames
 from microos.ring.get import UNDECIDED, Get
 from microos.ring.get_many import GetMany
 from microos.ring.messages import (
+    Answer,
     AnyAnswer,
     Changes,
     Code,
@@ -170,7 +171,7 @@ class StoreCore:
         self.writer = writer_of(me.node)
         self.stamps = VersionClock(wall, now)
         self.replica = Replica(me, Store(settings.memory), self.stamps)
-        self._transit = TransitClock(wall, now, self.replica.store.shorten_ttls)
+        self._transit = TransitClock(self.stamps, now)
         self.anti_entropy = AntiEntropy(self, settings, now)
         self._watchers = Watchers()
         self.replica.store.watched = self._watchers
@@ -456,7 +457,10 @@ class StoreCore:
             handle: Identifies that later answer.
         """
         self.now = now
-        response = self._serve(self._transit.received(request, now), sender, now, handle)
+        aged = self._transit.received(request, sender, now)
+        if aged is None:
+            return Answer(Code.LATE, self.ring.revision, self.stamp())
+        response = self._serve(aged, sender, now, handle)
         return None if response is None else self._transit.sending(response, now)
 
     def _serve(self, request: Request, sender: NodeId, now: float, handle: int) -> AnyAnswer | None:
@@ -570,8 +574,6 @@ class StoreCore:
 
     def take(self) -> Effects:
         """Return the effects that have accumulated, and forget them."""
-        if self.replica.synced:  # Any owner but the first has learned the count with its data.
-            self._transit.start(self.now)
         self.reads.send()
         self.writes.send()
         if self.replica.store.changed or self._watchers.ready:
@@ -607,11 +609,13 @@ class StoreCore:
             return
         target, owner, generation = asked
         if answer is not None:
-            answer = self._transit.received(answer, now)
             try:
                 self.stamps.observe(answer.stamp, now)
             except RemoteProtocolError:
                 answer, sent = None, True
+            else:
+                is_rejected = answer.code & Code.LATE
+                answer = None if is_rejected else self._transit.received(answer, owner.node, now)
         if not isinstance(target, Operation):
             target.answered(owner, answer, now)
             return

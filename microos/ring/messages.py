@@ -74,13 +74,15 @@ class Code:
     """There is no memory for the entry."""
     TOO_OLD = 128
     """The key has no entry, and the value is not above the floor: it may have been deleted."""
+    LATE = 256
+    """The request was too late for its TTLs to be trusted, and had no effect (`transit.py`)."""
 
 
 class Timed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
     """The field that every request and response ends with."""
 
     sent: _U64 = 0
-    """The age of the store when the message was sent, in ms; 0 if unknown (`transit.py`)."""
+    """The sender's uptime in ms when it sent the message; 0 if not recorded (`transit.py`)."""
 
 
 class Request(Timed, frozen=True, array_like=True, gc=False):

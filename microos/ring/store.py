@@ -224,16 +224,6 @@ class Store:
             count += self.apply(slot, name, expire_if_due(entry, end_of(entry)))
         return count
 
-    def shorten_ttls(self, ms: int) -> None:
-        """Move every expiry forward by `ms` milliseconds. Cost: O(entries)."""
-        for slot, entries in self._slots.items():
-            for name, entry in entries.items():
-                if entry[VERSION:FLAGS] != NO_EXPIRY:
-                    end = max(1, end_of(entry) - ms)
-                    self._ends.remove((slot, name), end_of(entry) / 1000.0)
-                    self._ends.add((slot, name), end / 1000.0)
-                    entries[name] = entry[:VERSION] + end.to_bytes(6, "big") + entry[FLAGS:]
-
     def raise_floor(self, slot: int, version: bytes) -> bool:
         """Raise the slot's floor to `version`; return whether it was lower."""
         before = self._floors.get(slot)

@@ -1,97 +1,127 @@
-"""Deducts the time that a message spent in transit from the TTLs of the entries in it.
+"""Deduct a message's time in transit from the TTLs of the entries that it carries.
 
-An entry travels with its remaining TTL, because the monotonic clocks of two nodes are unrelated. A
-write that waited in the socket of a suspended owner would therefore start its TTL again. To prevent
-that, every message carries the *age of the store* at which it was sent:
+An entry travels with its remaining TTL, because the monotonic clocks of two nodes are unrelated.
+Without a deduction, a write that waited in the socket of a suspended owner would restart its TTL.
+Deducting too much is worse, because the tombstone of an expired entry replaces the value on every
+replica. The receiver therefore estimates the delay in two ways and deducts the smaller result:
 
-    sender:    sent = now - origin
-    receiver:  origin = min(origin, now - sent)       transit time = now - origin - sent
+| estimate | too high if |
+|---|---|
+| its version clock minus the message's `stamp` | the sender hasn't yet seen a faster clock |
+| by `sent`, relative to the sender's fastest message | the sender's clock has fallen behind |
 
-The first owners start counting at zero, and every node then follows the highest count that it has
-seen, on its own monotonic clock. A single prompt message sets a node's count; delayed ones don't
-disturb it. Wall clocks play no part, so a node that joins with a wrong one expires nothing. That is
-why the stamps of `version_clock.py`, which jump to the fastest wall clock, can't serve here.
+The first estimate also recalibrates the second, so drift and restarts don't accumulate.
 
-A count that leaps ahead was behind: a new node had heard only delayed messages, or the machine was
-asleep. The entries stored so far would then expire late, so their TTLs are shortened by the leap.
+If only the version clock finds a message late, either the two clocks are out of sync or all of the
+sender's messages so far were late. The receiver can't tell which, so it rejects the message if it
+predates their first contact or is very late. That is always safe: the response synchronizes the
+clocks, and the request is retried as if it had been lost. A very late write whose entries would
+arrive expired is rejected as well, because its sender may have been asleep.
 
-Two counts differ by at most the latency of a prompt message plus the drift since then, and so do
-the expiries of a value's replicas.
-
-Source: Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System" (CACM 1978),
-the section on physical clocks.
+Invariants:
+- A message affects only the TTLs of its own entries. Stored entries are never adjusted.
+- The deduction never exceeds the delay measured against the sender's own clock, so no third node
+  can increase it.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
-from math import inf
 from typing import Any, TypeVar
 
 from msgspec.structs import force_setattr, replace
 
-from microos.ring.entry import outgoing
-from microos.ring.messages import Accept, Answer, Did, Entries, Found, Timed, Write, WriteMany
+from microos.hlc import COUNTER_BITS
+from microos.ring.entry import end_of, outgoing
+from microos.ring.messages import (
+    Accept,
+    Answer,
+    AnswerHead,
+    Did,
+    Entries,
+    Found,
+    Request,
+    Write,
+    WriteMany,
+)
+from microos.ring.version_clock import VersionClock
+from microos.types import NodeId
 
-M = TypeVar("M", bound=Timed)
+M = TypeVar("M", bound=Request | AnswerHead)
 
-CORRECTION_MIN = 0.01
-"""Seconds by which the count must leap before that is worth a pass over the store."""
+LATE_MS = 1000
+"""The delay beyond which a message is very late. It must exceed a normal round trip, because
+version clocks follow each other with a lag of one network latency."""
+
+FIRST_CONTACT_MS = 100
+"""By how much a message's stamp may predate the first contact with its sender."""
+
+PEERS_MAX = 4096
+"""How many senders' clock offsets are kept. The least recently heard sender is dropped first."""
 
 
 class TransitClock:
-    """One node's count of the age of the store.
+    """Timestamps one node's outgoing messages and estimates the delay of incoming ones."""
 
-    Args:
-        wall: Unix time, in seconds.
-        now: The monotonic clock at the same moment, in seconds.
-        shorten_ttls: Subtracts milliseconds from the TTLs of all stored entries.
-    """
-
-    def __init__(self, wall: float, now: float, shorten_ttls: Callable[[int], None]) -> None:
-        self._shorten_ttls = shorten_ttls
-        self._origin = inf
-        self._epoch = now - wall
-
-    def start(self, now: float) -> None:
-        """Start counting at zero, unless the count is running already."""
-        self._origin = min(self._origin, now - 0.001)
+    def __init__(self, stamps: VersionClock, now: float) -> None:
+        self._stamps = stamps
+        self._start = now
+        self._peers: OrderedDict[NodeId, tuple[int, int]] = OrderedDict()
+        """For each sender, in ms: the local uptime minus `sent` for a message without delay, and
+        the version clock at the first contact."""
 
     def sending(self, message: M, now: float) -> M:
-        """Write the current count into a new message, and return the message."""
-        if self._origin < now:
-            force_setattr(message, "sent", int((now - self._origin) * 1000.0))
+        """Timestamp a new message, and return it."""
+        force_setattr(message, "sent", self._uptime_ms(now))
         return message
 
-    def received(self, message: M, now: float) -> M:
-        """Return the message with its TTLs as of `now`. Expired entries become tombstones."""
-        sent = message.sent / 1000.0
-        # Only a faulty node claims that the store predates 1970. The limit grows twice as fast as
-        # the count, so that correct nodes which have followed such a claim stay below it.
-        if not 0.0 < sent <= 2.0 * (now - self._epoch):
+    def received(self, message: M, sender: NodeId, now: float) -> M | None:
+        """Return the message with its TTLs as of `now`, or None if it must be rejected."""
+        if not message.sent:
             return message
-        transit = now - sent - self._origin
-        if transit < 0.0:
-            self._origin = now - sent
-            if CORRECTION_MIN <= -transit < inf:
-                self._shorten_ttls(int(-transit * 1000.0))
-        # The first millisecond may be nothing but the rounding of `sent`.
-        return message if transit < 0.002 else _aged(message, int(transit * 1000.0))
+        clock, stamp = self._stamps.peek(now) >> COUNTER_BITS, message.stamp >> COUNTER_BITS
+        lag, offset = clock - stamp, self._uptime_ms(now) - message.sent
+        baseline, first_contact = self._peers.pop(sender, (offset, clock))
+        delay = max(0, min(lag, offset - baseline))
+        self._peers[sender] = offset - delay, first_contact
+        if len(self._peers) > PEERS_MAX:
+            self._peers.popitem(last=False)
+
+        is_unknown = lag - delay > LATE_MS or stamp < first_contact - FIRST_CONTACT_MS
+        if is_unknown and _ttls(message):
+            return None
+        is_late_request = delay > LATE_MS and isinstance(message, Request)
+        if is_late_request and any(ttl <= delay for ttl in _ttls(message)):
+            return None
+        if delay < 2:  # One millisecond may be nothing but rounding.
+            return message
+        aged: M = _map_entries(message, lambda entry: outgoing(entry, delay))
+        return aged
+
+    def _uptime_ms(self, now: float) -> int:
+        return 1 + max(0, int((now - self._start) * 1000.0))
 
 
-def _aged(message: Any, ms: int) -> Any:
-    # `Do` is left alone: it needs no prior response, so it may come from a client whose count has
-    # drifted for days. Its value isn't visible anywhere before the coordinator writes it.
+def _ttls(message: Request | AnswerHead) -> list[int]:
+    """Return the TTLs, in ms, of the entries in a message that expire."""
+    entries: list[bytes] = []
+    _map_entries(message, entries.append)
+    return [ttl for ttl in map(end_of, entries) if ttl]
+
+
+def _map_entries(message: Any, change: Callable[[bytes], bytes | None]) -> Any:
+    # `Do` is left alone, because its TTL only starts when the coordinator writes the value.
     match message:
         case Write() | Accept() | Answer() | Did() if message.entry is not None:
-            return replace(message, entry=outgoing(message.entry, ms))
+            return replace(message, entry=change(message.entry))
         case WriteMany():
-            aged = [(slot, name, outgoing(entry, ms)) for slot, name, entry in message.entries]
-            return replace(message, entries=tuple(aged))
+            written = [(slot, name, change(entry)) for slot, name, entry in message.entries]
+            return replace(message, entries=tuple(written))
         case Entries():
-            pulled = [(name, outgoing(entry, ms)) for name, entry in message.entries]
+            pulled = [(name, change(entry)) for name, entry in message.entries]
             return replace(message, entries=tuple(pulled))
         case Found():
-            found = [entry and outgoing(entry, ms) for entry in message.entries]
+            found = [entry and change(entry) for entry in message.entries]
             return replace(message, entries=tuple(found))
     return message

@@ -1,4 +1,4 @@
-"""Time in transit never restarts a TTL, and wall clocks never shorten one."""
+"""Time in transit never restarts a TTL, and no other node's clock shortens one."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_write_that_reaches_an_owner_late_expires_on_time(pause: float) -> Non
     Cluster(3, seed=1, settings=microos.Settings.lan()).run(scenario)
 
 
-def test_an_owner_whose_first_messages_are_all_late_corrects_its_ttls() -> None:
+def test_an_owner_whose_first_messages_are_all_late_does_not_restart_ttls() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         late, keys = (cluster.leader() + 1) % 3, [*"abcdefgh"]
@@ -86,3 +86,28 @@ def test_a_node_with_a_wrong_wall_clock_does_not_expire_values() -> None:
         assert len(await bucket.get_many(keys, consistency="one")) == len(keys)
 
     Cluster(4, seed=1).run(scenario)
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_a_client_that_outlives_all_members_does_not_expire_values(members: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        cluster.start(members, client=True, bootstrap="join", data_dir=None)
+        await cluster.sleep(40.0)
+        old, keys = cluster[members].kv.bucket("b", int), [*"abcdefgh"]
+        await old.put("before", 1)
+        for number in range(members):
+            cluster.crash(number)
+        for number in range(members):
+            cluster.start(number)
+        await cluster.sleep(15.0)
+        new = cluster[0].kv.bucket("b", int)
+        await new.put_many(dict.fromkeys(keys[:4], 1), ttl=5.0)
+        await old.put_many(dict.fromkeys(keys[4:], 1), ttl=5.0)
+        await cluster.sleep(4.5)
+        assert len(await old.get_many(keys)) == len(await new.get_many(keys)) == len(keys)
+        await cluster.sleep(0.6)
+        assert await visible(cluster, "b", keys) == 0
+
+    settings = microos.Settings.lan()
+    Cluster(members + 1, seed=1, settings=settings, seeds=members, first=members).run(scenario)
