@@ -12,16 +12,16 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property, wraps
 from types import SimpleNamespace
-from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, get_type_hints, overload
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, overload
 from weakref import WeakKeyDictionary
 
 from microos._node import Node
-from microos.errors import require_seconds
+from microos.errors import importable_name, require_seconds
 from microos.kv.cache import Cache, Lookup
 from microos.kv.fingerprint import fingerprint, qualified_name
 from microos.portal.proxy import handle_of
 from microos.service.current import current_node
-from microos.values import Codec, codec_of
+from microos.values import Codec, codec_of, hints_of
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -79,7 +79,8 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> _Decorator:
 
     For the same arguments, only one caller in the cluster runs the function at a time, and the
     others wait for its result. Every caller, including that one, gets a copy decoded by the return
-    annotation. Exceptions aren't cached, and if the loader is cancelled, another caller takes over.
+    annotation. Exceptions aren't cached: if the function raises, or its result can't be stored, the
+    waiting callers all run it concurrently. If the loader is cancelled, one of them takes over.
     When memory is short, the least recently used results are evicted. If the store fails, each
     caller runs the function itself.
 
@@ -88,11 +89,13 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> _Decorator:
     Args:
         ttl: Seconds after which a stored result expires.
         timeout: Seconds that one caller may spend in the function. After that, another caller runs
-            it, and the late result isn't stored.
+            it, and the late result isn't stored. Also the longest that a caller waits for others in
+            total before it runs the function itself.
         name: Functions with the same name share their results. The default is the module and the
             qualified name, such as `shop.weather`. A closure or bound method without a name shares
             results only with those that captured the same immutable values; if it captured anything
-            else, or is a lambda, its results are private to it.
+            else, or is a lambda, its results are private to it, but `invalidate` and `clear` still
+            reach those of all workers.
 
     Raises:
         TypeError: The return type isn't supported. A call raises it for an argument that can't be
@@ -109,7 +112,7 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> _Decorator:
         call, run = wrap(function, results)
         wrapper: Any = wraps(function)(call)
         wrapper.invalidate = lambda *args, **kwargs: run(
-            lambda cache: cache.invalidate(results.key_of(args, kwargs))
+            lambda cache: results.invalidate(cache, args, kwargs)
         )
         wrapper.clear = lambda: run(lambda cache: cache.clear(results.prefix))
         return wrapper
@@ -178,8 +181,11 @@ class _Results:
         self.name = name or qualified_name(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self.name} is a generator, which can't be cached; return a list")
-        self.prefix = b"cached:" + (bytes(16) if name else _captured_by(function)[:16])
+        captured = bytes(16) if name else _captured_by(function)
+        self.prefix = b"cached:" + (b"private:" if captured is None else captured[:16])
         """Starts all keys of this function."""
+        self._suffix = os.urandom(16) if captured is None else b""
+        """Keeps results private. It comes last so that other workers can invalidate by prefix."""
         self._function = inspect.unwrap(function)
         self._signature = inspect.signature(function)
         self._ttl = ttl
@@ -191,12 +197,13 @@ class _Results:
     @cached_property
     def codec(self) -> Codec[Any]:
         hint = self._signature.return_annotation
+        names = getattr(self._function, "__globals__", {}) | _free_variables(self._function)
         # Only this annotation is evaluated, because others may need imports under TYPE_CHECKING.
         annotated = SimpleNamespace(
-            __annotations__={"return": Any if hint is inspect._empty else hint}
+            __annotations__={"return": Any if hint is inspect._empty else hint},
+            __globals__=names,
         )
-        names = getattr(self._function, "__globals__", {}), _free_variables(self._function)
-        return codec_of(get_type_hints(annotated, *names, include_extras=True)["return"], self.name)
+        return codec_of(hints_of(annotated)["return"], self.name)
 
     def cache_of(self, node: Node) -> Cache:
         node._portal.check_process()
@@ -205,8 +212,14 @@ class _Results:
             cache = self._caches[node] = node.kv._cache(self.name, self._ttl, self._timeout)
         return cache
 
+    def invalidate(
+        self, cache: Cache, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Coroutine[Any, Any, None]:
+        key = self.key_of(args, kwargs)
+        return cache.clear(key) if self._suffix else cache.invalidate(key)
+
     def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        """Return the key of a call, which doesn't depend on how the arguments are passed."""
+        """Return a call's key without the suffix. How the arguments are passed doesn't matter."""
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         try:
@@ -223,9 +236,12 @@ class _Results:
         """Yield the node and the lookup for a call, and release its claim if the call fails."""
         _ = self.codec  # A deferred error must not be mistaken for a value that doesn't decode.
         key, node = self.key_of(args, kwargs), handle_of(current_node())
-        lookup = Lookup(self.cache_of(node), key)
+        lookup = Lookup(self.cache_of(node), key + self._suffix)
         try:
             yield node, lookup
+        except Exception:
+            lookup.has_failed = True
+            raise
         finally:
             if node._portal.is_in_node_thread():
                 lookup.close()
@@ -233,19 +249,36 @@ class _Results:
                 node._portal.post(lookup.close)
 
 
-def _captured_by(function: Callable[..., Any]) -> bytes:
-    """Return what distinguishes a function from others with the same qualified name."""
-    inner = inspect.unwrap(function)
-    captured = _free_variables(inner)
-    if inspect.ismethod(function):
-        captured["self"] = function.__self__
-    names = {*getattr(getattr(inner, "__code__", None), "co_freevars", ())} - {inner.__name__}
-    if names.issubset(captured) and inner.__name__ != "<lambda>":
-        with suppress(TypeError):
-            values = tuple(captured.items())
-            hash(values)  # The present contents of a mutable object don't identify it.
-            return fingerprint(values)
-    return os.urandom(16)
+def _captured_by(function: Callable[..., Any]) -> bytes | None:
+    """Return what distinguishes a function from others with the same qualified name, if known.
+
+    `functools.wraps` gives every decorator layer that name, so each layer's closure counts.
+    """
+    state: list[object] = []
+    layer: Any = function
+    while layer is not None:
+        if inspect.ismethod(layer):
+            state.append(layer.__self__)
+            layer = layer.__func__
+        if not inspect.isfunction(layer) or layer.__name__ == "<lambda>":
+            return None
+        code, captured = layer.__code__, _free_variables(layer)
+        if not {*code.co_freevars} - {layer.__name__} <= captured.keys():
+            return None
+        wrapped = getattr(layer, "__wrapped__", None)
+        if wrapped is not None:
+            captured = {name: value for name, value in captured.items() if value is not wrapped}
+            # The innermost function's defaults are part of each key already.
+            defaults = layer.__defaults__, *(layer.__kwdefaults__ or {}).items()
+            module = importable_name(layer.__globals__.get("__name__", ""))
+            state.append((module, code.co_qualname, defaults))
+        state.append(tuple(captured.items()))
+        layer = wrapped
+    try:
+        hash(tuple(state))  # The current contents of a mutable object don't identify it.
+        return fingerprint(state)
+    except TypeError:
+        return None
 
 
 def _free_variables(function: Callable[..., Any]) -> dict[str, Any]:

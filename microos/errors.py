@@ -31,6 +31,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Sequence
 from numbers import Real
+from pathlib import PurePath
 from typing import Any, Literal, Self, TypeVar
 
 E = TypeVar("E", bound="MicroosError")
@@ -210,6 +211,15 @@ _BY_NAME = {
 def name_of(error: MicroosError) -> str:
     """Return the name of the error's nearest class in this module, which every peer has too."""
     return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == __name__)
+
+
+def importable_name(module: str) -> str:
+    """Return the name under which other processes know a module. It differs for a script."""
+    if module not in ("__main__", "__mp_main__"):  # The latter in processes of `multiprocessing`.
+        return module
+    script = sys.modules.get(module)
+    spec, path = getattr(script, "__spec__", None), getattr(script, "__file__", None)
+    return str(spec.name) if spec else PurePath(path or "__main__").stem
 
 
 def is_microos_module(module: str) -> bool:

@@ -4,21 +4,27 @@
         ▲                   │                  │
         └───────────────────┴──────────────────┘ expiry, invalidation, release of the claim
 
-A key holds either a claim or a value, and every transition is a conditional write. A loader can
-store its value only while its own claim is still there, so a load that began before an invalidation
-never fills the cache. Other callers watch the key until the claim is gone. A claim has a TTL, so a
-loader that dies delays the others but never blocks them.
+Every transition is a conditional write. A loader can store its value only while its own claim is
+still there, so a load that began before an invalidation never fills the cache. Other callers watch
+the key until the claim is gone. A claim has a TTL, so a loader that dies delays the others but
+never blocks them.
+
+A load that fails leaves a marker in place of its claim. The callers that waited for it share that
+marker as their claim and load concurrently, because otherwise each would wait for all the failures
+ahead of it. A new caller replaces the marker with a claim of its own.
 
 | content | meaning |
 |---|---|
 | `=` and the encoded value | a value, which may be evicted |
 | `!` and 8 random bytes | a claim; the bytes identify it after a write with an unknown outcome |
+| `?` | the marker of a failed load |
 
 Source: the leases of Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), §3.2.1.
 """
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from functools import partial
 
@@ -29,9 +35,11 @@ from microos.kv.bucket import Bucket, Item
 from microos.node.kernel import Kernel
 from microos.types import Version
 
-VALUE, CLAIM = b"=", b"!"
+_logger = logging.getLogger("microos.kv")
 
-RELEASE_PAUSE = 0.1
+VALUE, CLAIM, FAILED = b"=", b"!", b"?"
+
+RELEASE_RETRY_DELAY = 0.1
 """Seconds before a failed release of a claim is retried."""
 
 CLEAR_CONCURRENCY = 32
@@ -42,25 +50,35 @@ class Cache:
     """The encoded results of one function. Its methods run in the node's thread.
 
     Args:
+        name: The function's name, for the log.
         values: A bucket that may evict values.
         claims: The same bucket without eviction.
         ttl: Seconds until a value expires.
-        timeout: Seconds until a claim expires.
+        timeout: Seconds until a claim expires, and that a caller waits for others in total.
     """
 
     def __init__(
         self,
         kernel: Kernel,
+        name: str,
         values: Bucket[bytes],
         claims: Bucket[bytes],
         ttl: float,
         timeout: float,
     ) -> None:
         self.kernel = kernel
+        self.name = name
         self.values = values
         self.claims = claims
         self.ttl = ttl
         self.timeout = timeout
+        self._reported: set[type] = set()
+
+    def report_unstored(self, error: Exception) -> None:
+        """Log that a result could not be stored, once for each class of error."""
+        if type(error) not in self._reported:
+            self._reported.add(type(error))
+            _logger.warning("a result of %s was not cached: %s", self.name, error)
 
     async def invalidate(self, key: bytes) -> None:
         """Remove the value of a key, or the claim of a load in progress."""
@@ -110,7 +128,12 @@ class Lookup:
         self._clock = cache.kernel.runtime.clock
         self._returned: Version | None = None
         self._claim: Version | None = None
+        self._marker: Version | None = None
+        self._deadline: float | None = None
+        """When this caller stops waiting for others. None if it hasn't waited yet."""
         self._is_closed = False
+        self.has_failed = False
+        """Whether the load ended with an exception, or its result could not be stored."""
         self.is_settled = False
         """Whether there is no claim and none can follow, so that `close` has nothing to do."""
 
@@ -118,7 +141,7 @@ class Lookup:
         """Return the value, or None if the caller must load it. Wait while another caller does.
 
         Call it again if the value can't be decoded; that value then counts as missing. If the store
-        fails, this returns None without a claim.
+        fails or the wait times out, this returns None without a claim.
         """
         self.is_settled = False
         with suppress(MicroosError):
@@ -126,7 +149,14 @@ class Lookup:
                 # A quorum read, because a single replica may have missed an invalidation.
                 item = await self._cache.values.read(self._key)
                 if item is not None and item.value.startswith(CLAIM):
-                    await self._wait_for_loader(item)
+                    if not await self._wait_for_loader(item):
+                        break
+                elif item is not None and item.value == FAILED:
+                    if self._deadline is not None:
+                        self._marker = item.version
+                        break
+                    if await self._try_claim(item.version):
+                        break
                 elif item is not None and item.version != self._returned:
                     self._returned, self.is_settled = item.version, True
                     return item.value[len(VALUE) :]
@@ -136,14 +166,17 @@ class Lookup:
 
     async def store(self, data: bytes) -> None:
         """Replace the claim by a value, unless it has expired or was invalidated."""
-        if self._claim is not None:
-            with suppress(MicroosError):
-                cache = self._cache
-                with suppress(ConflictError):
-                    await cache.values.put(
-                        self._key, VALUE + data, ttl=cache.ttl, if_version=self._claim
-                    )
-                self._claim, self.is_settled = None, True
+        cache, claim = self._cache, self._claim or self._marker
+        if claim is None:
+            return
+        try:
+            with suppress(ConflictError):
+                await cache.values.put(self._key, VALUE + data, ttl=cache.ttl, if_version=claim)
+        except MicroosError as error:
+            self.has_failed = True
+            cache.report_unstored(error)
+        else:
+            self._claim, self.is_settled = None, True
 
     def close(self) -> None:
         """Release the claim, if there is one, in the background."""
@@ -152,11 +185,15 @@ class Lookup:
         if claim is not None:
             self._cache.kernel.spawn(partial(self._release, claim))
 
-    async def _wait_for_loader(self, claim: Item[bytes]) -> None:
-        with self._clock.timeout_at(self._clock.now() + self._cache.timeout):
+    async def _wait_for_loader(self, claim: Item[bytes]) -> bool:
+        """Wait until a claim is gone. Return False if this caller has waited long enough."""
+        if self._deadline is None:
+            self._deadline = self._clock.now() + self._cache.timeout
+        with self._clock.timeout_at(self._deadline):
             async for state in self._cache.claims.watch(self._key):
                 if state is None or state.version != claim.version:
-                    return
+                    return True
+        return False
 
     async def _try_claim(self, replaced: Version) -> bool:
         token = CLAIM + self._cache.kernel.runtime.entropy(8)
@@ -177,7 +214,7 @@ class Lookup:
         return await cache.claims.put(self._key, token, if_version=replaced, ttl=cache.timeout)
 
     async def _release(self, claim: Version | None, token: bytes = b"", replaced: int = 0) -> None:
-        """Delete a claim. Retry while the store fails, until the claim expires by itself.
+        """Give up a claim. Retry while the store fails, until the claim expires by itself.
 
         Args:
             claim: None if it is unknown whether `token` was written over the version `replaced`.
@@ -187,12 +224,16 @@ class Lookup:
             try:
                 if claim is None:
                     claim = await self._find_claim(token, Version(replaced))
-                await self._cache.claims.delete(self._key, if_version=claim)
+                if self.has_failed:
+                    ttl = self._cache.timeout
+                    await self._cache.values.put(self._key, FAILED, ttl=ttl, if_version=claim)
+                else:
+                    await self._cache.claims.delete(self._key, if_version=claim)
                 return
             except ConflictError:
                 return
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + RELEASE_PAUSE)
+                await self._clock.sleep_until(self._clock.now() + RELEASE_RETRY_DELAY)
 
     async def _find_claim(self, token: bytes, replaced: Version) -> Version:
         """Return the version of a claim. Write it again, so that no earlier write is pending.

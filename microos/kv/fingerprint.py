@@ -5,28 +5,35 @@ contents. That is stricter than `==`: `1`, `1.0` and `True` differ, and so do eq
 different UTC offsets and equal dicts in different orders. A needless difference costs one cache
 miss, whereas a collision would return somebody else's result. For the same reason the hash is
 SHA-256, and an object whose contents are unknown is rejected.
+
+The contents of a subclass are read through its built-in base, because an overridden method may hide
+some of them: `items()` of Flask's `request.args` yields only the first value of each key.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import sys
-from collections import deque
+import gc
+from collections import OrderedDict, deque
 from collections.abc import Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum, Flag
-from functools import cached_property
+from enum import Enum
+from functools import cached_property, lru_cache
 from hashlib import sha256
-from pathlib import Path, PurePath
-from types import MappingProxyType
+from pathlib import PurePath
+from types import MappingProxyType, MemberDescriptorType
 from typing import Any
 from uuid import UUID
 
 import msgspec
 
+from microos.errors import importable_name
+
 _BY_REPR = (float, complex, Decimal, date, timedelta, range)
 """Classes whose own `repr` is complete. That of a subclass may not be."""
+
+_SEQUENCES: tuple[Any, ...] = (list, tuple, deque)
 
 _BY_STR = (
     "fractions",
@@ -52,12 +59,7 @@ def fingerprint(value: object) -> bytes:
 
 def qualified_name(thing: Any) -> str:
     """Return the name of a class or function, with its module. A script counts as its own."""
-    module = thing.__module__
-    if module in ("__main__", "__mp_main__"):  # The latter in processes of `multiprocessing`.
-        main = sys.modules[module]
-        spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
-        module = spec.name if spec is not None else Path(file).stem if file else module
-    return f"{module}.{thing.__qualname__}"
+    return f"{importable_name(thing.__module__)}.{thing.__qualname__}"
 
 
 def _digest(value: object) -> bytes:
@@ -73,47 +75,62 @@ def _parts(value: Any) -> Iterator[str | bytes]:
     if value is None:
         return
     if isinstance(value, Enum):
-        yield str(value.value) if isinstance(value, Flag) else value.name
+        # Flag combinations and the members that `_missing_` creates have no name of their own.
+        is_declared = type(value).__members__.get(value._name_) is value
+        yield value._name_ if is_declared else _digest(value._value_)
     elif isinstance(value, type):
         yield qualified_name(value)
-    elif isinstance(value, UUID):
-        yield value.bytes
-    elif isinstance(value, PurePath) or type(value).__module__ in _BY_STR:
+    elif type(value).__module__ in _BY_STR:
         yield str(value)
-    elif hasattr(value, "get_secret_value"):
-        yield _digest(value.get_secret_value())
     else:
-        yield from _contents(value)
-        yield from map(_digest, _attributes(value))
+        contents, fields = _contents(value), _field_names(value)
+        if contents is None and fields is None:
+            raise TypeError(
+                f"the contents of a {type(value).__qualname__} are unknown; pass plain data, or "
+                "make it a dataclass or a pydantic model"
+            )
+        yield contents or b""
+        yield from map(_digest, _attributes(value, fields or []))
 
 
-def _contents(value: Any) -> Iterator[str | bytes]:
+def _contents(value: Any) -> str | bytes | None:
+    """Return the state that isn't held in attributes, or None if the class has no known base."""
     if isinstance(value, str):
-        yield value
-    elif isinstance(value, bytes | bytearray):
-        yield bytes(value)
-    elif isinstance(value, int):
-        yield hex(value)
-    elif isinstance(value, datetime | time):
-        yield f"{value.isoformat()} {value.fold} {getattr(value.tzinfo, 'key', '')}"
-    elif isinstance(value, _BY_REPR):
-        yield next(base for base in _BY_REPR if isinstance(value, base)).__repr__(value)
-    elif isinstance(value, list | tuple | deque):
-        yield b"".join(map(_digest, value))
-    elif isinstance(value, set | frozenset):
-        yield b"".join(sorted(map(_digest, value)))
-    elif isinstance(value, dict | MappingProxyType):
-        yield b"".join(map(_digest, value.items()))
-    elif hasattr(value, "__pydantic_fields_set__"):
-        yield _digest(value.model_fields_set)
-        yield _digest((value.model_extra, value.__pydantic_private__))
-    elif (names := _field_names(value)) is not None:
-        yield _digest([(name, getattr(value, name)) for name in names])
-    else:
-        raise TypeError(
-            f"the contents of a {type(value).__qualname__} are unknown; pass plain data, or make "
-            "it a dataclass or a pydantic model"
-        )
+        return str.__str__(value)
+    if isinstance(value, bytes | bytearray):
+        return bytes(memoryview(value))
+    if isinstance(value, int):
+        return hex(value)
+    if isinstance(value, datetime | time):
+        base: Any = datetime if isinstance(value, datetime) else time
+        zone = getattr(value.tzinfo, "key", None) or value.tzname()
+        # The override counts too, because that of pandas adds nanoseconds.
+        return f"{base.isoformat(value)} {value.isoformat()} {value.fold} {zone}"
+    if isinstance(value, _BY_REPR):
+        return next(base for base in _BY_REPR if isinstance(value, base)).__repr__(value)
+    if isinstance(value, _SEQUENCES):
+        base = next(base for base in _SEQUENCES if isinstance(value, base))
+        limit = _digest(value.maxlen) if base is deque else b""
+        return limit + b"".join(map(_digest, base.__iter__(value)))
+    if isinstance(value, set | frozenset):
+        base = set if isinstance(value, set) else frozenset
+        return b"".join(sorted(map(_digest, base.__iter__(value))))
+    if isinstance(value, dict):
+        base = OrderedDict if isinstance(value, OrderedDict) else dict
+        return b"".join(map(_digest, base.items(value)))
+    if isinstance(value, MappingProxyType):
+        return _digest(gc.get_referents(value))  # The only way to reach the mapping behind it.
+    if isinstance(value, UUID):
+        return hex(value.int)
+    if isinstance(value, PurePath):
+        return PurePath.__str__(value)
+    if hasattr(value, "__pydantic_fields_set__"):
+        # An instance that an ORM has loaded may lack some of these.
+        names = ("__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
+        return _digest([getattr(value, name, None) for name in names])
+    if hasattr(value, "get_secret_value"):
+        return _digest(value.get_secret_value())
+    return None
 
 
 def _field_names(value: Any) -> list[str] | None:
@@ -121,20 +138,38 @@ def _field_names(value: Any) -> list[str] | None:
         return list(value.__struct_fields__)
     if dataclasses.is_dataclass(value):
         return [field.name for field in dataclasses.fields(value)]
+    if hasattr(value, "__pydantic_fields_set__"):
+        return list(type(value).model_fields)
     fields = getattr(value, "__attrs_attrs__", None)
     return None if fields is None else [field.name for field in fields]
 
 
-def _attributes(value: Any) -> list[tuple[str, Any]]:
-    """Return the instance attributes that aren't declared fields. Those of pydantic are here."""
-    found = getattr(value, "__dict__", None)
-    if not found:
-        return []
-    fields = _field_names(value) or ()
+def _attributes(value: Any, fields: list[str]) -> list[tuple[str, Any]]:
+    """Return the fields, slots and instance attributes of a value, sorted by name."""
+    cls: type = type(value)
+    found = dict(getattr(value, "__dict__", ()))
+    for name in (*fields, *_slots(cls)):
+        # SQLAlchemy removes expired fields from `__dict__`, and reloads them on access.
+        if name not in found and hasattr(value, name):
+            found[name] = getattr(value, name)
     return [
         (name, found[name])
         for name in sorted(found)
-        if not name.startswith("__")
-        and name not in fields
-        and not isinstance(getattr(type(value), name, None), cached_property)
+        if name in fields
+        or not (
+            name.startswith(("__", "_sa_"))  # The latter is SQLAlchemy's bookkeeping.
+            or isinstance(getattr(cls, name, None), cached_property)
+        )
+    ]
+
+
+@lru_cache(1024)
+def _slots(cls: type) -> list[str]:
+    return [
+        name
+        for base in cls.__mro__
+        # The slots of these classes hold caches and metadata. `_contents` has their values.
+        if base.__module__.partition(".")[0] not in ("pathlib", "uuid")
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType) and not name.startswith("__")
     ]

@@ -119,7 +119,7 @@ class Kv(Handle):
     def _cache(self, name: str, ttl: float, timeout: float) -> Cache:
         """Return the cache of a function (`microos.cached`). Thread-safe."""
         values, claims = self.bucket(name, bytes, evict=True), self.bucket(name, bytes)
-        return Cache(self._kernel, values, claims, ttl, timeout)
+        return Cache(self._kernel, name, values, claims, ttl, timeout)
 
     async def wait_ready(self) -> None:
         """Wait until this node is in the ring and no slot lacks a copy."""

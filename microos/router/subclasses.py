@@ -14,14 +14,12 @@ that the original still reaches its own caller if the error propagates.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from inspect import get_annotations
-from pathlib import PurePath
 from typing import Any, get_type_hints
 
-from microos.errors import MicroosError, causes, is_microos_module
+from microos.errors import MicroosError, causes, importable_name, is_microos_module
 from microos.rpc.failure import CAPTURED, RECEIVED
 from microos.rpc.messages import CLASSES_MAX, Subclass
 from microos.values import UNTYPED, Codec, codec_of
@@ -147,11 +145,8 @@ def _subclasses(kind: type[MicroosError]) -> Iterator[type[MicroosError]]:
 
 def _names(kind: type) -> list[str]:
     """Return `module:qualname`. For a script's class, add the name under which others import it."""
-    modules = [kind.__module__]
-    if kind.__module__ in ("__main__", "__mp_main__"):
-        script = sys.modules.get(kind.__module__)
-        spec, path = getattr(script, "__spec__", None), getattr(script, "__file__", None)
-        modules = ["__main__", spec.name if spec else PurePath(path or "__main__").stem]
+    name = importable_name(kind.__module__)
+    modules = [name] if name == kind.__module__ else ["__main__", name]
     return [f"{module}:{kind.__qualname__}" for module in modules]
 
 

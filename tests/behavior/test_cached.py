@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import wraps
 from itertools import count
 from typing import Any
 
@@ -13,6 +14,8 @@ from microos.service import current
 from tests.behavior.app import App
 
 SERIAL = count()
+
+Tree = int | list["Tree"]
 
 
 class User(pydantic.BaseModel):
@@ -82,7 +85,39 @@ async def test_closures_share_results_only_if_they_captured_the_same(app: App) -
     first, second = await report_for("a")(), await report_for("b")()
     assert first[0] + second[0] == "ab"
     assert await report_for("a")() == first
-    assert await report_for([])() != await report_for([])()
+    workers = report_for([]), report_for([])
+    private = [await worker() for worker in workers]
+    assert private[0] != private[1] == await workers[1]()
+    for remove in (workers[0].invalidate, workers[0].clear):
+        before = await workers[1]()
+        await remove()
+        assert await workers[1]() != before
+
+
+async def test_the_closures_of_decorators_are_part_of_the_key(app: App) -> None:
+    async def report() -> str:
+        return str(next(SERIAL))
+
+    def report_for(tenant: str) -> Any:
+        @wraps(report)
+        async def wrapper() -> str:
+            return tenant + await report()
+
+        return microos.cached(ttl=60.0)(wrapper)
+
+    await open_current_node(app)
+    first, second = await report_for("a")(), await report_for("b")()
+    assert first[0] + second[0] == "ab"
+    assert await report_for("a")() == first
+
+
+async def test_a_recursive_alias_works_as_the_return_type(app: App) -> None:
+    @microos.cached(ttl=60.0)
+    async def tree() -> Tree:
+        return [1, [2]]
+
+    await open_current_node(app)
+    assert [await tree(), await tree()] == [[1, [2]]] * 2
 
 
 @pytest.mark.parametrize("how", ["invalidate", "clear"])

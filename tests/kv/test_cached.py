@@ -6,12 +6,14 @@ import enum
 import os
 import subprocess
 import sys
+from collections import OrderedDict, defaultdict, deque
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from functools import cached_property
 from pathlib import Path
-from types import ModuleType
+from types import MappingProxyType, ModuleType
 from typing import Any
 from uuid import UUID
 
@@ -41,7 +43,7 @@ def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
     @microos.cached(ttl=10.0, timeout=5.0, name="weather")
     async def load(city: str, number: int = 1) -> int:
         nonlocal running
-        assert running == 0
+        assert running == 0 or fails
         running += 1
         try:
             await cluster.sleep(takes)
@@ -90,6 +92,7 @@ def test_one_caller_in_the_cluster_loads_a_value_at_a_time() -> None:
         fails, takes = True, 0.01
         with pytest.raises(BaseExceptionGroup):
             await ask_all("Bern")
+        await cluster.sleep(0.5)  # Until the callers that waited have failed too.
         fails = False
         assert len({*await ask_all("Bern")}) == 1
         takes = 1.0
@@ -175,6 +178,62 @@ def test_cached_functions_open_a_lazy_node() -> None:
     assert printed == "0 0 1 1\n"
 
 
+@pytest.mark.proc
+@pytest.mark.slow
+def test_a_def_function_uses_an_asyncio_node_from_a_worker_thread() -> None:
+    printed = run(
+        "import asyncio, itertools, microos, microos.aio\n"
+        "loads = itertools.count()\n"
+        "@microos.cached(ttl=60.0)\n"
+        "def load() -> int: return next(loads)\n"
+        "def endpoint(): print(load(), load(), load.invalidate(), load(), load.clear(), load())\n"
+        "async def main():\n"
+        "    async with microos.aio.open(settings=microos.Settings.local()) as node:\n"
+        "        await node.wait_ready()\n"
+        "        await asyncio.to_thread(endpoint)\n"
+        "asyncio.run(main())\n"
+    )
+
+    assert printed == "0 0 None 1 None 2\n"
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+def test_callers_do_not_queue_behind_loads_that_store_nothing(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    @microos.cached(ttl=60.0, timeout=5.0, name="weather")
+    async def load(outcome: str) -> str:
+        await cluster.sleep(6.0 if outcome == "slow" else 1.0)
+        if outcome == "raises":
+            raise ConnectionError
+        return "x" * (2 << 20 if outcome == "large" else 1)
+
+    def services(_: int) -> list[microos.Service]:
+        service = microos.Service("weather")
+
+        @service.rpc
+        async def get(outcome: str) -> int:
+            with suppress(ConnectionError):
+                await load(outcome)
+            return 0
+
+        return [service]
+
+    async def scenario(_: Cluster) -> None:
+        await ready(cluster)
+        for outcome, limit in (("raises", 2.5), ("large", 2.5), ("slow", 11.5)):
+            begun = cluster.now
+            async with trio.open_nursery() as nursery:
+                for _number in range(6):
+                    nursery.start_soon(lambda o: cluster[0].call(GET, o, timeout=60.0), outcome)
+            assert cluster.now - begun < limit
+
+    cluster = Cluster(1, seed=7, services=services)
+    cluster.run(scenario)
+    assert caplog.text.count("a result of weather was not cached") == 1
+
+
 def test_the_lifetime_must_be_positive() -> None:
     with pytest.raises(ValueError, match="ttl must be positive"):
         microos.cached(ttl=0.0)
@@ -238,6 +297,53 @@ def test_values_that_a_function_can_tell_apart_have_different_keys_at_any_depth(
     values += [[(value,)] for value in values]
 
     assert len({*map(fingerprint, values)}) == len(values)
+
+
+@pytest.mark.parametrize(
+    ("base", "first", "second"),
+    [
+        *((base, [1], [2]) for base in (list, tuple, deque, set, frozenset, bytes, bytearray)),
+        *((base, {"a": 1}, {"a": 2}) for base in (dict, OrderedDict)),
+        *((base, "1", "2") for base in (str, int, float, Decimal, type(Path()))),
+        (UUID, "1" * 32, "2" * 32),
+        (pydantic.SecretStr, "1", "2"),
+        (defaultdict, int, list),
+    ],
+)
+def test_a_subclass_cannot_hide_its_state(base: Any, first: Any, second: Any) -> None:
+    class Hiding(base):  # type: ignore[misc]
+        __slots__ = () if base in (int, tuple, bytes) else ("extra",)
+        __iter__ = items = lambda self: iter(())
+        __str__ = __repr__ = lambda self: ""
+        __bytes__ = encode = lambda self, **_: b""
+
+    marked = Hiding(first)
+    values: list[Any] = [Hiding(first), Hiding(second)]
+    with suppress(AttributeError):
+        object.__setattr__(marked, "extra", 1)
+        values.append(marked)
+    if issubclass(base, dict):
+        values += [MappingProxyType(value) for value in values]
+
+    assert len({*map(fingerprint, values)}) == len(values)
+
+
+def test_an_orm_instance_is_keyed_by_its_fields_even_if_they_have_expired() -> None:
+    class Row(pydantic.BaseModel):
+        id: int
+
+        def __getattr__(self, name: str) -> Any:
+            if name != "id":
+                raise AttributeError(name)
+            return vars(self)["_sa_instance_state"]()
+
+    def expired(number: int) -> Row:
+        row = Row(id=number)
+        vars(row).clear()
+        vars(row)["_sa_instance_state"] = lambda: number
+        return row
+
+    assert fingerprint(Row(id=1)) == fingerprint(expired(1)) != fingerprint(expired(2))
 
 
 def test_a_cached_property_does_not_change_a_key() -> None:
