@@ -459,7 +459,8 @@ class StoreCore:
         self.now = now
         aged = self._transit.received(request, sender, now)
         if aged is None:
-            return Answer(Code.LATE, self.ring.revision, self.stamp())
+            code = Code.LATE if request.boot == self.me.boot else Code.WRONG_BOOT
+            return Answer(code, self.ring.revision, self.stamp())
         response = self._serve(aged, sender, now, handle)
         return None if response is None else self._transit.sending(response, now)
 
