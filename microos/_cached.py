@@ -181,11 +181,9 @@ class _Results:
         self.name = name or qualified_name(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self.name} is a generator, which can't be cached; return a list")
-        captured = bytes(16) if name else _captured_by(function)
-        self.prefix = b"cached:" + (b"private:" if captured is None else captured[:16])
+        namespace, self._suffix = (bytes(16), b"") if name else _namespace_of(function)
+        self.prefix = b"cached:" + namespace
         """Starts all keys of this function."""
-        self._suffix = os.urandom(16) if captured is None else b""
-        """Keeps results private. It comes last so that other workers can invalidate by prefix."""
         self._function = inspect.unwrap(function)
         self._signature = inspect.signature(function)
         self._ttl = ttl
@@ -249,7 +247,20 @@ class _Results:
                 node._portal.post(lookup.close)
 
 
-def _captured_by(function: Callable[..., Any]) -> bytes | None:
+def _namespace_of(function: Callable[..., Any]) -> tuple[bytes, bytes]:
+    """Return the prefix and the suffix for the keys of a function without `name=`.
+
+    A random suffix keeps results private, while other workers can still invalidate them by prefix.
+    """
+    captured = _captured_by(function)
+    if captured is not None:
+        with suppress(TypeError):
+            hash(captured)  # The current contents of a mutable object don't identify it.
+            return fingerprint(captured)[:16], b""
+    return b"private:", os.urandom(16)
+
+
+def _captured_by(function: Callable[..., Any]) -> tuple[object, ...] | None:
     """Return what distinguishes a function from others with the same qualified name, if known.
 
     `functools.wraps` gives every decorator layer that name, so each layer's closure counts.
@@ -274,11 +285,7 @@ def _captured_by(function: Callable[..., Any]) -> bytes | None:
             state.append((module, code.co_qualname, defaults))
         state.append(tuple(captured.items()))
         layer = wrapped
-    try:
-        hash(tuple(state))  # The current contents of a mutable object don't identify it.
-        return fingerprint(state)
-    except TypeError:
-        return None
+    return tuple(state)
 
 
 def _free_variables(function: Callable[..., Any]) -> dict[str, Any]:

@@ -24,7 +24,7 @@ EXEMPT = {
     "node/runtime.py": ("system", "provides the real clock, network, disk and entropy"),
     "settings.py": ("load", "reads files and the environment, once, before a node opens"),
     "service/current.py": ("nodes", "the open nodes of the process, for `current_node()` alone"),
-    "_cached.py": ("__init__", "a random key suffix for closures that must not share results"),
+    "_cached.py": ("_namespace_of", "a random key suffix for closures that must not share results"),
     "kv/fingerprint.py": ("*", "hashes times; it reads no clock"),
     "forks.py": ("*", "real processes"),
     "portal/": ("*", "real threads; unused in the simulator"),
