@@ -218,9 +218,10 @@ def test_a_node_that_took_no_part_shows_why_an_order_has_failed(tmp_path: Path) 
         spans = {(row["span"]["node"], row["span"]["name"]) for row in trace["spans"]}
         assert {("orders", "orders.place"), ("payments", "payments.charge")} <= spans
         assert trace["missing"] == []
-        assert logged(trace["id"], 3)[1:] == [
+        assert logged(trace["id"], 4)[1:] == [
             ("payments", "charging a card"),
             ("payments", "service.handler_failed"),
+            ("orders", "service.handler_failed"),
         ]
 
         eventually(

@@ -236,11 +236,12 @@ def test_editing_a_config_document_as_json_keeps_the_other_fields(gateway: Gatew
     node, headers = gateway.node, gateway.token("admin")
     fees = {"rate": 1, "key": b"\xff", "caps": [math.inf], "by_id": {7: Decimal("0.10")}}
     node.config.set("fees", fees)
+    eventually(lambda: gateway.ask("GET", "/config/fees", headers)[0] == 200, "the gateway has it")
     shown = gateway.ask("GET", "/config/fees", headers)[1]["value"]
 
     def save(value: Any) -> Any:
         assert gateway.ask("PUT", "/config/fees", headers, json={"value": value})[0] == 200
-        return node.config.get("fees")
+        return node.config.read_latest("fees").value
 
     assert save(shown | {"rate": 2, "caps": [None, 5]}) == fees | {"rate": 2, "caps": [math.inf, 5]}
     assert save({"rate": 3}) == {"rate": 3}

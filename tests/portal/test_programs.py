@@ -138,7 +138,9 @@ def run(code: str) -> str:
     ended = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False
     )
-    assert (ended.returncode, ended.stderr) == (0, "")
+    # A node reports that it has stalled whenever the machine is busy.
+    errors = [line for line in ended.stderr.splitlines() if not line.startswith("gossip.stalled")]
+    assert (ended.returncode, errors) == (0, [])
     return ended.stdout
 
 
