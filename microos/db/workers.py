@@ -48,6 +48,8 @@ class Workers:
         self._running = 0
         """Number of threads."""
         self._waiting: deque[_Job] = deque()
+        self._abandoned = 0
+        """Functions whose callers timed out or were cancelled before they started."""
         self._changing = threading.Lock()
         """Held to add a function, and to end a thread because there is none."""
         self._first: _Job | None = None
@@ -63,7 +65,8 @@ class Workers:
 
     def statistics(self, name: str) -> QueueStatistics:
         """Return the functions that run or wait, as a queue with this name."""
-        return QueueStatistics(name, self._running + self.waiting, self._threads, "wait", 0)
+        size = self._running + self.waiting
+        return QueueStatistics(name, size, self._threads, "wait", self._abandoned)
 
     async def run(self, function: Callable[[], R]) -> R:
         """Run a function in a thread; return its result.
@@ -90,6 +93,7 @@ class Workers:
             if not job.has_ended:
                 with suppress(ValueError):  # It has begun.
                     self._waiting.remove(job)
+                    self._abandoned += 1
         if job.error is not None:
             raise job.error
         result: R = job.result

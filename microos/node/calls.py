@@ -281,6 +281,7 @@ class Calls:
         self._has_gathered = trio.Event()
         self._next = inf
         self._alarm = Alarm(clock, lambda: self._next, self._wake)
+        self._queue_timeouts = 0
         self.draining = False
         self.refused = 0
         self.serve_inline(items.ENDPOINT, self._send_items)
@@ -289,6 +290,8 @@ class Calls:
     def open(self, me: NodeId, service: str = "") -> None:
         """Set the id and the first service of this node: calls to it need no link."""
         here, there = _Peer(me, self._ids, self._arriving), _Peer(me, self._ids, self._arriving)
+        for end in (here, there):
+            end.connection = Connection(self._ids, self._arriving, same_clock=True)
         here.service = there.service = service
         here.other, there.other = there, here
         here.linked = there.linked = True
@@ -674,6 +677,7 @@ class Calls:
                     if before is not None:
                         actor.reset(before)
             case Failed():
+                self._queue_timeouts += event.was_queued
                 pending = peer.waiting.pop(event.id, None)
                 if pending is not None:
                     event.error.load = event.load
@@ -773,7 +777,9 @@ class Calls:
         self, scope: trio.CancelScope, peer: _Peer, call: CallArrived, handler: Handler
     ) -> None:
         """Run one handler; send its result or its exception to the caller."""
-        if call.id in peer.scopes:
+        begun = self._clock.now()
+        # After a stall of this process, this task can run before the alarm that expires the call.
+        if call.id in peer.scopes and begun < call.deadline:
             if peer.connection.is_congested(call.id) and not call.flags & STREAMS:
                 del peer.scopes[call.id]
                 peer.deferred[call.id] = call
@@ -785,7 +791,6 @@ class Calls:
             return  # Cancelled or expired before it started.
         service = call.endpoint.rpartition(".")[0]
         self._running[service] = self._running.get(service, 0) + 1
-        begun = self._clock.now()
         result: bytes | Reply | None = None
         failure: MicroosError | None = None
         try:
@@ -925,7 +930,7 @@ class Calls:
         pending = max((len(peer.waiting) for peer in self._peers.values()), default=0)
         bound = limits.RPC_CALLS_MAX
         return (
-            QueueStatistics("calls.pending", pending, bound, "wait", 0),
+            QueueStatistics("calls.pending", pending, bound, "wait", self._queue_timeouts),
             QueueStatistics("calls.running", self.running, bound, "refuse", self.refused),
         )
 

@@ -501,7 +501,6 @@ class Consensus:
                 "consensus.inbox", len(self._inbox), limits.INBOX, "drop_newest", self._drops
             ),
             self._capacity.statistics(),
-            QueueStatistics("consensus.reads", len(self._reads), limits.INBOX, "wait", 0),
             QueueStatistics(
                 "consensus.unwritten_bytes",
                 sum(

@@ -214,6 +214,7 @@ class Group:
 
     def queues(self) -> Iterator[QueueStatistics]:
         yield from self.consensus.queues()
+        yield self._reads.statistics()
         yield from self.snapshots.queues()
 
     def _snapshot_arrived(self, snapshot: ReceivedSnapshot) -> None:

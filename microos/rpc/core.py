@@ -10,7 +10,8 @@
 A call is *pending* at its caller and *running* at its callee. Each side has its own deadline
 for it and enforces it alone: the caller fails the call and sends Cancel, and the callee stops
 the handler and sends nothing. So lost, late and crossing frames need no reply. A frame about
-an unknown call is dropped.
+an unknown call is dropped. A call that may have been delayed in transit is *held* until the callee
+knows how much of its time is left (`peer_clock.py`).
 
 The error of a failed call depends on whether `take` has returned its last frame. Before that,
 nothing can have happened (`UnavailableError`). Afterwards the call may have been executed
@@ -35,6 +36,7 @@ have overtaken others, the call fails before it starts, and the next one carries
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from math import inf
 
@@ -73,11 +75,14 @@ from microos.rpc.messages import (
     Cancel,
     CancelReason,
     Chunk,
+    ClockRequest,
+    ClockResponse,
     Failure,
     Frame,
     Load,
     decode_frame,
 )
+from microos.rpc.peer_clock import PeerClock
 
 FOREVER = FOREVER_MS / 1000.0
 """A call with more time than this is sent without a deadline [s]."""
@@ -99,9 +104,12 @@ class Connection:
         ids: Strictly increasing, from 1. All connections of this process share them, so an id
             never means two calls, even after a reconnect.
         arriving: Counts the incomplete arguments of all connections.
+        same_clock: Whether both ends read one clock, so that the first call needs no check.
     """
 
-    def __init__(self, ids: Iterator[int], arriving: ArrivingTotal | None = None) -> None:
+    def __init__(
+        self, ids: Iterator[int], arriving: ArrivingTotal | None = None, *, same_clock: bool = False
+    ) -> None:
         self._ids = ids
         self._lanes = Lanes()
 
@@ -128,6 +136,11 @@ class Connection:
         """Invariant: each is running, and its handler has not started."""
         self._tokens: dict[str, str] = {}
         """Tokens of the peer's calls, by the id of the call that has carried them."""
+        self._peer_clock = PeerClock(same_clock)
+        self._held: OrderedDict[int, tuple[Call, CallArrived, int | None]] = OrderedDict()
+        """Running calls that the driver doesn't know yet, in order of arrival. Each has the time of
+        the `ClockRequest` that it waits for, or None if it only waits for the calls before it."""
+        self._asked_ms = 0
 
         self.deadline = inf
         """When `wake` is next due [s]; `inf`: never. At most `TICK` after the first deadline of a
@@ -198,7 +211,10 @@ class Connection:
             lane.used += 1
             token = token and self._abbreviate(token, id)
             self._untaken[id] = None
-            self._emit(Call(id, endpoint, budget_ms, attempt, pairs, 0, body, flags, span, token))
+            sent_ms = int(now * 1000.0)
+            self._emit(
+                Call(id, endpoint, budget_ms, attempt, pairs, 0, body, flags, span, token, sent_ms)
+            )
         else:
             header = Call(id, endpoint, 0, attempt, pairs, 0, b"", flags, span, token)
             lane.waiting[id] = self._queued_calls[id] = OutgoingMessage(header, body, lane)
@@ -336,11 +352,18 @@ class Connection:
             left = self._pending[id] - now
             budget_ms = int(left * 1000.0) if left < FOREVER else FOREVER_MS
             if budget_ms <= 0:
-                self._events.append(Failed(id, _overloaded(message)))
+                self._events.append(Failed(id, _overloaded(message), was_queued=True))
                 self._remove_pending(id)
                 return 0
             token = header.token if size else header.token and self._abbreviate(header.token, id)
-            frame = replace(header, budget_ms=budget_ms, size=size, body=piece, token=token)
+            frame = replace(
+                header,
+                budget_ms=budget_ms,
+                sent_ms=int(now * 1000.0),
+                size=size,
+                body=piece,
+                token=token,
+            )
         message.offset += len(piece)
         if message.offset < len(body):
             pass
@@ -373,7 +396,7 @@ class Connection:
                 )
             self._events.append(Failed(id, error))
         for id in self._running:
-            if id not in self._partial_calls.bodies:
+            if id not in self._partial_calls.bodies and id not in self._held:
                 self._events.append(Cancelled(id, CancelReason.CONNECTION_LOST))
         self._pending, self._pending_lanes, self._queued_calls, self._untaken = {}, {}, {}, {}
         self._partial_answers.clear()
@@ -381,6 +404,7 @@ class Connection:
         self._lanes, self._send_queue = Lanes(), SendQueue()
         self._window, self.is_blocked = limits.RPC_WINDOW, False
         self._partial_calls.clear()
+        self._held.clear()
         self.deadline = inf
 
     # The interface that all cores have.
@@ -404,6 +428,12 @@ class Connection:
             self._on_failure(frame)
         elif isinstance(frame, Cancel):
             self._on_cancel(frame)
+            self._release_held(-1, now)
+        elif isinstance(frame, ClockRequest):
+            self._emit(ClockResponse(frame.asked_ms, int(now * 1000.0)))
+        elif isinstance(frame, ClockResponse):
+            self._peer_clock.synchronize(frame, now)
+            self._release_held(frame.asked_ms, now)
         elif frame.of_call:
             self._on_call_chunk(frame, now)
         else:
@@ -435,9 +465,10 @@ class Connection:
                     "repeat it only if it is idempotent",
                     reason="deadline",
                 )
-            self._events.append(Failed(id, error))
+            self._events.append(Failed(id, error, was_queued=queued is not None))
         for id in _due(self._running, now):
             self._stop(id, CancelReason.DEADLINE)
+        self._release_held(-1, now)
         earliest = min((*self._pending.values(), *self._running.values()), default=inf)
         self.deadline = max(earliest, now + TICK)
 
@@ -530,35 +561,62 @@ class Connection:
             self._partial_calls.begin(frame)
         # Later than the caller's deadline by the network latency, minus the rounding.
         deadline = now + frame.budget_ms / 1000.0 if frame.budget_ms < FOREVER_MS else inf
-        if frame.size:
-            self._partial_calls.deadlines[id] = deadline
-            deadline = min(deadline, now + limits.RPC_ARRIVING_SECONDS)
-        self._set_running(id, deadline)
         self._running_lanes[id] = lane
         lane.running += 1
-        if not frame.size:
-            # Hot path: `_arrived` without the function call.
-            self._events.append(
-                CallArrived(
-                    id,
-                    frame.endpoint,
-                    frame.body,
-                    deadline,
-                    frame.attempt,
-                    frame.metadata,
-                    frame.flags,
-                    frame.span,
-                    token,
-                )
-            )
+        if frame.size:
+            self._partial_calls.deadlines[id] = deadline
+            self._set_running(id, min(deadline, now + limits.RPC_ARRIVING_SECONDS))
+        else:
+            self._start_or_hold(frame, frame.body, token, deadline, now)
+
+    def _start_or_hold(
+        self, call: Call, body: bytes, token: str, deadline: float, now: float
+    ) -> None:
+        """Report a complete call, unless its deadline or an earlier call's has to be checked."""
+        self._set_running(call.id, deadline)
+        arrived = CallArrived(
+            call.id,
+            call.endpoint,
+            body,
+            deadline,
+            call.attempt,
+            call.metadata,
+            call.flags,
+            call.span,
+            token,
+        )
+        if not self._peer_clock.is_prompt(call, deadline):
+            now_ms = int(now * 1000.0)
+            # Calls that arrive together share a request.
+            if not self._held or now_ms != self._asked_ms:
+                self._asked_ms = now_ms
+                self._emit(ClockRequest(now_ms))
+            self._held[call.id] = (call, arrived, now_ms)
+        elif self._held:
+            # A request for stream items must not overtake the call that opens the stream.
+            self._held[call.id] = (call, arrived, None)
+        else:
+            self._events.append(arrived)
+
+    def _release_held(self, answered_ms: int, now: float) -> None:
+        """Start or reject held calls, up to the first one that awaits a later `ClockResponse`."""
+        while self._held:
+            id, (call, arrived, asked_ms) = next(iter(self._held.items()))
+            deadline = arrived.deadline
+            if asked_ms is not None:
+                if asked_ms > answered_ms:
+                    return
+                deadline = min(deadline, self._peer_clock.deadline_of(call))
+            if deadline <= now:
+                self.fail(id, _expired(call), None)
+            else:
+                del self._held[id]
+                self._set_running(id, deadline)
+                self._events.append(replace(arrived, deadline=deadline))
 
     def _refusal(self, frame: Call, lane: Lane) -> MicroosError:
         if frame.budget_ms == 0:
-            return UnavailableError(
-                f"cannot start {frame.endpoint}: its deadline has passed; call again with a "
-                "longer timeout",
-                reason="deadline",
-            )
+            return _expired(frame)
         return OverloadedError(
             f"cannot start {frame.endpoint}: {lane.running} calls of the caller are "
             "running, which is the limit; make fewer calls at once",
@@ -579,10 +637,7 @@ class Connection:
         assert found is not None
         first, body = found
         if progress is Progress.WHOLE and now < deadline:
-            # Until now the deadline was that of the arrival.
-            self._set_running(chunk.id, callers)
-            deadline = callers
-            self._events.append(_arrived(first, body, deadline))
+            self._start_or_hold(first, body, first.token, callers, now)
             return
         if progress is Progress.WHOLE:
             error: MicroosError = _incomplete(first)
@@ -615,7 +670,8 @@ class Connection:
         """End a running call without an answer."""
         partial = self._partial_calls.pop(id)
         if partial is None:
-            self._events.append(Cancelled(id, reason))
+            if id not in self._held:
+                self._events.append(Cancelled(id, reason))
         elif reason is CancelReason.DEADLINE:
             self.fail(id, _incomplete(partial[0]), None)
         self._remove_running(id)
@@ -644,6 +700,7 @@ class Connection:
         lane = self._running_lanes.pop(id, None)
         if lane is not None:
             del self._running[id]
+            self._held.pop(id, None)
             lane.running -= 1
         return lane
 
@@ -673,7 +730,7 @@ class Connection:
         self._partial_answers.check()
         self._partial_calls.check()
         assert self._partial_answers.bodies.keys() <= self._pending.keys()
-        assert self._partial_calls.bodies.keys() <= self._running.keys()
+        assert self._partial_calls.bodies.keys() | self._held.keys() <= self._running.keys()
         lanes, queues = self._lanes.values(), self._send_queue.queues
         assert self._queued_calls.keys() <= self._pending.keys() == self._pending_lanes.keys()
         assert self._running.keys() == self._running_lanes.keys()
@@ -719,17 +776,10 @@ def _unknown_token(endpoint: str) -> UnavailableError:
     )
 
 
-def _arrived(call: Call, body: bytes, deadline: float) -> CallArrived:
-    return CallArrived(
-        call.id,
-        call.endpoint,
-        body,
-        deadline,
-        call.attempt,
-        call.metadata,
-        call.flags,
-        call.span,
-        call.token,
+def _expired(call: Call) -> UnavailableError:
+    return UnavailableError(
+        f"cannot start {call.endpoint}: its deadline has passed; call again with a longer timeout",
+        reason="deadline",
     )
 
 

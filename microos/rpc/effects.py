@@ -20,6 +20,8 @@ class Failed(msgspec.Struct, frozen=True):
     id: int
     error: MicroosError
     load: Load | None = None
+    was_queued: bool = False
+    """Whether it reached its deadline in this side's queue."""
 
 
 class CallArrived(msgspec.Struct, frozen=True, gc=False):

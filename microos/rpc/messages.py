@@ -1,6 +1,6 @@
 """The frames of the RPC channel between two nodes.
 
-Each frame is one MessagePack array `[kind, id, …]`. The caller chooses the id, and a process
+Each frame is one MessagePack array `[kind, …]`. The caller chooses a call's id, and a process
 never reuses one. So calls of both directions, and late frames of finished calls, cannot be
 confused.
 
@@ -11,11 +11,14 @@ confused.
 | 3 | `Failure` | callee | the error |
 | 4 | `Chunk` | both | more of the body of a call or an answer |
 | 5 | `Cancel` | caller | stop the handler; no answer is needed |
+| 6 | `ClockRequest` | callee | report your clock, because a call may have been delayed |
+| 7 | `ClockResponse` | caller | the reading |
 
 A body longer than `limits.RPC_CHUNK` starts in its `Call` or `Answer` and continues in
 Chunks, in order. `size` is then the length of the whole body, else 0. Endpoints are sent by
-name, so no negotiation precedes the first call. The time left is sent as a duration, so
-clocks are never compared. New fields are appended with defaults, and older versions skip them.
+name, so no negotiation precedes the first call. The time left is sent as a duration, from
+which the callee deducts the time in transit (`peer_clock.py`).
+New fields are appended with defaults, and older versions skip them.
 
 The decoder enforces every maximum length.
 """
@@ -147,6 +150,8 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     token: Annotated[str, Meta(max_length=limits.TOKEN_BYTES)] = ""
     """Names the account for which the call is made (`auth/tokens.py`). A number stands for
     the token of the earlier call with this id. A call that continues in Chunks has the token."""
+    sent_ms: Count | None = None
+    """The caller's monotonic clock when `budget_ms` was computed. None: deduct no transit time."""
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
@@ -218,7 +223,23 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     reason: CancelReason
 
 
-Frame: TypeAlias = Call | Answer | Failure | Chunk | Cancel
+class ClockRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
+    """Ask the caller for a reading of its clock."""
+
+    asked_ms: Count
+    """The callee's monotonic clock."""
+
+
+class ClockResponse(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
+    """The response to a `ClockRequest`."""
+
+    asked_ms: Count
+    """Copied from the request."""
+    sent_ms: Count
+    """The caller's monotonic clock."""
+
+
+Frame: TypeAlias = Call | Answer | Failure | Chunk | Cancel | ClockRequest | ClockResponse
 
 decode_frame: Decoder[Frame] = Decoder(Frame)
 """Return the frame in a body of the channel. Raises RemoteProtocolError if it is invalid."""

@@ -214,6 +214,28 @@ def test_store_operations_and_log_commands_above_their_limits_wait() -> None:
     run(scenario)
 
 
+def test_callers_that_time_out_in_a_queue_are_counted_as_its_drops() -> None:
+    async def scenario(cluster: Cluster, client: microos.Node) -> None:
+        slow = [partial(client.call, sleep, 2.0, timeout=5.0)] * SLOTS
+        results = await gather(slow + [partial(client.call, sleep, 0.0, timeout=1.0)] * 5)
+        assert [type(result) for result in results[SLOTS:]].count(microos.OverloadedError) > 0
+        [queue] = [q for q in client.statistics().queues if q.name == "calls.pending"]
+        assert queue.drops == sum(isinstance(r, microos.OverloadedError) for r in results)
+
+        cluster.partition([0], [1, 2, CLIENT])
+        slots, member = limits.LOG_REQUESTS_MAX, cluster[0]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(
+                gather, [partial(member.config.read_latest, "a", timeout=5.0)] * slots
+            )
+            await cluster.sleep(0.1)
+            await gather([partial(member.config.read_latest, "a", timeout=0.5)] * 3)
+            [queue] = [q for q in member.statistics().queues if q.name == "consensus.reads"]
+            assert (queue.size, queue.bound, queue.drops) == (slots, slots, 3)
+
+    run(scenario)
+
+
 def test_idle_watches_cost_nothing_and_follow_their_keys_through_failures() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         carts, writer = client.kv.bucket("carts", int), cluster[0].kv.bucket("carts", int)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import pytest
 import trio
 
+import microos
 from microos.errors import NoMemberError, UncertainError
 from microos.net.link import PROBE_WAIT, SILENCE
 from microos.service.service import Service
@@ -113,6 +115,36 @@ def test_calls_and_streams_in_flight_survive_a_long_pause(paused: int, client: b
             solver.proceed.set()
 
     run_cluster(scenario, 4, seeds=2, first=2, services=solver)
+
+
+@pytest.mark.parametrize("client", [False, True], ids=["member", "client"])
+def test_calls_that_waited_for_a_paused_callee_get_only_the_time_that_is_left(client: bool) -> None:
+    service = Service("solver")
+    remaining: dict[float, float] = {}
+
+    @service.rpc
+    async def charge(timeout: float, padding: bytes) -> None:
+        clock = microos.current_node()._lifecycle.runtime.clock
+        remaining[timeout] = microos.current_call().deadline - clock.now()
+
+    async def scenario(cluster: Cluster) -> None:
+        async def call(timeout: float, size: int) -> None:
+            with suppress(microos.MicroosError):
+                await cluster[CALLER].call(charge, timeout, bytes(size), timeout=timeout)
+
+        await start(cluster, client=client)
+        await call(5.0, 0)
+        remaining.clear()
+        cluster.pause(CALLEE, 20.0)
+        async with trio.open_nursery() as nursery:
+            for number in range(40):
+                nursery.start_soon(call, 1.0 + number / 100, 20_000 if number % 8 else 200_000)
+            nursery.start_soon(call, 30.0, 0)
+            nursery.start_soon(call, 40.0, 200_000)
+
+        assert remaining == pytest.approx({30.0: 10.0, 40.0: 20.0}, abs=0.5)
+
+    run_cluster(scenario, 4, seeds=2, first=2, services=lambda n: [service] * (n == CALLEE))
 
 
 def test_the_verdict_moves_idempotent_calls_and_streams_to_another_instance() -> None:

@@ -60,6 +60,7 @@ async def test_a_cancelled_function_does_not_begin_later() -> None:
         await workers.run(lambda: ran.append("third"))
 
     assert ran == ["first", "third"]
+    assert workers.statistics("db").drops == 1
 
 
 async def test_a_function_that_has_begun_runs_to_its_end_after_a_cancellation() -> None:

@@ -36,7 +36,7 @@ class Side:
     """One end of the link: its core, and the frames it has sent that have not arrived."""
 
     def __init__(self, first_id: int) -> None:
-        self.core = Connection(count(first_id))
+        self.core = Connection(count(first_id), same_clock=True)
         self.frames: deque[bytes] = deque()
 
     def take(self) -> list[Event]:

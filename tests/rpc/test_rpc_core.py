@@ -192,7 +192,7 @@ def test_a_backlog_leaves_in_windows_and_shares_them_with_other_lanes() -> None:
     pair.a.core.resume(100.0)
 
     frames = pair.a.core.take().frames
-    assert own in [decode_frame(frame).id for frame in frames]
+    assert own in [getattr(decode_frame(frame), "id", None) for frame in frames]
     assert sum(map(len, frames)) < limits.RPC_WINDOW + 2 * limits.RPC_FRAME_MAX
 
 
@@ -665,7 +665,8 @@ def test_a_callee_that_has_lost_a_token_gets_it_with_the_next_call() -> None:
         return pair.deliver_to_b()
 
     call()
-    pair.b.core = Connection(count(1))  # The callee alone has noticed that a link was lost.
+    # The callee alone has noticed that a link was lost.
+    pair.b.core = Connection(count(1), same_clock=True)
 
     assert call() == []
     error = failed(pair.deliver_to_a()).error

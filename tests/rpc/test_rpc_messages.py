@@ -22,6 +22,8 @@ from microos.rpc.messages import (
     Cancel,
     CancelReason,
     Chunk,
+    ClockRequest,
+    ClockResponse,
     Failure,
     Load,
     decode_frame,
@@ -36,6 +38,8 @@ FRAMES = [
     Failure(1, Load(0, 0), "RemoteError", "handler", "oops", -1.0, None, {"id": b"\xff"}),
     Chunk(1, True, 65_536, b"more"),
     Cancel(1, CancelReason.HEDGE),
+    ClockRequest(5),
+    ClockResponse(5, 2**40),
 ]
 
 
@@ -106,6 +110,7 @@ def test_another_msgpack_library_preserves_random_frames(frame: Call | Failure) 
         [4, 1, True, -1, b"x"],
         [6, -1],
         [7, 1],
+        [8, 1],
     ],
 )
 def test_values_out_of_range_break_the_protocol(wrong: list[Any]) -> None:
@@ -133,9 +138,9 @@ def test_the_largest_frames_are_within_the_frame_limit() -> None:
         assert len(encode(frame)) <= limits.RPC_FRAME_MAX
 
 
-def test_a_frame_has_at_most_20_bytes_of_overhead() -> None:
-    call = Call(100_000, "", 5000, 1, None, 0, b"x" * 100)
+def test_a_frame_has_at_most_20_bytes_of_overhead_besides_its_send_time() -> None:
+    call = Call(100_000, "", 5000, 1, None, 0, b"x" * 100, sent_ms=10**9)
     answer = Answer(100_000, Load(3, 250, 1, 0), 0, b"x" * 100)
 
-    assert len(encode(call)) <= 100 + 20
+    assert len(encode(call)) <= 100 + 20 + len(encode(call.sent_ms))
     assert len(encode(answer)) <= 100 + 20

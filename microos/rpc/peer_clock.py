@@ -1,0 +1,73 @@
+"""Converts a caller's deadline to the callee's clock, however long the call was in transit.
+
+A call carries its remaining time, which would start again after a wait in the caller's outbox or in
+the socket of a stopped callee. So it also carries the time at which it was sent, on the caller's
+monotonic clock, and the callee tracks the smallest *offset* (arrival time - send time) it has seen.
+
+A call whose offset is close to that minimum was prompt and starts immediately. A larger offset
+proves nothing, because the clocks may have drifted or the caller's machine may have been asleep.
+The callee therefore holds such a call, like the first one on a connection, and reads the caller's
+clock before it deducts anything:
+
+    caller                          callee
+    Call(sent) ───── delayed ─────▶ held
+               ◀─── ClockRequest ── asked
+    ClockResponse(asked, sent) ───▶ started with the time that is left, or rejected
+
+Source: Cristian, "Probabilistic Clock Synchronization" (1989).
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from microos.rpc.messages import FOREVER_MS, Call, ClockResponse
+
+TOLERANCE = 0.05
+TOLERANCE_SHARE = 0.01
+"""A delay of up to `TOLERANCE` seconds plus this share of the budget isn't worth a round trip."""
+
+DRIFT = 200e-6
+"""Typical drift between two clocks. It could hide a delay, so idle time uses up the tolerance."""
+
+ROUND_TRIP_MAX = 0.3
+"""Seconds after which a `ClockResponse` may have been delayed itself."""
+
+
+class PeerClock:
+    """The offset between this node's monotonic clock and that of one caller."""
+
+    __slots__ = ("_confirmed", "_offset")
+
+    def __init__(self, same_clock: bool) -> None:
+        self._offset = 0.0 if same_clock else -inf
+        self._confirmed = inf
+        """When a call or a response last agreed with the offset."""
+
+    def is_prompt(self, call: Call, deadline: float) -> bool:
+        """Return whether `deadline`, the call's arrival time plus its budget, needs no check."""
+        if call.sent_ms is None or call.budget_ms == FOREVER_MS:
+            return True
+        budget = call.budget_ms / 1000.0
+        arrival = deadline - budget
+        offset = arrival - call.sent_ms / 1000.0
+        if offset < self._offset:
+            self._offset = offset
+        drift = DRIFT * (arrival - self._confirmed) if arrival > self._confirmed else 0.0
+        if offset - self._offset + drift > TOLERANCE + TOLERANCE_SHARE * budget:
+            return False
+        self._confirmed = arrival
+        return True
+
+    def synchronize(self, response: ClockResponse, now: float) -> None:
+        """Update the offset from a reading of the caller's clock."""
+        asked, sent = response.asked_ms / 1000.0, response.sent_ms / 1000.0
+        # The true offset is between `asked - sent` and `now - sent`, and the upper bound expires
+        # nothing early. After a slow round trip, an earlier estimate in that range is better.
+        if now - asked <= ROUND_TRIP_MAX or not asked - TOLERANCE <= self._offset + sent <= now:
+            self._offset, self._confirmed = now - sent, now
+
+    def deadline_of(self, call: Call) -> float:
+        """Return the caller's deadline on this node's clock. Call `synchronize` first."""
+        assert call.sent_ms is not None
+        return (call.sent_ms + call.budget_ms) / 1000.0 + self._offset
