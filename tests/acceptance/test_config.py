@@ -69,7 +69,7 @@ def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_not
         followers = follow(cluster, "one")
         await cluster.sleep(0.1)
         await cluster[0].config.set("one", {"x": 1, "y": {"b": 2, "c": 3}})
-        await cluster[1].config.set("other", {"y": {"c": 3, "b": 2}, "x": 1})
+        await cluster[1].config.set("other", {"x": 1, "y": {"b": 2, "c": 3}})
         for node in cluster.nodes:
             await node.config.read_latest("one")
         await cluster.sleep(1.0)

@@ -105,6 +105,7 @@ def test_new_subscription_works_once_gossip_has_spread_it() -> None:
                 await cluster[0].publish("order.paid", Order(8))
                 await cluster.sleep(1.0)
                 nursery.cancel_scope.cancel()
+        got.sort(key=lambda message: message[1].id)  # Messages have no order.
         assert got == [*[("order.paid", Order(7))] * 5, ("order.paid", Order(8))]
         await cluster.sleep(cluster.bounds.G + 1.0)
         assert await cluster[0].publish("order.paid", Order(7)) == 0

@@ -65,7 +65,7 @@ def test_a_program_and_the_command_line_use_the_same_records(tmp_path: Path) -> 
         wrong = microos("search", "shop", "orders", "total=x")
         assert wrong.returncode == 5
         assert (
-            "the field 'total' has values of kind integer, and the search has 'x'" in wrong.stderr
+            "the field 'total' has values of kind integer, and the search has a str" in wrong.stderr
         )
         eventually(lambda: nodes.all[0].terminate() == 0, "the node has stopped")
 

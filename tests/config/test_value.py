@@ -97,8 +97,8 @@ async def test_a_value_that_was_set_comes_back(
         (Limits, None, "expected Limits, found None"),
         (Limits, Limits("3"), "invalid Limits: Expected `int`, got `str`"),  # type: ignore[arg-type]
         (int | None, "3", r"expected int \| None, found str"),
-        (Any, object(), r"the value cannot be stored \(objects of type object are not supported"),
-        (Any, "\ud800", r"the value cannot be stored \('utf-8' codec"),
+        (Any, object(), "cannot encode the value: object objects"),
+        (Any, "\ud800", "cannot encode the value: a string contains a lone surrogate"),
     ],
 )
 async def test_a_value_of_the_wrong_type_is_refused(

@@ -89,12 +89,12 @@ def test_json_that_handlers_cannot_get_becomes_a_dead_letter() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         topic = cluster[0].event.topic("order.placed")
-        for number in (1 << 64, 5):  # MessagePack has integers of 64 bits.
-            await topic.publish(f"{number}", key="k", content_type="application/json")
-        await cluster.wait_until(lambda: found == [5], 1.0)
+        for text in ("{", 5, 1 << 64):
+            await topic.publish(f"{text}", key="k", content_type="application/json")
+        await cluster.wait_until(lambda: found == [5, 1 << 64], 1.0)
         (letter,) = await cluster[0].event.search("order.placed.dlq")
-        assert letter.value == 1 << 64
-        assert "cannot read it as application/json" in letter.metadata["microos.reason"]
+        assert letter.value == b"{"
+        assert "cannot get the value of the event" in letter.metadata["microos.reason"]
 
     run_cluster(scenario, 1, services=lambda _: [mailer])
 

@@ -71,7 +71,7 @@ async def assert_alive(world: World, node: Node) -> None:
         (b"SSH-2.0-OpenSSH_9.2\r\n", "foreign"),
         (b"\x00" * 100, "foreign"),
         (wire.pack_preface(LABEL + 1), "wrong_cluster"),
-        (b"MO\x02\x00" + PREFACE[4:], "malformed"),
+        (b"MO\x7f\x00" + PREFACE[4:], "malformed"),
         (PREFACE + b"\xff" * 12, "malformed"),
         (PREFACE + link_frame(Use()), "malformed"),
         (PREFACE + link_frame(Probe(1)), "malformed"),

@@ -505,7 +505,7 @@ CANARIES = (
         replacement="elif outcome:\n            failed = batch",
         world="streams",
         dies=("safety message.once",),
-        worlds=first(6, 12),
+        worlds=first(15, 12),
     ),
     Canary(
         name="counts-an-event-as-handled-while-its-handler-runs",
