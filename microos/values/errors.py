@@ -62,6 +62,8 @@ def without_pydantic_input(text: str) -> str:
 
 def redacted(error: Exception, plain: Any = None) -> InvalidValueError:
     """Return a msgspec error, or an exception raised by a validator, without the value."""
+    if isinstance(error, AssertionError) and str(error):
+        return InvalidValueError(without_input(str(error), plain))
     if not isinstance(error, msgspec.DecodeError):
         return InvalidValueError(f"validation raised {type(error).__name__}")
     if isinstance(error.__cause__, InvalidValueError):  # From a model inside a msgspec type.
