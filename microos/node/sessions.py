@@ -36,7 +36,7 @@ import trio
 
 from microos import limits
 from microos.codec import Decoder, encode
-from microos.errors import NoQuorumError, OverloadedError, UncertainError, by_name
+from microos.errors import NoQuorumError, OverloadedError, UnavailableError, UncertainError, by_name
 from microos.node.runtime import Runtime
 from microos.raft.composite import Machines
 from microos.raft.entry import Command
@@ -356,12 +356,22 @@ class Sessions:
             session.finish(sequence)
 
     async def _submit(self, command: Command, deadline: float) -> bytes:
+        was_sent = False
         while True:
             consensus = self._consensus
             try:
                 return await consensus.submit(command, deadline)
-            except (NoQuorumError, UncertainError):
+            except UncertainError:
                 if consensus is self._consensus:
+                    raise
+                was_sent = True
+            except UnavailableError as error:
+                if consensus is self._consensus:
+                    if was_sent:
+                        raise UncertainError(
+                            "the command was sent before this node's role changed, so it may still "
+                            f"commit, but it could not be confirmed: {error}"
+                        ) from error
                     raise
             # This node's role has changed. The command is applied only once if it is repeated.
 
