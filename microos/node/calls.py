@@ -599,9 +599,12 @@ class Calls:
         """Return the peer for that process; fail the calls to an earlier process of the node."""
         peer = self._peers.get(node)
         if peer is not None and peer.boot is not None and peer.boot != boot:
+            # Forget it first: the callbacks of failed calls may call the node again, and nothing
+            # would ever complete or expire a call on a peer that has been replaced.
+            del self._peers[node]
             peer.connection.end()
             self._pump(peer)
-            peer = None
+            peer = self._peers.get(node)
         if peer is None:
             peer = self._peers[node] = _Peer(node, self._ids, self._arriving)
         peer.boot = boot

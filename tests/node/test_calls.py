@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 from microos import limits
 from microos.clock import SystemClock
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.node.calls import Calls, Incoming, Later, Outcome
 from microos.rpc.messages import Answer
 from microos.types import BootId, NodeId
@@ -208,3 +208,22 @@ async def test_a_node_that_leaves_answers_calls_that_have_just_arrived(
         with trio.fail_after(TICK), pytest.raises(UnavailableError, match="the node is leaving"):
             await answer
         nursery.cancel_scope.cancel()
+
+
+async def test_a_call_made_while_a_restart_fails_earlier_ones_is_not_orphaned(
+    autojump_clock: MockClock,
+) -> None:
+    clock, other = SystemClock(), NodeId("b")
+    calls = Calls(clock=clock, send=lambda node, frames: len(frames), on_error=print)
+    outcomes: list[Outcome] = []
+
+    def call_again(outcome: Outcome) -> None:
+        calls.post(other, "inline", b"", clock.now() + TIMEOUT, outcomes.append)
+
+    calls.open(NodeId("a"))
+    calls.link_up(other, BootId(1))
+    calls.post(other, "inline", b"", inf, call_again)
+    calls.link_up(other, BootId(2))
+    calls.link_lost(other, BootId(2))
+
+    assert [type(outcome) for outcome in outcomes] == [UncertainError]

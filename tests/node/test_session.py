@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.node.sessions import Session
+from microos.errors import NoQuorumError, UncertainError
+from microos.node.sessions import Session, Sessions
+from microos.raft.entry import Command
 from microos.types import SessionId
 
 
@@ -100,3 +105,17 @@ async def test_a_session_is_unused_after_a_ttl_without_locks(
     assert not session.is_unused
     watch.now = 30.0
     assert session.is_unused
+
+
+async def test_a_command_sent_before_a_change_of_role_is_never_reported_as_not_sent() -> None:
+    async def as_client(command: object, deadline: float) -> bytes:
+        raise NoQuorumError("not sent")
+
+    async def as_member(command: object, deadline: float) -> bytes:
+        sessions._consensus = SimpleNamespace(submit=as_client)
+        raise UncertainError("sent")
+
+    sessions: Any = SimpleNamespace(_consensus=SimpleNamespace(submit=as_member))
+
+    with pytest.raises(UncertainError, match="role changed"):
+        await Sessions._submit(sessions, Command(0, 0, 1, 0, b""), 1.0)
