@@ -61,7 +61,7 @@ PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadgroup --durations=20 -rs
 
 test: $(READY)
 	$(PYTEST) -m "not ($(REST)$(if $(FAST), or slow or proc))"
-	@echo "Skipped: $(if $(FAST),slow tests (FAST=1); )tests that need servers, Java, a browser or root, load tests, and front ends other than an asyncio client. Run them with 'make test-all'."
+	@echo "Skipped: $(if $(FAST),slow tests (FAST=1); )tests that need servers, Java, a browser or root, the heaviest load tests and simulations, and front ends other than an asyncio client. Run them with 'make test-all'."
 
 # The Java servers run separately, because starting them would starve the other tests of CPU.
 test-all: export REQUIRE_SERVERS := 1

@@ -26,6 +26,7 @@ def all_nodes_see(cluster: Cluster, service: str, *names: str) -> Callable[[], b
 
 @pytest.mark.slow
 @pytest.mark.criterion("DISC-1")
+@pytest.mark.system
 def test_fifty_nodes_learn_of_a_new_service_within_one_gossip_spread_plus_a_second() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

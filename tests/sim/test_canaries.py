@@ -21,6 +21,7 @@ def for_each_bug() -> pytest.MarkDecorator:
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.sampled("canary", CANARIES, 13)
+@pytest.mark.system
 def test_planted_bug_is_found(canary: Canary) -> None:
     found = in_fresh_process(canary)
 
@@ -34,6 +35,7 @@ def test_planted_bug_is_found(canary: Canary) -> None:
 @pytest.mark.sim
 @pytest.mark.prop
 @pytest.mark.sampled("world", sorted({canary.world for canary in CANARIES}), 8)
+@pytest.mark.system
 def test_unchanged_code_passes_the_worlds_that_find_planted_bugs(world: str, scale: int) -> None:
     """Run one world of every eighth kind, and more with SCALE."""
     found = {canary.worlds[0]: canary for canary in CANARIES if canary.world == world}
