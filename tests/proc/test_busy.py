@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import signal
 import subprocess
 import sys
@@ -25,7 +26,7 @@ solver = microos.Service("solver")
 @solver.rpc
 def solve(how: str) -> Iterator[str]:
     yield "started"
-    time.sleep(0.1)  # Lets the node's thread send the item.
+    os.read(0, 1)  # The node's thread needs the GIL until the caller has received that item.
     if how == "gil":
         ctypes.PyDLL(None).getchar()  # Unlike CDLL, PyDLL keeps the GIL during the call.
     else:
@@ -52,6 +53,7 @@ def test_calls_in_flight_outlive_the_verdict_and_unanswered_probes(
                 eventually(lambda: node.discovery.instances("solver"), "the solver joins")
                 stream = node.call(solve, how)
                 assert next(stream) == "started"
+                child.stdin.write(b"x")
                 if how == "sigstop":
                     child.send_signal(signal.SIGSTOP)
                 else:
