@@ -370,9 +370,6 @@ class RpcSettings(Section, frozen=True, kw_only=True):
     timeout: _Seconds = 5.0
     """Default timeout of a call, if neither the caller nor the endpoint sets one [s]."""
 
-    grace: _Pause = 10.0
-    """Longest wait for running handlers when the node stops [s]."""
-
     threads: _Number = 40
     """Most `def` handlers that run at once, each in a thread. Further calls wait. Calls that
     handlers make have as many threads again for each nesting depth, so they can't deadlock.
@@ -385,6 +382,13 @@ class RpcSettings(Section, frozen=True, kw_only=True):
     remote_traceback: bool = False
     """Whether the caller receives the traceback of a failed handler. Useful during development. It
     reveals source code."""
+
+
+class ShutdownSettings(Section, frozen=True, kw_only=True):
+    """Graceful shutdown."""
+
+    grace_period: _Pause = 25.0
+    """Seconds that a stopping node waits for running application code."""
 
 
 class TraceSettings(Section, frozen=True, kw_only=True):
@@ -476,6 +480,7 @@ class Settings(Section, frozen=True, kw_only=True):
     event: EventSettings = EventSettings()
     auth: AuthSettings = AuthSettings()
     rpc: RpcSettings = RpcSettings()
+    shutdown: ShutdownSettings = ShutdownSettings()
     ring: RingSettings = RingSettings()
     kv: KvSettings = KvSettings()
     trace: TraceSettings = TraceSettings()

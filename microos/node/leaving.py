@@ -122,7 +122,7 @@ class Leaving:
         self._health.enter("draining")
         self._ring_membership.end()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._calls.drain, now + self._settings.rpc.grace)
+            nursery.start_soon(self._calls.drain, now + self._settings.shutdown.grace_period)
             with self._clock.timeout_at(now + HAND_OVER_TIMEOUT):
                 for task in self._tasks:
                     await task()

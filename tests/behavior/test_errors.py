@@ -221,7 +221,7 @@ async def test_reading_a_stream_of_a_stopped_node_does_not_deny_that_it_ran(app:
             yield 1
 
     await app.open(shop)
-    async with app.running(rpc={"grace": 0.01}) as node:
+    async with app.running(shutdown={"grace_period": 0.01}) as node:
         numbers = node.call(count)
         assert await anext(numbers) == 1
 

@@ -20,7 +20,7 @@ from microos.portal.threads import ThreadsStuck
 
 pytestmark = pytest.mark.slow
 
-LOCAL = microos.Settings.local(rpc={"grace": 0.2, "threads": 1})
+LOCAL = microos.Settings.local(rpc={"threads": 1}, shutdown={"grace_period": 0.2})
 
 sleeper = microos.Service("sleeper")
 shop = microos.Service("shop")
