@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from demo.processes import TIMEOUT, Cluster, FailedError, Node
-from microos.errors import MicroosError, UnavailableError, UncertainError
+from microos.errors import MicroosError, UnavailableError, UncertainError, root_cause
 
 PAUSE = 0.02
 """Pause between two operations, so that the nodes get enough CPU time on a small machine [s]."""
@@ -75,8 +75,10 @@ class Worker(threading.Thread):
                 self._do(node, number)
             except MicroosError as error:
                 # If the node was killed during the operation, the error is expected.
-                has_refused = node.in_service and node.starts == start
-                if self._strict and has_refused and not isinstance(error, UncertainError):
+                was_running = node.in_service and node.starts == start
+                # An uncertain write inside a handler arrives as the cause of a RemoteError.
+                is_uncertain = isinstance(root_cause(error), UncertainError)
+                if self._strict and was_running and not is_uncertain:
                     raise FailedError(f"{self.what} {number} failed: {error}", node) from error
             else:
                 break

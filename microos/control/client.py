@@ -346,7 +346,10 @@ def _raise_if_uncertain(verb: str, error: MicroosError) -> None:
 
 def _error_of(failure: Failure) -> MicroosError:
     """Return the error that the node raised."""
-    return by_name(failure.error, failure.message, failure.reason)
+    error = by_name(failure.error, failure.message, failure.reason)
+    if failure.cause is not None:
+        error.__cause__ = by_name(*failure.cause)
+    return error
 
 
 def _connected(address: str, cluster: str, timeout: float, *, has_secret: bool) -> socket.socket:

@@ -240,6 +240,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=3):
     error: str
     reason: str
     message: str
+    cause: tuple[str, str, str] | None = None
+    """For a failed handler, the class name, message and reason of the root cause."""
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True, tag=4):

@@ -55,6 +55,7 @@ from microos.errors import (
     RejectedError,
     UnauthorizedError,
     name_of,
+    root_cause,
 )
 from microos.event.record import Event
 from microos.net import network
@@ -432,7 +433,9 @@ def _encoded(message: Answer | Failure | Item | End | Beat) -> bytes:
 
 
 def _failure(request: Request, error: MicroosError) -> Failure:
-    return Failure(request.id, name_of(error), error.reason, str(error))
+    root = root_cause(error)
+    cause = None if root is error else (name_of(root), str(root), root.reason)
+    return Failure(request.id, name_of(error), error.reason, str(error), cause)
 
 
 def _too_many(request: Request, count: int) -> MicroosError:

@@ -27,6 +27,7 @@ from microos.errors import (
     LeaseLostError,
     NoQuorumError,
     RemoteError,
+    UncertainError,
     UnavailableError,
 )
 from microos.event.messages import Message
@@ -355,12 +356,14 @@ class FakeNode:
         timeout: float,
         only: Selection | None,
     ) -> Coroutine[Any, Any, bytes]:
-        """Return the arguments. `orders.refuse` and `orders.reserve` fail."""
+        """Return the arguments. `orders.refuse`, `orders.pay` and `orders.reserve` fail."""
         self.calls.append((endpoint, idempotent, arguments, timeout, only))
 
         async def answer() -> bytes:
             if endpoint == "orders.refuse":
                 raise RemoteError("orders.refuse: the handler raised KeyError: 1")
+            if endpoint == "orders.pay":
+                raise RemoteError("orders.pay failed") from UncertainError("the write timed out")
             if endpoint == "orders.reserve":
                 raise type("SoldOut", (ConflictError,), {"__module__": "shop"})("sold out")
             return msgspec.json.encode(arguments)

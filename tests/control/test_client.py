@@ -23,6 +23,7 @@ from microos.errors import (
     LimitError,
     MicroosError,
     RejectedError,
+    RemoteError,
     RemoteProtocolError,
     UnavailableError,
     UncertainError,
@@ -93,6 +94,14 @@ async def test_an_error_of_the_node_is_raised_by_the_client() -> None:
     with pytest.raises(ConflictError, match="expected version 3, found 0") as caught:
         await against(FakeNode(), user)
     assert caught.value.reason == "version"
+
+
+async def test_a_failed_handler_brings_its_root_cause() -> None:
+    with pytest.raises(RemoteError) as caught:
+        await against(FakeNode(), lambda client: client.call("call", endpoint="orders.pay"))
+
+    assert isinstance(caught.value.__cause__, UncertainError)
+    assert str(caught.value.__cause__) == "the write timed out"
 
 
 async def test_the_connection_is_usable_after_a_stream() -> None:
