@@ -7,7 +7,7 @@
 #   make fix                          formats the code and applies ruff's fixes
 #   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulated worlds; SEED repeats one
 #   make sim LAYER=node FAULT=operator SECONDS=60    only worlds with this kind of fault, of 60 s each
-#   make chaos [SECONDS=n SEED=n]     five real nodes under faults; checks their histories
+#   make chaos [SECONDS=n SEED=n]     real members and clients under faults and deployments; checks their histories
 #   make fuzz [MINUTES=n SEED=n]      random data for all decoders, cores and readers of files
 #   make bench                        the benchmarks in benchmarks/, one table each
 #   make chart                        measures only the README's speed chart, and redraws it

@@ -1,4 +1,4 @@
-"""Inject faults into a cluster of five real nodes and check its guarantees.
+"""Inject faults into five real members and two asyncio clients, and check the guarantees.
 
     python -m tests.chaos [--seconds N] [--seed N]              run, then check
     python -m tests.chaos --check build/chaos/7/history.jsonl   check the history of a run again
@@ -29,7 +29,7 @@ from tests.chaos.checkers import find_anomalies
 from tests.chaos.cluster import Cluster
 from tests.chaos.history import Operation, Recorder, read_history, table
 from tests.chaos.isolation import enter, reason_to_skip
-from tests.chaos.plan import KINDS, rounds
+from tests.chaos.plan import KINDS, NODES, rounds
 
 FOLDER = Path("build/chaos")
 
@@ -90,7 +90,8 @@ async def run(
                 for fault in faults:
                     round.start_soon(cluster.inject, fault)
             await cluster.recover()
-        await cluster.end(signal.SIGKILL)
+        await cluster.audit()
+        await cluster.end(signal.SIGKILL, *range(NODES))
         nursery.cancel_scope.cancel()
 
 
@@ -120,7 +121,7 @@ def _summary(history: Sequence[Operation]) -> str:
     """Return a table of outcomes by kind of key, and the longest recovery time."""
     outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for operation in history:
-        if operation.kind != "handle":
+        if operation.kind not in ("handle", "audit"):
             outcomes[operation.key.partition("/")[0]][operation.outcome] += 1
     lines = [f"\n{'':10}{'ok':>9}{'nothing':>9}{'unknown':>9}"]
     for name, counts in outcomes.items():

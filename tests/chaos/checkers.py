@@ -8,8 +8,11 @@
 | token | a later grant of any lock has a higher fencing token |
 | call | a handler starts at most once per call, an idempotent one three times |
 | | it never starts if the caller gets `UnavailableError` |
+| event | every acknowledged event is handled, and is still retained at the end of the run |
+| | an event whose publisher got `UnavailableError` is neither |
 | deadline | every operation ends by its deadline |
 | recovery | all operations work soon after the faults, and no process ends by itself |
+| | a deployment stops every process with exit status 0 |
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from microos.router.policy import Retry
 from microos.sim.checkers.linearizability import ANY, Step, first_impossible
 from tests.chaos.history import Operation
 
-REGISTERS = ("plain", "atomic", "config")
+REGISTERS = ("plain", "atomic", "durable", "config")
 """Kinds of key that behave like a register."""
 
 GRACE = 1.0
@@ -55,6 +58,8 @@ def find_anomalies(history: Sequence[Operation]) -> list[Anomaly]:
                 found += _shared_locks(operations)
             case "call":
                 found += _wrong_calls(operations)
+            case "publish":
+                found += _wrong_events(operations)
             case name if name in REGISTERS:
                 found += _versions(operations)
                 found += _registers(operations)
@@ -230,6 +235,23 @@ def _wrong_calls(operations: list[Operation]) -> Iterator[Anomaly]:
             detail = "the caller got the result of another call"
         if detail:
             yield Anomaly("call", f"{call.key}: {detail}", operations)
+
+
+# Events.
+
+
+def _wrong_events(operations: list[Operation]) -> Iterator[Anomaly]:
+    [publish] = [operation for operation in operations if operation.kind == "publish"]
+    kinds = {operation.kind for operation in operations}
+    detail = ""
+    if publish.outcome == "ok" and "audit" not in kinds:
+        detail = "the event was acknowledged, but is no longer retained"
+    elif publish.outcome == "ok" and "handle" not in kinds:
+        detail = "the event was acknowledged, but never handled"
+    elif publish.outcome == "nothing" and len(kinds) > 1:
+        detail = "the event was stored, but the publisher got UnavailableError"
+    if detail:
+        yield Anomaly("event", f"{publish.key}: {detail}", operations)
 
 
 # All operations.

@@ -4,9 +4,11 @@
 |---|---|
 | `plain/…` | `get`, `put` and `delete` of the store at `quorum` |
 | `atomic/…` | conditional `put` and `delete`, and `update` |
+| `durable/…` | the same in a durable bucket, whose keys also survive an outage |
 | `config/…` | `read_latest`, `set` and `delete`, with and without `if_version` |
 | `lock/…` | locks with short leases, sometimes held longer than the lease |
 | `call/…` | one call each, to any node |
+| `publish/…` | one durable event each, handled by one consumer group on all nodes |
 
 Some keys of the store are used during the whole run, to detect data lost over many faults. The
 busy keys change every `PERIOD`. They are few, so that clients often conflict, and their histories
@@ -21,10 +23,11 @@ from functools import partial
 from random import Random
 from time import monotonic
 
-import trio
+import anyio
 
 import microos
 from microos.errors import LeaseLostError, MicroosError, UnavailableError, UncertainError
+from microos.kv.bucket import Bucket
 from microos.limits import SEGMENT_BYTES
 from microos.sync.lock import Lease
 from tests.chaos.history import STALL, Operation, Recorder
@@ -41,6 +44,8 @@ DOCUMENTS = ("one", "other", "shared.left", "shared.right")
 """Two documents, and two paths in a third one."""
 
 LOCKS = 3
+
+TOPIC = "work.requested"
 
 THINK = 0.1
 """Mean pause between two operations of one client [s]."""
@@ -61,18 +66,23 @@ REPEATABLE = microos.remote("work.repeatable", returns=str, idempotent=True)
 
 
 def work(recorder: Recorder) -> microos.Service:
-    """Return the service that every node offers. Its handlers record their start."""
+    """Return the service that every node offers. Its handlers record that they ran."""
     service = microos.Service("work")
 
     @service.rpc
     async def once(key: str, seconds: float) -> str:
         recorder.note("handle", key)
-        await trio.sleep(seconds)
+        await anyio.sleep(seconds)
         return key
 
     @service.rpc(idempotent=True)
     async def repeatable(key: str, seconds: float) -> str:
         return await once(key, seconds)
+
+    @service.on(TOPIC, group="work", durable=True)
+    async def consume(key: str) -> None:
+        await anyio.sleep(STEP)
+        recorder.note("handle", key)
 
     return service
 
@@ -91,27 +101,39 @@ class Clients:
         self._random = random
         self._store = store
         self._plain = node.kv.bucket("plain", str)
-        self._atomic = node.kv.bucket("atomic", str)
+        self._buckets = {
+            "atomic": node.kv.bucket("atomic", str),
+            "durable": node.kv.bucket("durable", str, durable=True),
+        }
+        self._topic = node.event.topic(TOPIC, str)
         self._known: dict[str, Known] = {}
+        self._is_resting = False
+        self._has_stopped = anyio.Event()
 
     async def run(self) -> None:
-        """Use the node until cancelled."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._watch_clock)
+        """Use the node until `rest` is called."""
+        async with anyio.create_task_group() as nursery:
             for do in (self._use_plain, self._use_plain, self._use_atomic, self._use_config):
                 nursery.start_soon(self._repeat, do)
-            for do in (self._use_lock, self._use_lock, self._use_call):
+            for do in (self._use_lock, self._use_lock, self._use_call, self._use_events):
                 nursery.start_soon(self._repeat, do)
+        self._has_stopped.set()
 
-    async def _watch_clock(self) -> None:
+    async def watch_clock(self) -> None:
+        """Keep reading the clock, so that the recorder can tell when the process was suspended."""
         while True:
             self._recorder.running_time()
-            await trio.sleep(STALL / 2)
+            await anyio.sleep(STALL / 2)
 
     async def _repeat(self, do: Callable[[], Awaitable[object]]) -> None:
-        while True:
-            await trio.sleep(self._random.expovariate(1.0 / THINK))
+        while not self._is_resting:
+            await anyio.sleep(self._random.expovariate(1.0 / THINK))
             await do()
+
+    async def rest(self) -> None:
+        """Start no more operations, and wait for those in flight."""
+        self._is_resting = True
+        await self._has_stopped.wait()
 
     # Random choice of the next operation.
 
@@ -121,7 +143,10 @@ class Clients:
         await do(key, timeout)
 
     async def _use_atomic(self) -> None:
-        key, timeout = self._key("atomic"), self._random.choice(TIMEOUTS)
+        key, timeout = (
+            self._key(self._random.choice([*self._buckets])),
+            self._random.choice(TIMEOUTS),
+        )
         known = self._known.pop(key, None)
         if known is None or self._random.random() < 0.3:
             await self.read(key, timeout)
@@ -154,15 +179,27 @@ class Clients:
         timeout = self._random.choice(TIMEOUTS)
         await self.call(seconds, idempotent=self._random.random() < 0.5, timeout=timeout)
 
+    async def _use_events(self) -> None:
+        timeout = self._random.choice(TIMEOUTS)
+        with self._recorder.attempt("publish", timeout=timeout) as operation:
+            partition_key = str(self._random.randrange(BUSY_KEYS))
+            await self._topic.publish(operation.key, key=partition_key, timeout=timeout)
+
     def _key(self, bucket: str) -> str:
         if self._random.random() < 0.25:
             return self.lasting_keys(bucket)[self._random.randrange(LASTING_KEYS)]
         period = int(monotonic() / PERIOD)
-        return f"{bucket}/{self._store}.{period}.{self._random.randrange(BUSY_KEYS)}"
+        return f"{self._prefix(bucket)}.{period}.{self._random.randrange(BUSY_KEYS)}"
 
     def lasting_keys(self, bucket: str) -> list[str]:
         """Return the keys that are used during the whole run."""
-        return [f"{bucket}/{self._store}.{number}" for number in range(LASTING_KEYS)]
+        return [f"{self._prefix(bucket)}.{number}" for number in range(LASTING_KEYS)]
+
+    def _prefix(self, bucket: str) -> str:
+        return f"{bucket}/{0 if bucket == 'durable' else self._store}"
+
+    def _bucket(self, key: str) -> Bucket[str]:
+        return self._buckets[key.partition("/")[0]]
 
     # After the faults.
 
@@ -173,7 +210,8 @@ class Clients:
             share: This node reads all keys and writes every key `share`, `share + shares`, …
         """
         todo: list[Callable[[], Awaitable[Operation]]] = []
-        plain, atomic = self.lasting_keys("plain"), self.lasting_keys("atomic")
+        plain = self.lasting_keys("plain")
+        atomic = [key for bucket in self._buckets for key in self.lasting_keys(bucket)]
         todo += [partial(self.get, key, LONG_TIMEOUT) for key in plain]
         todo += [partial(self.put, key, LONG_TIMEOUT) for key in plain[share::shares]]
         todo += [partial(self.read, key, LONG_TIMEOUT) for key in atomic]
@@ -190,12 +228,24 @@ class Clients:
                 if monotonic() > deadline:
                     failed.append(operation)
                     return
-                await trio.sleep(THINK)
+                await anyio.sleep(THINK)
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for do in todo:
                 nursery.start_soon(repeat_until_ok, do)
         return failed
+
+    async def audit(self) -> None:
+        """Record every event that the cluster still retains."""
+        position = 0
+        while events := await self._node.event.search(TOPIC, after=position, limit=1000):
+            for event in events:
+                self._recorder.note("audit", event.value)
+            position = events[-1].position
+
+    async def lag(self) -> int:
+        """Return how many events the consumer group has yet to handle."""
+        return sum(group.behind for group in await self._node.event.groups())
 
     # Unconditional store operations.
 
@@ -231,7 +281,7 @@ class Clients:
 
     async def read(self, key: str, timeout: float) -> Operation:
         with self._recorder.attempt("get", key, timeout=timeout) as operation:
-            item = await self._atomic.read(key, timeout=timeout)
+            item = await self._bucket(key).read(key, timeout=timeout)
             if item is not None:
                 operation.value, operation.version = item.value, item.version
             self._known[key] = (operation.value, operation.version)
@@ -244,11 +294,11 @@ class Clients:
             with self._recorder.attempt(
                 "delete", key, expected=value, timeout=timeout
             ) as operation:
-                await self._atomic.delete(key, if_version=version, timeout=timeout)
+                await self._bucket(key).delete(key, if_version=version, timeout=timeout)
                 self._known[key] = (None, 0)
             return operation
         with self._recorder.attempt("put", key, expected=value, timeout=timeout) as operation:
-            operation.version = await self._atomic.put(
+            operation.version = await self._bucket(key).put(
                 key, operation.id, if_version=version, timeout=timeout
             )
             self._known[key] = (operation.id, operation.version)
@@ -261,7 +311,7 @@ class Clients:
             return operation.id
 
         with self._recorder.attempt("put", key, timeout=timeout) as operation:
-            await self._atomic.update(key, change, initial="", timeout=timeout)
+            await self._bucket(key).update(key, change, initial="", timeout=timeout)
         return operation
 
     # Config.
@@ -322,7 +372,7 @@ class Clients:
         until = now + seconds
         try:
             while now < until:
-                await trio.sleep(STEP)
+                await anyio.sleep(STEP)
                 before, now = now, monotonic()
                 if now - before < 2 * STEP or not lease.lost:
                     operation.held_until = now

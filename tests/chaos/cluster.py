@@ -1,4 +1,4 @@
-"""Five nodes, each with a separate network namespace on one bridge and a small in-memory disk.
+"""Five members and two clients, each with its own network namespace and a small in-memory disk.
 
     n0 ── eth0 10.0.0.1 ┐
     n1 ── eth0 10.0.0.2 ┼── bridge, with rules that drop packets
@@ -17,6 +17,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from time import monotonic
@@ -27,14 +28,14 @@ import trio
 from microos.errors import UnavailableError
 from microos.keyring import key_text
 from tests.chaos.history import Recorder
-from tests.chaos.plan import NODES, Fault
+from tests.chaos.plan import MEMBERS, NODES, Fault
 from tests.chaos.worker import Start
 
 RECOVERY = 30.0
 """After the end of the faults, all operations must work within this time [s]."""
 
 REPLACEMENT = 60.0
-"""After that, lost copies and voters must be replaced within this time [s]."""
+"""After that, lost replicas and voters must be replaced within this time [s]."""
 
 STOPPING = 60.0
 """Time limit for a node to leave cleanly [s]."""
@@ -112,14 +113,18 @@ class Machine:
             **SETTINGS,
             "name": f"n{self.number}",
             "bind": f"{host(self.number)}:7946",
-            "seeds": [f"{host(node)}:7946" for node in range(NODES)],
+            "seeds": [f"{host(node)}:7946" for node in range(MEMBERS)],
             "secret": cluster.secret,
-            "data_dir": str(self._disk / "data"),
         }
+        if self.number < MEMBERS:
+            settings["data_dir"] = str(self._disk / "data")
+        else:
+            settings["client"] = True
         start = Start(
             number=self.number,
             nodes=NODES,
             starts=self._starts,
+            backend="trio" if self.number < MEMBERS // 2 else "asyncio",
             store=cluster.store,
             seed=cluster.seed,
             history=str(cluster.history),
@@ -143,8 +148,8 @@ class Machine:
             error = f"exit status {code}; see {self._cluster.log_of(self.number)}"
             self._cluster.recorder.note("crash", f"cluster/n{self.number}", error=error)
 
-    async def end(self, number: signal.Signals) -> None:
-        """End the process with a signal and wait for its end."""
+    async def end(self, number: signal.Signals, *, must_succeed: bool = False) -> None:
+        """Send a signal and wait for the process to exit, with status 0 if `must_succeed`."""
         process, self._process = self._process, None
         if process is None:
             return
@@ -156,13 +161,16 @@ class Machine:
             self._cluster.recorder.note("crash", f"cluster/n{self.number}", error=error)
             process.kill()
             await process.wait()
+        elif must_succeed and process.returncode:
+            error = f"exit status {process.returncode} after {number.name}"
+            self._cluster.recorder.note("crash", f"cluster/n{self.number}", error=error)
 
     def signal(self, number: signal.Signals) -> None:
         if self._process is not None:
             self._process.send_signal(number)
 
     def lose_data(self) -> None:
-        shutil.rmtree(self._disk / "data")
+        shutil.rmtree(self._disk / "data", ignore_errors=True)  # Clients have none.
 
     @contextmanager
     def full_disk(self) -> Iterator[None]:
@@ -224,11 +232,12 @@ class Cluster:
         for node in nodes or range(NODES):
             await self._machines[node].start()
 
-    async def end(self, number: signal.Signals, *nodes: int) -> None:
-        """End several nodes at the same time, by default all."""
+    async def end(self, number: signal.Signals, *nodes: int, must_succeed: bool = False) -> None:
+        """End several nodes at the same time."""
         async with trio.open_nursery() as nursery:
-            for node in nodes or range(NODES):
-                nursery.start_soon(self._machines[node].end, number)
+            for node in nodes:
+                end = partial(self._machines[node].end, must_succeed=must_succeed)
+                nursery.start_soon(end, number)
 
     async def inject(self, fault: Fault) -> None:
         """Run a fault from its start to its end."""
@@ -276,24 +285,45 @@ class Cluster:
                     machines[0].lose_data()
                 if fault.kind == "outage":
                     self.store += 1
+                    # Clients choose their keys by the store's number, so they restart too.
+                    nodes = tuple(range(NODES))
+                    await self.end(signal.SIGKILL, *others)
+                yield
+                await self.start(*nodes)
+            case "rollout":
+                for machine in (*machines, *self._machines[MEMBERS:]):
+                    await machine.end(signal.SIGTERM, must_succeed=True)
+                    machine.lose_data()
+                    await machine.start()
+                    await self._require(machine, "ready")
+                yield
+            case "scale_in":
+                await self.end(signal.SIGTERM, *nodes, must_succeed=True)
                 yield
                 await self.start(*nodes)
             case _:
                 raise ValueError(f"unknown kind of fault: {fault.kind}")
 
     async def recover(self) -> None:
-        """Wait until all operations work and all copies are restored; record how long it takes."""
+        """Wait until all operations work and all replicas are restored; record the duration."""
         async with trio.open_nursery() as nursery:
             for machine in self._machines:
-                nursery.start_soon(self._recover, machine)
+                nursery.start_soon(self._require, machine, "check")
 
-    async def _recover(self, machine: Machine) -> None:
+    async def audit(self) -> None:
+        """Stop the workload, wait until all events are handled, and record the retained ones."""
+        for machine in self._machines:
+            await self._require(machine, "rest")
+        await self._require(self._machines[-1], "audit")
+
+    async def _require(self, machine: Machine, command: str) -> None:
+        """Run a command of `worker.py`, and record whether it succeeded in time."""
         with self.recorder.attempt("recover", f"cluster/n{machine.number}"):
-            answer = "no answer"
+            problem = "no response"
             with trio.move_on_after(RECOVERY + REPLACEMENT + 10.0):
-                answer = await machine.ask("check", monotonic() + RECOVERY, REPLACEMENT)
-            if answer:
-                raise UnavailableError(f"{RECOVERY:g} s after the faults: {answer}")
+                problem = await machine.ask(command, monotonic() + RECOVERY, REPLACEMENT)
+            if problem:
+                raise UnavailableError(f"`{command}` failed: {problem}")
 
 
 def host(node: int) -> str:

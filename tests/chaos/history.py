@@ -23,7 +23,19 @@ from microos.errors import ConflictError, MicroosError, RejectedError, Unavailab
 STALL = 0.1
 """If the clock is not read for longer than this, the process was suspended [s]."""
 
-Kind = Literal["get", "put", "delete", "lock", "call", "handle", "fault", "recover", "crash"]
+Kind = Literal[
+    "get",
+    "put",
+    "delete",
+    "lock",
+    "call",
+    "publish",
+    "handle",
+    "audit",
+    "fault",
+    "recover",
+    "crash",
+]
 
 Outcome = Literal["ok", "nothing", "unknown"]
 """`nothing`: the operation had no effect. `unknown`: it may have, or may still take, effect."""

@@ -14,11 +14,16 @@ operations must work again.
 | `kill` | they are killed and restarted with their data |
 | `replace` | they are killed and restarted without their data |
 | `restart` | they leave cleanly and are restarted |
-| `outage` | all nodes are killed at once and restarted with their data |
+| `outage` | all members are killed together and restarted with their data |
+| `rollout` | one member after another is replaced by an empty one, gated only by readiness |
+| `scale_in` | they get SIGTERM together, and are restarted later |
+
+Nodes `n0` to `n4` are members, and the rest are clients. Network faults, pauses, kills and restarts
+affect both roles.
 
 The store keeps its data in memory and survives the loss of one owner of a key at a time. So a
-round ends at most one process, and the next round begins after all copies are restored. An outage
-empties the store.
+round kills at most one process, and the next round begins after all replicas are restored. An
+outage empties the store, except for its durable buckets. Deployments must lose nothing.
 """
 
 from __future__ import annotations
@@ -28,10 +33,16 @@ from random import Random
 
 import msgspec
 
-NODES = 5
+MEMBERS = 5
+NODES = MEMBERS + 2
 
-ENDING = ("kill", "replace", "restart", "outage")
+ALONE = ("outage", "rollout", "scale_in")
+"""Kinds that never overlap with another fault."""
+
+ENDING = ("kill", "replace", "restart", *ALONE)
 """Kinds that end processes."""
+
+MEMBERS_ONLY = ("disk", "replace", *ALONE)
 
 SIZES = {
     "split": (1, 2),
@@ -43,7 +54,9 @@ SIZES = {
     "kill": (1,),
     "replace": (1,),
     "restart": (1,),
-    "outage": (NODES,),
+    "outage": (MEMBERS,),
+    "rollout": (MEMBERS,),
+    "scale_in": (2, 3, 4),
 }
 """The possible numbers of affected nodes for each kind of fault."""
 
@@ -68,12 +81,13 @@ def rounds(seed: int, kinds: Sequence[str] = KINDS) -> Iterator[tuple[Fault, ...
     while True:
         for kind in random.sample(kinds, len(kinds)):
             faults = [_fault(kind, random, after=0.0)]
-            others = [k for k in kinds if k != "outage" and not {k, kind} <= {*ENDING}]
-            if others and kind != "outage" and random.random() < 0.5:
+            others = [k for k in kinds if k not in ALONE and not {k, kind} <= {*ENDING}]
+            if others and kind not in ALONE and random.random() < 0.5:
                 faults.append(_fault(random.choice(others), random, after=random.uniform(0.0, 4.0)))
             yield tuple(faults)
 
 
 def _fault(kind: str, random: Random, after: float) -> Fault:
-    nodes = random.sample(range(NODES), random.choice(SIZES[kind]))
+    candidates = range(MEMBERS if kind in MEMBERS_ONLY else NODES)
+    nodes = random.sample(candidates, random.choice(SIZES[kind]))
     return Fault(kind, tuple(nodes), after, random.uniform(4.0, 12.0))

@@ -25,7 +25,7 @@ def rules(*history: Operation) -> list[str]:
     return [anomaly.rule for anomaly in find_anomalies(history)]
 
 
-@pytest.mark.parametrize("bucket", ["plain", "atomic", "config"])
+@pytest.mark.parametrize("bucket", ["plain", "atomic", "durable", "config"])
 def test_finds_a_write_that_takes_effect_twice(bucket: str) -> None:
     key = f"{bucket}/1"
     history = [
@@ -107,6 +107,15 @@ def test_finds_calls_with_a_wrong_outcome_for_the_caller() -> None:
     assert call(2) == call(1, outcome="nothing") == call(0) == call(1, value="call/2") == ["call"]
     assert call(3, idempotent=True) == []
     assert call(4, idempotent=True) == ["call"]
+
+
+def test_finds_events_that_are_lost_unhandled_or_stored_despite_an_error() -> None:
+    def event(outcome: str, *kinds: Kind) -> list[str]:
+        later = [done(kind, "publish/1", 2, None) for kind in kinds]
+        return rules(done("publish", "publish/1", 0, 1, outcome=outcome), *later)
+
+    assert event("ok", "handle", "handle", "audit") == event("nothing") == event("unknown") == []
+    assert event("ok", "handle") == event("ok", "audit") == event("nothing", "audit") == ["event"]
 
 
 def test_finds_operations_that_run_past_their_deadline() -> None:

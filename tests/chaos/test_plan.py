@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import islice
 
-from tests.chaos.plan import ENDING, KINDS, NODES, rounds
+from tests.chaos.plan import ALONE, ENDING, KINDS, NODES, rounds
 
 
 def test_faults_depend_only_on_the_seed() -> None:
@@ -16,9 +16,10 @@ def test_every_kind_of_fault_leads_a_round_before_any_repeats() -> None:
     assert {faults[0].kind for faults in islice(rounds(3), len(KINDS))} == {*KINDS}
 
 
-def test_round_ends_at_most_one_process_or_all_at_once() -> None:
+def test_a_fault_that_ends_several_processes_has_its_round_to_itself() -> None:
     for faults in islice(rounds(4), 500):
         ended = [fault for fault in faults if fault.kind in ENDING]
         assert len(ended) <= 1
-        assert all(len(fault.nodes) == 1 or faults == (fault,) for fault in ended)
+        assert all(len(fault.nodes) == 1 or fault.kind in ALONE for fault in ended)
+        assert len(faults) == 1 or not any(fault.kind in ALONE for fault in faults)
         assert all(len(fault.nodes) in range(1, NODES + 1) for fault in faults)

@@ -1,12 +1,15 @@
-"""A process that runs a node and its clients.
+"""A process that runs a node and its workload, under trio or asyncio.
 
-    python -m tests.chaos.worker ORDER
+    python -m tests.chaos.worker START
 
-ORDER is a `Start` as JSON. On SIGTERM the node leaves the cluster. Commands on standard input:
+START is a `Start` as JSON. On SIGTERM the node drains and stops. Commands arrive on standard input.
+All but `write` are followed by DEADLINE and MORE, and print one line, which is empty on success:
 
-    check DEADLINE MORE     print the operations that fail at the deadline, or the copies missing
-                            `MORE` seconds later; print an empty line if there are none
-    write                   fill the log, so that the disks need more space
+    ready     wait until the readiness probe passes
+    check     print the operations that fail at DEADLINE, or the replicas missing MORE seconds later
+    rest      stop the workload
+    audit     wait until all events are handled, and record those that are retained
+    write     fill the log, so that the disks need more space
 """
 
 from __future__ import annotations
@@ -17,15 +20,19 @@ import sys
 from pathlib import Path
 from random import Random
 from time import monotonic
-from typing import Any
+from typing import Any, Literal
 
+import anyio
+import anyio.abc
 import msgspec
-import trio
 
 import microos
+import microos.aio
 from microos.errors import NoQuorumError
 from tests.chaos.clients import Clients, work
 from tests.chaos.history import Recorder
+
+POLL_INTERVAL = 0.1
 
 
 class Start(msgspec.Struct, kw_only=True):
@@ -36,6 +43,7 @@ class Start(msgspec.Struct, kw_only=True):
     """Number of nodes in the cluster."""
     starts: int
     """How often this node has been started, including this start."""
+    backend: Literal["trio", "asyncio"]
     store: int
     """See `Clients`."""
     seed: int
@@ -46,42 +54,81 @@ class Start(msgspec.Struct, kw_only=True):
 def main() -> None:
     start = msgspec.json.decode(sys.argv[1], type=Start)
     with Path(start.history).open("ab", buffering=0) as file:
-        trio.run(live, start, Recorder(file, f"n{start.number}.{start.starts}"))
+        recorder = Recorder(file, f"n{start.number}.{start.starts}")
+        anyio.run(live, start, recorder, backend=start.backend)
 
 
 async def live(start: Start, recorder: Recorder) -> None:
-    """Run the node and its clients until SIGTERM."""
+    """Run the node and its workload until SIGTERM."""
     settings = microos.Settings.load(**start.settings)
     random = Random(f"{start.seed} {start.number} {start.starts}")
-    with trio.open_signal_receiver(signal.SIGTERM) as signals:
-        async with microos.open(work(recorder), settings=settings) as node:
+    open_node = microos.open if start.backend == "trio" else microos.aio.open
+    with anyio.open_signal_receiver(signal.SIGTERM) as signals:
+        async with (
+            open_node(work(recorder), settings=settings) as node,
+            anyio.create_task_group() as tasks,
+        ):
             clients = Clients(node, recorder, random, start.store)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(clients.run)
-                nursery.start_soon(listen, start, node, clients, nursery)
-                nursery.start_soon(fail, node)
-                async for _ in signals:
-                    nursery.cancel_scope.cancel()
+            tasks.start_soon(clients.watch_clock)
+            tasks.start_soon(clients.run)
+            tasks.start_soon(listen, start, node, clients, tasks)
+            tasks.start_soon(fail, node)
+            await anext(signals)
+            tasks.cancel_scope.cancel()
 
 
-async def listen(start: Start, node: microos.Node, clients: Clients, nursery: trio.Nursery) -> None:
+async def listen(
+    start: Start, node: microos.Node, clients: Clients, tasks: anyio.abc.TaskGroup
+) -> None:
     """Handle the commands on standard input."""
-    async for line in trio.lowlevel.FdStream(os.dup(sys.stdin.fileno())):
-        verb, *numbers = line.decode().split()
-        if verb == "write":
-            nursery.start_soon(clients.write_much)
-        else:
-            deadline, more = map(float, numbers)
-            wrong = await failures(start, node, clients, deadline)
-            print(wrong or await shortage(node, deadline + more), flush=True)
+    while True:
+        await anyio.wait_readable(sys.stdin.fileno())
+        for line in os.read(sys.stdin.fileno(), 4096).decode().splitlines():
+            command, *numbers = line.split()
+            if command == "write":
+                tasks.start_soon(clients.write_much)
+            else:
+                deadline, more = map(float, numbers)
+                print(await execute(command, start, node, clients, deadline, more), flush=True)
 
 
-async def failures(start: Start, node: microos.Node, clients: Clients, deadline: float) -> str:
-    """Return the operations that still fail at the deadline."""
+async def execute(
+    command: str, start: Start, node: microos.Node, clients: Clients, deadline: float, more: float
+) -> str:
+    """Run a command and return what went wrong, or an empty string."""
+    match command:
+        case "ready":
+            return await readiness(node, deadline + more)
+        case "check":
+            problem = await failures(start, node, clients, deadline)
+            return problem or (
+                "" if "client" in start.settings else await shortage(node, deadline + more)
+            )
+        case "rest":
+            await clients.rest()
+            return ""
+        case _:
+            while lag := await clients.lag():
+                if monotonic() > deadline:
+                    break
+                await anyio.sleep(POLL_INTERVAL)
+            await clients.audit()
+            return f"the consumer group lags by {lag} events" if lag else ""
+
+
+async def readiness(node: microos.Node, deadline: float) -> str:
+    """Wait until the node is ready; return the reason if it isn't at the deadline."""
     try:
         await node.wait_ready(max(0.0, deadline - monotonic()))
     except NoQuorumError as error:
         return str(error)
+    return ""
+
+
+async def failures(start: Start, node: microos.Node, clients: Clients, deadline: float) -> str:
+    """Return the operations that still fail at the deadline."""
+    if reason := await readiness(node, deadline):
+        return reason
     failed = await clients.check(start.number, start.nodes, deadline)
     return "; ".join(f"{operation.kind} {operation.key}: {operation.error}" for operation in failed)
 
@@ -93,9 +140,9 @@ async def shortage(node: microos.Node, deadline: float) -> str:
         voters = node.statistics().voters_may_fail
         if (slots == 0 and voters > 0) or monotonic() > deadline:
             break
-        await trio.sleep(0.1)
+        await anyio.sleep(POLL_INTERVAL)
     if slots:
-        return f"{slots} slots lack a copy"
+        return f"{slots} slots lack a replica"
     return "" if voters else "no voter may fail"
 
 

@@ -27,8 +27,8 @@ from microos.errors import (
     LeaseLostError,
     NoQuorumError,
     RemoteError,
-    UncertainError,
     UnavailableError,
+    UncertainError,
 )
 from microos.event.messages import Message
 from microos.gossip.members import Member as GossipMember
