@@ -7,7 +7,7 @@ makes calls, and registers callbacks.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from traceback import format_exception
 from typing import Any, TypeVar
 
@@ -29,6 +29,7 @@ from microos.node.health import OwnHealth
 from microos.node.membership import Membership
 from microos.node.notes import InternalError
 from microos.node.ownership import REPORT, OwnershipMachine, Proposer
+from microos.node.presence import Presence
 from microos.node.ring_membership import RingMembership
 from microos.node.runtime import Runtime
 from microos.node.sessions import Session
@@ -66,6 +67,7 @@ class Kernel:
     _membership: Membership
     _ring_membership: RingMembership
     _proposer: Proposer
+    _presence: Presence
 
     def __init__(
         self,
@@ -392,6 +394,14 @@ class Kernel:
     def has_leader(self) -> bool:
         """Whether this node follows a leader. If not, it may lack committed changes."""
         return self._group is not None and self._group.leader is not None
+
+    def until_cluster_gone(self) -> AbstractContextManager[trio.CancelScope]:
+        """Cancel the block once no majority of the voters responds, which takes less than a second.
+
+        Use it around best-effort cleanup, such as waiting for a lease to be released, and never
+        around application code or a data handover (`node/presence.py`).
+        """
+        return self._presence.until_cluster_gone()
 
     def leads(self) -> bool:
         """Return whether this node leads the Raft group."""

@@ -58,6 +58,7 @@ from microos.node.ownership import NUMBER as RING
 from microos.node.ownership import REPORT, Proposer
 from microos.node.place import Place
 from microos.node.port import bind
+from microos.node.presence import Presence
 from microos.node.registry import NUMBER as MEMBERS
 from microos.node.registry import Registry
 from microos.node.ring_membership import RingMembership
@@ -321,6 +322,14 @@ class Lifecycle(Kernel):
             observe=self._ring_event,
         )
         self.serve_inline(REPORT, self._proposer.reported)
+        self._presence = Presence(
+            self._clock,
+            self.calls,
+            settings.gossip,
+            configuration=self._configuration,
+            barrier=lambda timeout: self.barrier(timeout=timeout),
+        )
+        self.on_start(self._presence.run)
         self._leaving = Leaving(
             clock=self._clock,
             settings=settings,

@@ -147,7 +147,7 @@ class Sync(Handle):
     async def _finish_releases(self) -> None:
         """Wait for releases in progress; a lost one would block other nodes for a whole TTL."""
         clock = self._kernel.runtime.clock
-        with clock.timeout_at(clock.now() + RELEASE_TIMEOUT):
+        with clock.timeout_at(clock.now() + RELEASE_TIMEOUT), self._kernel.until_cluster_gone():
             while self._releases:
                 await next(iter(self._releases)).wait()
 
@@ -346,7 +346,8 @@ class Lock(Handle):
 
     async def _wait_released(self, released: trio.Event, error: BaseException | None) -> None:
         try:
-            with self._clock.timeout_at(self._clock.now() + RELEASE_TIMEOUT):
+            deadline = self._clock.now() + RELEASE_TIMEOUT
+            with self._clock.timeout_at(deadline), self._kernel.until_cluster_gone():
                 await released.wait()
         except trio.Cancelled:
             # A cancellation must not replace the exception of the block. Nurseries do the same.

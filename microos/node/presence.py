@@ -1,0 +1,137 @@
+"""Tells whether the cluster is gone, so that best-effort cleanup doesn't wait for it.
+
+    a wait lasts ─▶ ping the voters ──────── a majority responds ─┬▶ keep waiting
+                    run a read barrier ───── it succeeds ─────────┘
+                                             neither ──────────────▶ cancel the wait
+
+Gossip needs several seconds to declare a silent member dead, which is too long for a process that
+is trying to exit. The ping covers elections, during which no barrier succeeds, and the barrier
+covers broken links, over which no ping arrives.
+
+The verdict can be wrong, because a stalled cluster looks like a dead one. It must therefore only
+end waits that are safe to abandon: an unreleased lease expires, and an unannounced departure is
+detected like a crash. It never interrupts application code or decides whether data is safe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+
+import trio
+
+from microos.clock import Clock
+from microos.errors import MicroosError
+from microos.node.calls import Calls
+from microos.raft.configuration import voters
+from microos.raft.entry import Configuration
+from microos.raft.quorum import tolerated
+from microos.settings import GossipSettings
+from microos.types import NodeId
+
+PING = "microos.ping"
+"""Endpoint that responds with one byte: whether the node has announced its departure."""
+
+PROBE_INTERVAL = 0.05
+"""Seconds before each probe. Most waits end sooner and cause no traffic."""
+
+PROBE_TIMEOUT = 0.6
+"""Seconds of silence after which a node counts as absent, unless gossip allows a longer delay."""
+
+BARRIER_TIMEOUT = 0.15
+"""Seconds that the barrier has left once the pings have failed."""
+
+
+class Presence:
+    """Probes the voters while tasks wait for the cluster.
+
+    Args:
+        configuration: Returns the Raft configuration as applied on this node.
+        barrier: Runs a read barrier with a timeout in seconds.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        calls: Calls,
+        settings: GossipSettings,
+        *,
+        configuration: Callable[[], Configuration],
+        barrier: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._clock = clock
+        self._calls = calls
+        self._timeout = max(PROBE_TIMEOUT, settings.probe_timeout_max)
+        self._configuration = configuration
+        self._barrier = barrier
+        self._waits: dict[trio.CancelScope, None] = {}
+        self._needed = trio.lowlevel.ParkingLot()
+        self.is_cluster_gone = False
+        """The latest verdict. Probing continues for as long as it is true."""
+        self.is_departing = False
+        """What this node responds to pings."""
+        calls.serve_inline(PING, lambda body, sender, later: bytes([self.is_departing]))
+
+    @contextmanager
+    def until_cluster_gone(self) -> Iterator[trio.CancelScope]:
+        """See `Kernel.until_cluster_gone`."""
+        with trio.CancelScope() as scope:
+            if self.is_cluster_gone:
+                # One interval lets the block send its request, in case the verdict is wrong.
+                self._clock.call_at(self._clock.now() + PROBE_INTERVAL, scope.cancel)
+            self._waits[scope] = None
+            self._needed.unpark()
+            try:
+                yield scope
+            finally:
+                del self._waits[scope]
+
+    async def run(self) -> None:
+        """Probe whenever a wait has lasted for an interval, until cancelled."""
+        while True:
+            while not (self._waits or self.is_cluster_gone):
+                await self._needed.park()
+            oldest = next(iter(self._waits), None)
+            await self._clock.sleep_until(self._clock.now() + PROBE_INTERVAL)
+            if oldest in self._waits or self.is_cluster_gone:
+                self.is_cluster_gone = not await self._may_have_quorum()
+                if self.is_cluster_gone:
+                    for scope in self._waits:
+                        scope.cancel()
+
+    async def _may_have_quorum(self) -> bool:
+        configuration, began = self._configuration(), self._clock.now()
+        limit = self._timeout + BARRIER_TIMEOUT
+        is_confirmed = False
+
+        async def confirm() -> None:
+            nonlocal is_confirmed
+            with suppress(MicroosError):
+                await self._barrier(limit)
+                is_confirmed = True
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(confirm)
+            present = await self.ping(voters(configuration))
+            if configuration.voters and tolerated(configuration, present) >= 0:
+                is_confirmed = True
+            else:
+                await self._clock.sleep_until(self._clock.now() + BARRIER_TIMEOUT)
+            nursery.cancel_scope.cancel()
+        # If this process was stalled itself, the responses may still be in its socket buffers.
+        return is_confirmed or self._clock.now() > began + limit + BARRIER_TIMEOUT
+
+    async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, bool]:
+        """Return the nodes that respond, each with whether it has announced its departure."""
+        deadline = self._clock.now() + self._timeout
+        departing: dict[NodeId, bool] = {}
+
+        async def ping(node: NodeId) -> None:
+            with suppress(MicroosError):
+                departing[node] = any((await self._calls.attempt(node, PING, b"", deadline)).body)
+
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(ping, node)
+        return departing
