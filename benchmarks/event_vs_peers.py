@@ -100,7 +100,7 @@ def ours(kind: str, name: str, port: str, seeds: str) -> None:
 
     if kind == "handle":
 
-        @service.on("bench.handled", durable=True)
+        @service.on("bench.handled", group="handle", durable=True)
         async def handle(number: int) -> None:
             if number in handled:
                 handled[number].set()

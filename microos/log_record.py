@@ -23,6 +23,7 @@ LEVELS = {
     "EventsAccepted": "info",
     "DiskWritable": "info",
     "Founded": "info",
+    "GroupCreated": "info",
     "Joined": "info",
     "LeaderChanged": "info",
     "LeaderTaskStarted": "info",

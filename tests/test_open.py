@@ -106,7 +106,7 @@ def test_programs_are_told_about_values_of_the_wrong_type() -> None:
 def test_the_result_of_an_event_handler_is_ignored() -> None:
     mails = microos.Service("mails")
 
-    @mails.on("order.placed", durable=True)
+    @mails.on("order.placed", group="mail", durable=True)
     async def mail(order: str, event: microos.Event[str]) -> None: ...
 
     [(endpoint, _)] = mails.durable_subscribers

@@ -16,7 +16,7 @@ import msgspec
 from microos.codec import Decoder, encode
 from microos.errors import RemoteProtocolError
 from microos.event.record import PARTITIONS, Found, Record, decode_record, key_hash
-from microos.event.topic import selects
+from microos.event.topic import OWN, selects
 
 ALL_PARTITIONS = (1 << PARTITIONS) - 1
 
@@ -36,6 +36,8 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
     """Times of publishing [s since 1970]."""
     metadata: dict[str, str] = {}
     """Values that the event must have."""
+    platform_after: int = 0
+    """Events of platform topics are selected only after this position."""
 
     def selects_topic(self, topic: str) -> bool:
         """Return whether the topic is selected."""
@@ -115,11 +117,13 @@ class Chunk:
         key = key_hash(selection.key, 0) if selection.key else None
         partitions, needs_record = selection.partitions, selection.needs_record
         numbers, keys = self._numbers, self._keys
+        after = [selection.platform_after * topic.startswith(OWN) for topic in self.topics]
         for i in indexes:
             if (
                 wanted[numbers[i]]
                 and (key is None or keys[i] == key)
                 and partitions >> keys[i] % PARTITIONS & 1
+                and self._positions[i] > after[numbers[i]]
                 and not (
                     needs_record and not selection.selects_record(decode_record(self._records[i]))
                 )

@@ -409,7 +409,7 @@ class Events(Handle):
         after = min(until for each in progress for _, until in ((0, each.position), *each.later))
         behind = sum(position <= after for position in opened)
         is_handled = group.progress()
-        async for page in self._pages(Selection(group.patterns), after):
+        async for page in self._pages(group.selection(), after):
             behind += sum(not is_handled(found.position, found.key) for found in page)
             if behind >= BEHIND_MAX:
                 break
@@ -418,7 +418,7 @@ class Events(Handle):
         return GroupInfo(name, group.patterns, nodes, min(behind, BEHIND_MAX), failing)
 
     async def forget(self, group: str, *, timeout: float = TIMEOUT) -> None:
-        """Delete a group without members. A later member begins with the newest events.
+        """Delete a group without members. A handler that joins later creates it anew.
 
         Raises:
             ConflictError: It has members.

@@ -22,7 +22,7 @@ import msgspec
 from microos import limits
 from microos.codec import Decoder, encode
 from microos.errors import RemoteProtocolError
-from microos.event.chunk import Chunk, Selection
+from microos.event.chunk import ALL_PARTITIONS, Chunk, Selection
 from microos.event.record import PARTITIONS
 from microos.raft.entry import Stamp
 from microos.raft.machine import Outcome, Refused
@@ -74,6 +74,8 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag=1):
     node: _Text = ""
     """The name of the member's node."""
     patterns: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)] = ()
+    platform_after: _Position = 0
+    """A new group also skips the events of platform topics up to this position."""
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -141,6 +143,12 @@ class Group(msgspec.Struct, array_like=True):
     members: list[tuple[Member, _Member]]
     """In the order of joining."""
     partitions: list[Partition]
+    platform_after: int = 0
+    """The group skips the events of platform topics up to this position."""
+
+    def selection(self, partitions: int = ALL_PARTITIONS) -> Selection:
+        """Return the selection of this group's events in some partitions, given as a bit mask."""
+        return Selection(self.patterns, partitions, platform_after=self.platform_after)
 
     def unhandled(self, chunk: Chunk) -> int:
         """Return how many events of a chunk are not handled. Cost: O(events)."""
@@ -156,7 +164,7 @@ class Group(msgspec.Struct, array_like=True):
         is_handled = self.progress()
         return sum(
             not is_handled(found.position, found.key)
-            for found in chunk.select(Selection(self.patterns, behind), chunk.indexes(0))
+            for found in chunk.select(self.selection(behind), chunk.indexes(0))
         )
 
     def progress(self) -> Callable[[int, int], bool]:
@@ -232,7 +240,8 @@ class GroupMachine:
                     f"{limits.EVENT_GROUPS_MAX}; delete some with `microos event forget`",
                 )
             partitions = [Partition(Progress(n, body.position)) for n in range(PARTITIONS)]
-            group = self.groups[body.group] = Group(body.patterns, [], partitions)
+            group = Group(body.patterns, [], partitions, body.platform_after)
+            self.groups[body.group] = group
         if group.members and set(group.patterns) != set(body.patterns):
             # Each event goes to one member, and one with other topics would leave it out.
             return Refused(

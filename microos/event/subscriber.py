@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
+from functools import partial
 from math import inf
 
 import msgspec
@@ -53,7 +54,7 @@ from microos.event.record import (
     packed_value,
 )
 from microos.event.store import READ_WAIT, EventStore
-from microos.event.topic import DEAD_LETTERS, DurableSubscription, require_read
+from microos.event.topic import DEAD_LETTERS, OWN, DurableSubscription, require_read
 from microos.metrics.metric import Counter
 from microos.node.calls import NO_METADATA, Incoming
 from microos.node.kernel import Kernel
@@ -87,6 +88,14 @@ class EventsExpired(msgspec.Struct, frozen=True):
     group: str
     count: int
     advice: str
+
+
+class GroupCreated(msgspec.Struct, frozen=True):
+    """This node has created a group."""
+
+    group: str
+    backlog: int
+    """How many retained events the group handles before it gets to new ones."""
 
 
 class Groups:
@@ -203,6 +212,7 @@ class GroupMember:
         self._number = number
         self._node = node
         self._publish_dead_letter = publish_dead_letter
+        self._selection = Selection(declared.patterns)
         self._changed = trio.Event()
         self._is_assigned = False
         """Whether the partitions of the core are those of the replicated state."""
@@ -263,11 +273,7 @@ class GroupMember:
         with trio.CancelScope() as scope:
             unregister = session.on_lost(scope.cancel)
             try:
-                end = await self._store.end()
-                join = Join(declared.group, self._number, end, self._node, declared.patterns)
-                answer = await self._submit(session, join)
-                if isinstance(answer, Refused):
-                    raise by_name(answer.error, answer.message, answer.reason)
+                await self._join(session)
                 self.has_joined.set()
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._read, core, session, nursery)
@@ -277,6 +283,41 @@ class GroupMember:
                 await self._submit(session, Leave(declared.group, self._number))
             finally:
                 unregister()
+
+    async def _join(self, session: Session) -> None:
+        """Join the group, and create it if it doesn't exist."""
+        name, patterns, start = self.declared.group, self.declared.patterns, self.declared.start
+        if start is None and all(pattern.startswith(OWN) for pattern in patterns):
+            start = "latest"
+        is_new = name not in self._machine.groups
+        end = await self._store.end()
+        after, platform_after = end if start == "latest" else 0, 0 if start else end
+        join = Join(name, self._number, after, self._node, patterns, platform_after)
+        answer = await self._submit(session, join)
+        if isinstance(answer, Refused):
+            raise by_name(answer.error, answer.message, answer.reason)
+        group = self._machine.groups.get(name)
+        member = session.id, self._number
+        if group is None or group.member(member) is None:
+            raise UnavailableError("the session ended while joining the group")
+        self._selection = group.selection()
+        if is_new and group.members[0][0] == member:
+            self._kernel.spawn(partial(self._log_backlog, after, end))
+
+    async def _log_backlog(self, after: int, end: int) -> None:
+        """Count and log the events of a new group between two positions."""
+        backlog = 0
+        while after < end:
+            try:
+                page = await self._store.read(after, self._selection, until=self._clock.now())
+            except MicroosError:
+                await self._clock.sleep_until(self._clock.now() + PAUSE)
+                continue
+            backlog += sum(found.position <= end for found in page.events)
+            if page.position <= after:
+                break
+            after = page.position
+        self._kernel.runtime.observe("event", GroupCreated(self.declared.group, backlog))
 
     async def _work(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
         """Take part until the node leaves and all partitions are given back."""
@@ -348,7 +389,7 @@ class GroupMember:
                 await self._has_room.wait()
                 continue
             after, partitions = wanted
-            selection = Selection(self.declared.patterns, partitions)
+            selection = msgspec.structs.replace(self._selection, partitions=partitions)
             page = None
             with trio.CancelScope() as self._reading:
                 until = self._clock.now() + READ_WAIT

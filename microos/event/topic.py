@@ -11,6 +11,7 @@ in `.dlq` only by patterns that end so, too.
 """
 
 from collections.abc import Sequence
+from typing import Literal
 
 import msgspec
 
@@ -28,6 +29,9 @@ DEAD_LETTERS = ".dlq"
 ATTEMPTS = 20
 """Default of `Service.on`. With the pauses between them, they take 14 minutes."""
 
+Start = Literal["earliest", "latest"]
+"""Where a new group starts: at the oldest retained event, or after the newest one."""
+
 
 class DurableSubscription(msgspec.Struct, frozen=True):
     """What `Service.on(durable=True)` declares."""
@@ -38,6 +42,8 @@ class DurableSubscription(msgspec.Struct, frozen=True):
     group: str
     attempts: int
     ordered: bool
+    start: Start | None
+    """None means "latest" for platform topics and "earliest" for all others."""
 
 
 def check_topic(topic: str) -> None:

@@ -32,7 +32,7 @@ from microos import limits
 from microos.discovery.record import ServiceRecord, Subscription, is_internal
 from microos.errors import require_count, require_seconds, require_text
 from microos.event.record import Event
-from microos.event.topic import ATTEMPTS, DurableSubscription, check_patterns
+from microos.event.topic import ATTEMPTS, DurableSubscription, Start, check_patterns
 from microos.observe.checks import Check
 from microos.service.endpoint import Endpoint
 from microos.service.protection import Rate
@@ -274,6 +274,7 @@ class Service:
         durable: bool = False,
         attempts: int = ATTEMPTS,
         ordered: bool = True,
+        start: Start | None = None,
     ) -> Callable[[M], M]:
         """Declare a handler of messages and events, as `@service.on("order.*")`; return it.
 
@@ -287,16 +288,21 @@ class Service:
         Args:
             patterns: Topics. `*` replaces one word, `**` any number of words.
             group: Only one subscriber of each group receives a message. Default: this one always
-                does. Durable subscribers of all nodes form one group, by default.
+                does. Required with `durable=True`, because the cluster stores the group's progress
+                under this name.
             timeout: The handler is cancelled after this time [s].
-            durable: Handle events at least once. A new group begins with new events.
+            durable: Handle events at least once.
             attempts: If the handler raises, it gets the event again after 1, 2, 4 … 60 s. After so
                 many attempts the event is published to its topic with `.dlq` at the end.
             ordered: Whether an event waits until earlier ones with the same key are handled.
+            start: Where the group starts if it doesn't exist yet: `"earliest"` handles the retained
+                events first, and `"latest"` skips them. The default is `"latest"` for platform
+                topics (`microos.*`) and `"earliest"` for all others. An existing group always
+                resumes where it left off.
 
         Raises:
-            TypeError: The function cannot be a handler, a pattern is no text, or an option needs
-                `durable=True`.
+            TypeError: The function cannot be a handler, a pattern is not a string, an option needs
+                `durable=True`, or a durable handler has no `group`.
             ValueError: An argument is invalid, or the function is already declared.
         """
         if patterns and callable(patterns[0]):
@@ -308,15 +314,22 @@ class Service:
             raise ValueError(
                 f"{self.name}: expected 1..{limits.EVENT_ATTEMPTS_MAX} attempts, found {attempts}"
             )
-        if not durable and (attempts != ATTEMPTS or not ordered):
-            raise TypeError(f"{self.name}: attempts and ordered need durable=True")
+        if start not in (None, "earliest", "latest"):
+            raise ValueError(f'{self.name}: start must be "earliest" or "latest", found {start!r}')
+        if not durable and (attempts != ATTEMPTS or not ordered or start):
+            raise TypeError(f"{self.name}: attempts, ordered and start need durable=True")
+        if durable and not group:
+            raise TypeError(
+                f"{self.name}: the durable handler of {patterns[0]!r} must name its group, as in "
+                f'group="{self.name}"; the cluster stores its progress under that name, so choose '
+                "one that is unique to this handler and keep it across releases"
+            )
 
         def declare(handler: Callable[..., Any]) -> Any:
             endpoint = _Subscriber(self.name, handler, timeout)
-            name = group or endpoint.name
-            if (group or durable) and len(name) > limits.SERVICE_NAME_TEXT:
+            if len(group) > limits.SERVICE_NAME_TEXT:
                 raise ValueError(
-                    f"{endpoint.name}: the name of its group has {len(name)} characters, and the "
+                    f"{endpoint.name}: the name of its group has {len(group)} characters, and the "
                     f"limit is {limits.SERVICE_NAME_TEXT}; pass a shorter one as `group`"
                 )
             kinds = [parameter.kind for parameter in endpoint.parameters]
@@ -336,7 +349,7 @@ class Service:
             self._declare(endpoint)
             if durable:
                 self._durable[endpoint.function] = DurableSubscription(
-                    endpoint.name, patterns, group or endpoint.name, attempts, ordered
+                    endpoint.name, patterns, group, attempts, ordered, start
                 )
                 return handler
             subscription = Subscription(endpoint.name, patterns, group)

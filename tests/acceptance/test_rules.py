@@ -102,7 +102,7 @@ def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:
     handled: list[int] = []
     service = Service("billing")
 
-    @service.on("order.placed", durable=True)
+    @service.on("order.placed", group="charge", durable=True)
     async def charge(order: int) -> None:
         handled.append(order)
 

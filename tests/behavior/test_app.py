@@ -45,7 +45,7 @@ async def test_application_code_runs_in_its_front_end(app: App) -> None:
     async def subscriber(value: int) -> None:
         record("subscriber")
 
-    @probe.on("ping", durable=True)
+    @probe.on("ping", group="consumer", durable=True)
     async def consumer(value: int) -> None:
         record("consumer")
 

@@ -42,7 +42,7 @@ async def test_handlers_start_with_an_empty_context_wherever_they_run(app: App) 
     async def on_message(item: int) -> None:
         seen["message"].append(swap_tenant())
 
-    @shop.on("stored", durable=True)
+    @shop.on("stored", group="on_event", durable=True)
     async def on_event(item: int) -> None:
         seen["durable"].append(swap_tenant())
 

@@ -100,7 +100,7 @@ async def test_a_durable_subscriber_resumes_after_a_restart(app: App) -> None:
     mails = Service("mails")
     handled: list[int] = []
 
-    @mails.on("order.placed", durable=True)
+    @mails.on("order.placed", group="mail", durable=True)
     async def mail(order: Order, event: Event[Order]) -> None:
         assert (event.value, event.key) == (order, "ann")
         handled.append(order.id)
@@ -115,14 +115,14 @@ async def test_a_durable_subscriber_resumes_after_a_restart(app: App) -> None:
     await app.eventually(lambda: 2 in handled)
 
     assert list(dict.fromkeys(handled)) == [0, 1, 2]  # Delivery is at least once.
-    assert [group.name for group in await node.event.groups()] == ["mails.mail"]
+    assert [group.name for group in await node.event.groups()] == ["mail"]
 
 
 async def test_a_failed_event_becomes_a_dead_letter_and_can_be_retried(app: App) -> None:
     mails = Service("mails")
     attempts: list[Order] = []
 
-    @mails.on("order.placed", durable=True, attempts=1)
+    @mails.on("order.placed", group="mail", durable=True, attempts=1)
     async def mail(order: Order) -> None:
         attempts.append(order)
         if len(attempts) == 1:

@@ -396,7 +396,7 @@ async def test_publishing_is_uncertain_if_the_answer_is_missing() -> None:
 async def test_node_is_not_ready_before_its_subscribers_have_joined() -> None:
     mailer = Service("mailer")
 
-    @mailer.on("order.*", durable=True)
+    @mailer.on("order.*", group="mail", durable=True)
     async def mail(value: int) -> None: ...
 
     settings = Settings.local(event={"backend": f"redis://127.0.0.1:{free_port()}"})

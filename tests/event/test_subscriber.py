@@ -82,7 +82,7 @@ def test_json_that_handlers_cannot_get_becomes_a_dead_letter() -> None:
     found: list[int] = []
     mailer = Service("mailer")
 
-    @mailer.on("order.*", durable=True)
+    @mailer.on("order.*", group="mail", durable=True)
     async def mail(value: int) -> None:
         found.append(value)
 
@@ -104,11 +104,11 @@ def test_handlers_and_readers_decode_values_with_the_same_rules() -> None:
     found: list[object] = []
     mailer = Service("mailer")
 
-    @mailer.on("number.*", durable=True)
+    @mailer.on("number.*", group="numbers", durable=True)
     async def numbers(value: dict[int, str]) -> None:
         found.append(value)
 
-    @mailer.on("text.*", durable=True)
+    @mailer.on("text.*", group="texts", durable=True)
     async def texts(value: bytes) -> None:
         found.append(value)
 
@@ -223,7 +223,7 @@ def test_event_that_a_handler_takes_has_its_value_and_is_not_failing() -> None:
     shop = Service("shop")
     values: list[Any] = []
 
-    @shop.on("order.placed", durable=True)
+    @shop.on("order.placed", group="keep", durable=True)
     async def keep(value: int, event: Event[Any]) -> None:
         values.append(event.value)
         await trio.sleep(5.0)
@@ -245,7 +245,7 @@ async def test_attempt_begins_after_the_thread_of_the_last_one_has_ended(
     mailer, next_began = Service("mailer"), threading.Event()
     overlaps: list[bool] = []
 
-    @mailer.on("order.*", durable=True, timeout=0.1)
+    @mailer.on("order.*", group="mail", durable=True, timeout=0.1)
     def mail(value: int, event: Event[Any]) -> None:
         if event.attempt > 1:
             next_began.set()
@@ -253,7 +253,7 @@ async def test_attempt_begins_after_the_thread_of_the_last_one_has_ended(
             overlaps.append(next_began.wait(0.5))
 
     async with microos.open(mailer, settings=Settings.local()) as node:
-        await node.wait_ready(60.0)  # Earlier events would not reach the handler.
+        await node.wait_ready(60.0)
         await node.event.topic("order.placed", int).publish(1)
         assert await trio.to_thread.run_sync(next_began.wait, 60.0)
     assert overlaps == [False]
@@ -264,7 +264,7 @@ def test_handlers_go_on_at_once_after_all_nodes_were_killed() -> None:
     mailer = Service("mailer")
     handled: list[int] = []
 
-    @mailer.on("order.placed", durable=True)
+    @mailer.on("order.placed", group="mail", durable=True)
     async def mail(order: int) -> None:
         handled.append(order)
 

@@ -120,9 +120,15 @@ def test_invalid_subscriptions_are_refused_when_declared() -> None:
         service.on(two_texts)  # type: ignore[arg-type]
     for handler in (two_texts, only_event):
         with pytest.raises(TypeError, match="takes the value first"):
-            service.on("order.*", durable=True)(handler)
-    with pytest.raises(TypeError, match="mail: attempts and ordered need durable=True"):
+            service.on("order.*", durable=True, group="mail")(handler)
+    with pytest.raises(TypeError, match="mail: attempts, ordered and start need durable=True"):
         service.on("order.*", attempts=3)
+    with pytest.raises(TypeError, match="need durable=True"):
+        service.on("order.*", start="latest")
+    with pytest.raises(TypeError, match='must name its group, as in group="mail"'):
+        service.on("order.*", durable=True)
+    with pytest.raises(ValueError, match='start must be "earliest" or "latest"'):
+        service.on("order.*", durable=True, group="mail", start="new")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match=r"'order.#': to select all topics below, write `\*\*`"):
         service.on("order.#")
     with pytest.raises(ValueError, match=r"mail: expected 1\.\.65536 attempts, found 0"):
