@@ -7,13 +7,15 @@
 It has no clock and no I/O. `event/subscriber.py` reads the events, runs the handler and reports the
 progress to the replicated `event/group_machine.py`.
 
-Usually an attempt is reported some time after it has begun. An attempt that ends the process would
-then never be counted. So events are treated with care after the session of a partition's owner has
-ended:
+An attempt is normally reported some time after it has started, so an event that kills the process
+would never be noticed. Crashes therefore escalate in steps, each of which costs more throughput:
 
-- Those that it may have begun are announced, that is reported before they begin.
-- Those that were running at the end are *suspects*. They are announced as well, and each runs
-  alone, the one with the fewest attempts first. So no other event is blamed for the next crash.
+1. After a crash, the next events of the partition are *announced*: reported as in flight before
+   they start. So is every event that is known to have been in flight during a crash.
+2. An event that was in flight during two crashes is a *suspect*. Suspects run alone, the one with
+   the fewest attempts first.
+3. Only a crash during which an event ran alone can make it a dead letter, so a poison event never
+   takes its neighbors along.
 
 If an event has to be handled again, the later ones of its key are removed from memory. They are
 read again once it is handled. So a key whose events all fail does not hold up the other keys.
@@ -22,6 +24,7 @@ read again once it is handled. So a key whose events all fail does not hold up t
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Collection
 from heapq import heapify, heappop, heappush
 from math import inf
 
@@ -48,6 +51,20 @@ PAUSE_MAX = 60.0
 IDLE_REPORTS = 100
 """One in so many reports includes the partitions without new events. Otherwise their next owner
 would read the log from their last event on, and so would `microos event groups`."""
+
+SUSPECT_CRASHES = 2
+"""An event runs alone once it has been in flight during this many crashes."""
+
+DOUBTFUL_EVENTS = 1024
+"""After a crash, this many events of a partition are in doubt: the previous owner may have started
+them since its last report. If a poison event lies beyond them, the next crash is closer to it."""
+
+ANNOUNCED_EVENTS = 16
+"""How many of those are announced after a single crash; after a second one, all are. Announcing
+costs a key one commit per event, which is too slow for a whole backlog."""
+
+NOT_STARTED_DELAY = 1.0
+"""Seconds before an event that never reached its handler is delivered again."""
 
 
 class Delivery(msgspec.Struct, frozen=True):
@@ -87,15 +104,21 @@ class _Open(msgspec.Struct, eq=False):
     attempts: int = 0
     """That have begun."""
     is_running: bool = False
-    is_suspect: bool = False
+    crashes: int = 0
+    """See `OpenEvent`."""
     is_doubtful: bool = False
     """Whether an earlier owner may have begun it."""
+    needs_announcing: bool = False
     is_announced: bool = False
     """Whether its next attempt was reported before it begins."""
     due: float = -inf
     """When it may begin again [s]."""
     why: str = ""
     """Why the last attempt failed."""
+
+    @property
+    def is_suspect(self) -> bool:
+        return self.crashes >= SUSPECT_CRASHES
 
 
 class _Partition(msgspec.Struct, eq=False):
@@ -108,6 +131,10 @@ class _Partition(msgspec.Struct, eq=False):
     """Keys that are behind. Only their events up to this position were read."""
     doubtful: int
     """Events up to here may have been begun by the earlier owner."""
+    crashes: int
+    """See `Progress`."""
+    doubted: int = 0
+    """How many doubtful events have been read."""
     open: dict[int, _Open] = {}
     """By position."""
     running: int = 0
@@ -128,14 +155,22 @@ class Consumer:
         attempts: After so many an event becomes a dead letter.
         ordered: Whether an event waits for earlier ones with the same key.
         parallel: Most events that are handled at once.
+        may_isolate: Returns whether a suspect may start. Those of other groups in the same process
+            must not run beside it, or both would be blamed for a crash.
     """
 
     def __init__(
-        self, *, attempts: int, ordered: bool = True, parallel: int = limits.EVENTS_RUNNING
+        self,
+        *,
+        attempts: int,
+        ordered: bool = True,
+        parallel: int = limits.EVENTS_RUNNING,
+        may_isolate: Callable[[], bool] = lambda: True,
     ) -> None:
         self._attempts = attempts
         self._ordered = ordered
         self._parallel = parallel
+        self._may_isolate = may_isolate
         self._partitions: dict[int, _Partition] = {}
         self._lacks_read = False
         """Whether the current read leaves out a partition."""
@@ -173,9 +208,14 @@ class Consumer:
         """
         self._lacks_read = True
         inherited = {event.position: event for event in progress.open}
-        doubtful = end if progress.in_doubt else 0
+        doubtful = end if progress.crashes else 0
         self._partitions[progress.partition] = _Partition(
-            progress.partition, progress.position, inherited, dict(progress.later), doubtful
+            progress.partition,
+            progress.position,
+            inherited,
+            dict(progress.later),
+            doubtful,
+            progress.crashes,
         )
 
     def revoke(self, partition: int) -> None:
@@ -265,12 +305,7 @@ class Consumer:
         partition.position = max(partition.position, found.position)
         if is_behind:
             partition.later[found.key] = max(partition.later[found.key], found.position)
-        event = _Open(found, is_doubtful=found.position <= partition.doubtful)
-        known = partition.inherited.pop(found.position, None)
-        if known is not None:
-            event.attempts = known.attempts
-            event.is_suspect = known.is_running or known.is_suspect
-            event.why = "" if known.is_running else "the member that failed to handle it has left"
+        event = self._open(partition, found)
         partition.open[found.position] = event
         partition.has_progress = True
         self._bytes += len(found.record)
@@ -278,6 +313,29 @@ class Consumer:
         queue.append(event)
         if len(queue) == 1:
             self._enter(event)
+
+    def _open(self, partition: _Partition, found: Found) -> _Open:
+        """Return the state of an event that was read, including what earlier owners reported."""
+        event = _Open(found, is_doubtful=found.position <= partition.doubtful)
+        if event.is_doubtful:
+            partition.doubted += 1
+            event.needs_announcing = partition.crashes > 1 or partition.doubted <= ANNOUNCED_EVENTS
+            if partition.doubted >= DOUBTFUL_EVENTS:
+                partition.doubtful = 0
+        known = partition.inherited.pop(found.position, None)
+        if known is not None:
+            event.attempts = known.attempts
+            event.crashes = known.crashes + known.is_running
+            event.needs_announcing |= event.crashes > 0
+            if event.crashes > SUSPECT_CRASHES:
+                # It crashed alone, which shows that it had reached its handler the other times too.
+                event.attempts = max(event.attempts, event.crashes)
+            event.why = (
+                "its handler ended the process each time"
+                if event.crashes
+                else "the member that failed to handle it has left"
+            )
+        return event
 
     def read_until(self, position: int) -> None:
         """Note that all events up to a position were offered."""
@@ -307,14 +365,14 @@ class Consumer:
     def _enter(self, event: _Open) -> None:
         """Let an event begin as soon as it may."""
         position = event.found.position
-        if event.attempts >= self._attempts:
-            event.why = event.why or "its handler ended the process each time"
+        may_be_innocent = 0 < event.crashes <= SUSPECT_CRASHES
+        if event.attempts >= self._attempts and not may_be_innocent:
             self._dead.append(event)
         elif event.due > -inf:
             heappush(self._delayed, (event.due, position, event))
         elif event.is_suspect:
             heappush(self._suspects, (event.attempts, position, event))
-        elif event.is_doubtful:
+        elif event.needs_announcing:
             self._doubtful.append(event)
         else:
             self._ready.append(event)
@@ -342,9 +400,15 @@ class Consumer:
         begins, self._next = self._next, []
         for event in begins:
             self._deliver(event, taken)
-        while self._ready and self._places > 0:
+        # Leave room for the events to announce, or a backlog would starve them.
+        while self._ready and self._places > len(self._doubtful):
             self._deliver(self._ready.popleft(), taken)
         return taken
+
+    @property
+    def is_isolating(self) -> bool:
+        """Whether a suspect is announced or running."""
+        return self._suspect is not None
 
     @property
     def _places(self) -> int:
@@ -396,13 +460,21 @@ class Consumer:
         """
         partition, event = self._ended(found)
         event.why = why
-        event.is_suspect = event.is_doubtful = event.is_announced = False
+        event.crashes = 0
+        event.is_doubtful = event.needs_announcing = False
         if for_good:
             self._dead.append(event)
             return
         if event.attempts < self._attempts:
             event.due = now + min(PAUSE_MAX, 2.0 ** min(event.attempts - 1, 10))
             self._remove_later(partition, self._queues[self._queue_of(found)])
+        self._enter(event)
+
+    def not_started(self, found: Found, now: float) -> None:
+        """Deliver an event again without using an attempt, because it never reached its handler."""
+        _, event = self._ended(found)
+        event.attempts -= 1
+        event.due = now + NOT_STARTED_DELAY
         self._enter(event)
 
     def _remove_later(self, partition: _Partition, queue: deque[_Open]) -> None:
@@ -418,7 +490,7 @@ class Consumer:
     def _ended(self, found: Found) -> tuple[_Partition, _Open]:
         partition = self._partitions[found.key % PARTITIONS]
         event = partition.open[found.position]
-        event.is_running = False
+        event.is_running = event.is_announced = False
         if event is self._suspect:
             self._suspect = None
         partition.running -= 1
@@ -441,11 +513,15 @@ class Consumer:
     @property
     def _can_announce(self) -> bool:
         if self._suspects:
-            return not self._running and not self._announced and not self._next
+            return not (self._running or self._announced or self._next) and self._may_isolate()
         return bool(self._doubtful) and self._places > 0
 
-    def report(self) -> tuple[Progress, ...]:
-        """Return the progress since the last call. Call `reported` once it is in the log."""
+    def report(self, queued: Collection[int] = ()) -> tuple[Progress, ...]:
+        """Return the progress since the last call. Call `reported` once it is in the log.
+
+        Args:
+            queued: Positions of the deliveries that haven't reached their handler yet.
+        """
         if self._suspects and self._can_announce:
             self._suspect = heappop(self._suspects)[2]
             self._announce(self._suspect)
@@ -457,8 +533,9 @@ class Consumer:
         for each in list(self._partitions.values()):
             gives = each.leaves and not each.running
             if each.has_progress or gives or includes_idle:
-                progress.append(self._progress(each, gives=gives))
-                each.has_progress = False
+                progress.append(self._progress(each, queued, gives=gives))
+                # Queued events can start at any moment, so they are reported again.
+                each.has_progress = any(position in each.open for position in queued)
             if gives:
                 self._drop(each)
                 self._given |= {each.number}
@@ -470,13 +547,16 @@ class Consumer:
         partition = self._partitions[event.found.key % PARTITIONS]
         partition.has_progress = True
 
-    def _progress(self, partition: _Partition, *, gives: bool) -> Progress:
-        events = [
-            OpenEvent(position, event.attempts + 1, True)
-            if event.is_announced and not event.is_running and not gives
-            else OpenEvent(position, event.attempts, event.is_running, event.is_suspect)
-            for position, event in partition.open.items()
-        ]
+    def _progress(self, partition: _Partition, queued: Collection[int], *, gives: bool) -> Progress:
+        events = []
+        for position, event in partition.open.items():
+            is_in_flight = event.is_running or (event.is_announced and not gives)
+            attempts = event.attempts
+            if not event.is_suspect:
+                attempts -= position in queued
+            elif is_in_flight and not event.is_running:
+                attempts += 1  # If it kills the process, there will be no further report.
+            events.append(OpenEvent(position, attempts, is_in_flight, event.crashes))
         is_doubtful = (
             min((partition.position, *partition.later.values())) < partition.doubtful
             or (partition.doubtful > 0 and bool(partition.inherited))
@@ -486,7 +566,7 @@ class Consumer:
             partition.number,
             partition.position,
             (*partition.inherited.values(), *events),
-            is_doubtful,
+            partition.crashes if is_doubtful else 0,
             gives,
             tuple(partition.later.items()),
         )

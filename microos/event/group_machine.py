@@ -8,8 +8,8 @@ one owner at a time. So the events of one key are handled in order.
         owned by another   ─▶ that one gives it back when its handlers have ended (`Progress.gives`)
 
 Owners report their progress: all events up to a position are handled, except the open ones. If the
-session of an owner ends, the next owner begins there. It cannot know which further events had been
-begun, and one of them may have ended the process. The partition is then marked as `in_doubt`.
+session of an owner ends, the next owner begins there. It can't know which further events had
+started, and one of them may have killed the process, so the partition counts the crash.
 
 The machine does not know the events. So the same groups work with events in another store.
 """
@@ -33,18 +33,19 @@ NUMBER = 4
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_TEXT)]
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_TEXT)]
 _Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
 class OpenEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An event that is not handled yet, although later ones may be."""
 
     position: _Position
-    attempts: Annotated[int, msgspec.Meta(ge=0, le=limits.EVENT_ATTEMPTS_MAX)] = 0
-    """That have begun."""
+    attempts: _Count = 0
+    """How often it has reached a handler."""
     is_running: bool = False
-    """Whether the last attempt has not ended."""
-    is_suspect: bool = False
-    """Whether it was running when the session of an earlier owner ended."""
+    """Whether it is in flight: its handler is running or about to start."""
+    crashes: _Count = 0
+    """How many earlier owners lost their session while it was in flight, since it last raised."""
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):
@@ -54,8 +55,8 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     position: _Position
     """All events up to here are handled, except the open ones."""
     open: Annotated[tuple[OpenEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_OPEN)] = ()
-    in_doubt: bool = False
-    """Whether events after `position` may have been begun by an owner whose session ended."""
+    crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
+    """How many owners in a row, up to two, lost their session with events in doubt."""
     gives: bool = False
     """The owner gives the partition back."""
     later: Annotated[
@@ -299,11 +300,11 @@ class GroupMachine:
         for name, group in self.groups.items():
             members = tuple(member for member, _ in group.members if member[0] in gone)
             if members:
-                self._remove(name, members, events, in_doubt=True)
+                self._remove(name, members, events, crashed=True)
         return tuple(events)
 
     def _remove(
-        self, name: str, gone: tuple[Member, ...], events: list[object], *, in_doubt: bool = False
+        self, name: str, gone: tuple[Member, ...], events: list[object], *, crashed: bool = False
     ) -> Answer:
         group = self.groups.get(name)
         if group is None or not any(member in gone for member, _ in group.members):
@@ -312,8 +313,11 @@ class GroupMachine:
         for partition in group.partitions:
             if partition.owner in gone:
                 partition.owner = None
-                if in_doubt:
-                    partition.progress = msgspec.structs.replace(partition.progress, in_doubt=True)
+                if crashed:
+                    crashes = min(2, partition.progress.crashes + 1)
+                    partition.progress = msgspec.structs.replace(
+                        partition.progress, crashes=crashes
+                    )
         self._rebalance(name, events)
         return Done()
 

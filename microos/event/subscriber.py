@@ -9,11 +9,15 @@ because another member may already have their events. The node then joins again.
 
 While the rules of access forbid a topic of the group to this program, the node is no member. With
 wildcards, it leaves out the events that it may not read.
+
+A session doesn't show that its node can still read events: a full or hanging disk stops the node
+from applying the log, but not from renewing leases. So the node probes the log and the store. While
+that fails, its consumers leave their groups through the leader, which doesn't need the local disk.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
@@ -22,6 +26,7 @@ from math import inf
 import msgspec
 import trio
 
+from microos.clock import next_second
 from microos.codec import encode
 from microos.errors import (
     MicroosError,
@@ -63,6 +68,7 @@ from microos.portal.threads import wait_for_abandoned
 from microos.raft.composite import Restored
 from microos.raft.machine import Refused
 from microos.rpc.messages import JSON
+from microos.types import NodeId
 
 REPORT_INTERVAL = 0.1
 """Shortest time between two reports of progress, unless one is urgent [s].
@@ -80,6 +86,22 @@ LEAVE_TIMEOUT = 5.0
 
 PAUSE = 1.0
 """Before a failed step is repeated [s]."""
+
+PROBE_INTERVAL = 5.0
+"""Seconds between two checks that this node can read new events."""
+
+PROBE_TIMEOUT = 5.0
+"""A node that can't read the newest events within this many seconds gives up its partitions."""
+
+
+class ConsumersStalled(msgspec.Struct, frozen=True):
+    """This node can't read new events, so its consumers leave their groups until it can."""
+
+    why: str
+
+
+class ConsumersResumed(msgspec.Struct, frozen=True):
+    """This node can read new events again, so its consumers rejoin their groups."""
 
 
 class EventsExpired(msgspec.Struct, frozen=True):
@@ -143,6 +165,45 @@ class Groups:
         """Return the handlers of this node that have not joined their group yet."""
         return [member.declared.name for member in self._members if not member.has_joined.is_set()]
 
+    async def _watch(self) -> None:
+        """Keep this node's consumers out of their groups while it can't read new events."""
+        clock, observe = self._kernel.runtime.clock, self._kernel.runtime.observe
+        while True:
+            await clock.sleep_until(next_second(clock.now() + PROBE_INTERVAL - 1))
+            if not any(member.core for member in self._members):
+                continue
+            if why := await self._probe():
+                observe("event", ConsumersStalled(why))
+                for member in self._members:
+                    member.stall()
+                while await self._probe():
+                    pass
+                observe("event", ConsumersResumed())
+            for member in self._members:
+                member.resume()
+
+    async def _probe(self) -> str:
+        """Return an empty string once this node can read the newest events, or else why it can't.
+
+        A failure always takes `PROBE_TIMEOUT`.
+        """
+        clock = self._kernel.runtime.clock
+        why = ""
+        with clock.timeout_at(clock.now() + PROBE_TIMEOUT):
+            while True:
+                try:
+                    await self._kernel.barrier(timeout=PROBE_TIMEOUT)
+                    await self._store.end()
+                    return ""
+                except MicroosError as error:
+                    why = str(error)
+                await clock.sleep_until(clock.now() + PAUSE)
+        return (
+            self._kernel.reason()
+            or why
+            or f"this node couldn't catch up within {PROBE_TIMEOUT:g} s; check its disk and network"
+        )
+
     async def expired(self, chunk: Chunk) -> None:
         """Report the events of a removed chunk that groups have not handled."""
         for name, group in list(self.machine.groups.items()):
@@ -180,8 +241,11 @@ class Groups:
             subscriber,
             number=len(self._members) + 1,
             node=self._name,
+            neighbors=self._members,
             publish_dead_letter=self._publish_dead_letter,
         )
+        if not self._members:
+            self._kernel.on_start(self._watch)
         self._members.append(member)
         self._kernel.access.on_change.append(member.notify)
         self._kernel.on_start(member.run)
@@ -189,7 +253,11 @@ class Groups:
 
 
 class GroupMember:
-    """One handler of this node as a member of its group."""
+    """One handler of this node as a member of its group.
+
+    Args:
+        neighbors: All consumers of this node, including this one.
+    """
 
     def __init__(
         self,
@@ -201,6 +269,7 @@ class GroupMember:
         *,
         number: int,
         node: str,
+        neighbors: Sequence[GroupMember],
         publish_dead_letter: Callable[[str, DeadLetter], Awaitable[None]],
     ) -> None:
         self.declared = declared
@@ -211,6 +280,7 @@ class GroupMember:
         self._subscriber = subscriber
         self._number = number
         self._node = node
+        self._neighbors = neighbors
         self._publish_dead_letter = publish_dead_letter
         self._selection = Selection(declared.patterns)
         self._changed = trio.Event()
@@ -222,6 +292,17 @@ class GroupMember:
         """Waits for a reason to report it at once."""
         self._has_room = trio.Event()
         self._reading = trio.CancelScope()
+        self._reads_from: NodeId | None = None
+        """The member that this node followed when the current read began."""
+        self._queued: set[int] = set()
+        """Positions of the deliveries that haven't reached the handler, for example because they
+        wait for a thread. The application's thread removes them."""
+        self.core: Consumer | None = None
+        """None unless it is in its group, or joining it."""
+        self._can_read = True
+        self._has_stalled = False
+        """Whether the current membership must end because this node couldn't read new events. This
+        is final, because the local state may not reflect the partitions that it has given back."""
         self._handlers: dict[trio.CancelScope, None] = {}
         self._is_leaving = False
         self._has_left = trio.Event()
@@ -232,6 +313,17 @@ class GroupMember:
         """Look at the assignment and at the events again."""
         self._is_assigned = False
         self._changed.set()
+
+    def stall(self) -> None:
+        """Leave the group once the running handlers have ended, and stay out until `resume`."""
+        self._can_read, self._has_stalled = False, True
+        self.notify()
+
+    def resume(self) -> None:
+        """Note that this node can read the newest events."""
+        self._can_read = True
+        if self._reads_from != self._kernel.followed:
+            self._reading.cancel()  # It may be waiting on a member that no longer gets events.
 
     async def run(self) -> None:
         """Take part in the group until the node leaves."""
@@ -269,7 +361,12 @@ class GroupMember:
         """
         declared = self.declared
         require_read(self._kernel.access, declared.patterns)
-        core = Consumer(attempts=declared.attempts, ordered=declared.ordered)
+        if not self._can_read:
+            raise UnavailableError("this node can't read new events")
+        self._has_stalled, self._queued = False, set()
+        core = self.core = Consumer(
+            attempts=declared.attempts, ordered=declared.ordered, may_isolate=self._may_isolate
+        )
         with trio.CancelScope() as scope:
             unregister = session.on_lost(scope.cancel)
             try:
@@ -282,7 +379,13 @@ class GroupMember:
                     nursery.cancel_scope.cancel()
                 await self._submit(session, Leave(declared.group, self._number))
             finally:
+                self.core = None
+                for each in self._neighbors:
+                    each.notify()
                 unregister()
+
+    def _may_isolate(self) -> bool:
+        return not any(each.core and each.core.is_isolating for each in self._neighbors)
 
     async def _join(self, session: Session) -> None:
         """Join the group, and create it if it doesn't exist."""
@@ -299,7 +402,7 @@ class GroupMember:
         group = self._machine.groups.get(name)
         member = session.id, self._number
         if group is None or group.member(member) is None:
-            raise UnavailableError("the session ended while joining the group")
+            return  # The session has ended, or this node has stalled and leaves again.
         self._selection = group.selection()
         if is_new and group.members[0][0] == member:
             self._kernel.spawn(partial(self._log_backlog, after, end))
@@ -345,19 +448,23 @@ class GroupMember:
 
     @property
     def _must_leave(self) -> bool:
-        """Whether the node leaves, or may no longer read the topics of the group."""
+        """Whether the node leaves, has stalled, or may no longer read the topics of the group."""
         try:
             require_read(self._kernel.access, self.declared.patterns)
         except UnauthorizedError:
             return True
-        return self._is_leaving
+        return self._is_leaving or self._has_stalled
 
     async def _submit(self, session: Session, command: Command) -> Answer:
         """Commit a command, and repeat it until its outcome is known."""
         while True:
             try:
                 data = await self._kernel.submit_in(
-                    session, self._machine.number, encode(command), timeout=TIMEOUT
+                    session,
+                    self._machine.number,
+                    encode(command),
+                    timeout=TIMEOUT,
+                    at_leader=not self._can_read,
                 )
                 return decode_answer(data)
             except MicroosError:
@@ -368,7 +475,7 @@ class GroupMember:
         owned = self._machine.owned(self.declared.group, (session.id, self._number))
         must_leave = self._must_leave
         new = [] if must_leave else sorted(owned.keys() - core.partitions)
-        in_doubt = any(owned[number].progress.in_doubt for number in new)
+        in_doubt = any(owned[number].progress.crashes for number in new)
         try:
             end = await self._store.end() if in_doubt else 0
         except MicroosError:
@@ -376,8 +483,8 @@ class GroupMember:
             self._clock.call_at(self._clock.now() + PAUSE, self.notify)  # Try again.
         for number in new:
             core.assign(owned[number].progress, end)
-        for number, partition in owned.items():
-            if partition.next is not None or must_leave:
+        for number in core.partitions:
+            if must_leave or (number in owned and owned[number].next is not None):
                 core.revoke(number)
 
     async def _read(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
@@ -390,7 +497,7 @@ class GroupMember:
                 continue
             after, partitions = wanted
             selection = msgspec.structs.replace(self._selection, partitions=partitions)
-            page = None
+            page, self._reads_from = None, self._kernel.followed
             with trio.CancelScope() as self._reading:
                 until = self._clock.now() + READ_WAIT
                 try:
@@ -423,11 +530,15 @@ class GroupMember:
                 while not core.is_urgent:
                     await self._is_urgent.park()
             number += 1
-            report = Report(self.declared.group, self._number, number, core.report())
+            report = Report(
+                self.declared.group, self._number, number, core.report(self._queued.copy())
+            )
             if isinstance(await self._submit(session, report), Refused):
                 session.end("revoked")  # This cancels the membership.
             core.reported()
             self.notify()
+            for each in self._neighbors:
+                each._progressed.unpark_all()  # It may have been waiting for its turn to isolate.
 
     # Handling.
 
@@ -439,12 +550,19 @@ class GroupMember:
         item: Delivery | DeadLetter,
     ) -> None:
         if isinstance(item, DeadLetter):
-            await self._store_dead_letter(item)
-            core.handled(item.found)
+            if await self._store_dead_letter(item):
+                core.handled(item.found)
+            else:
+                core.failed(item.found, item.why, self._clock.now(), for_good=True)
         else:
             error = await self._handle(item)
+            is_queued = item.found.position in self._queued
+            self._queued.discard(item.found.position)
             if error is None:
                 core.handled(item.found)
+            elif is_queued:
+                core.not_started(item.found, self._clock.now())
+                self._changed.set()
             else:
                 is_wrong_type = isinstance(error, RejectedError) and (
                     error.facts.get("endpoint") == self.declared.name
@@ -478,7 +596,9 @@ class GroupMember:
                 flags,
                 record.span,
                 is_own=True,
+                on_start=partial(self._queued.discard, found.position),
             )
+            self._queued.add(found.position)
             with self._clock.timeout_at(deadline) as scope, self._cancelled_on_leave(scope):
                 await subscriber.handler(incoming)
                 return None
@@ -503,7 +623,8 @@ class GroupMember:
         finally:
             del self._handlers[scope]
 
-    async def _store_dead_letter(self, letter: DeadLetter) -> None:
+    async def _store_dead_letter(self, letter: DeadLetter) -> bool:
+        """Publish a dead letter. Return False if that is left to the next owner."""
         record = decode_record(letter.found.record)
         id = id_of(record, letter.found.position)
         self._report_failure(
@@ -511,17 +632,19 @@ class GroupMember:
             f"event {id} becomes a dead letter after {letter.attempts} attempts: {letter.why}",
         )
         if record.topic.endswith(DEAD_LETTERS):
-            return  # It is kept already.
+            return True  # It is kept already.
         is_refused = False
         while True:
             try:
                 await self._publish_dead_letter(self.declared.group, letter)
-                return
+                return True
             except MicroosError as error:
                 if isinstance(error, RejectedError) and not is_refused:
                     is_refused = True
                     self._report_failure(record.topic, str(error))
             await self._clock.sleep_until(self._clock.now() + PAUSE)
+            if self._has_stalled:
+                return False
 
     def _report_failure(self, topic: str, why: str) -> None:
         note = MessageFailed(self.declared.name, topic, why)

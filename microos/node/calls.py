@@ -95,6 +95,8 @@ class Incoming(msgspec.Struct, frozen=True):
     """Of the account for which the call is made; not verified yet."""
     is_own: bool = False
     """Whether this node itself runs the handler, for a message or an event."""
+    on_start: Callable[[], object] | None = None
+    """Called in the application's thread when it starts working on the call."""
 
 
 class HandlerStreams(msgspec.Struct, frozen=True):

@@ -236,7 +236,7 @@ def _bind(
     async def run_in_steps(call: Call, incoming: Incoming) -> bytes:
         """Serve a call that has streams or middleware."""
         is_json, streams = bool(incoming.flags & JSON), incoming.streams
-        arguments = await decode(incoming.body, is_json)
+        arguments = await decode(incoming)
         function = handler
         if streams is not None and endpoint.yields:
             function = _sending(endpoint, handler, adapter, streams.results, is_json)
@@ -306,7 +306,7 @@ def _bind(
                 elif has_streams or chain is not None:
                     body = await run_in_steps(call, incoming)
                 else:
-                    body = await serve(incoming.body, bool(incoming.flags & JSON))
+                    body = await serve(incoming)
             except (Exception, SystemExit) as error:  # A call must not end the process.
                 failure = boundary.error_for_caller(endpoint, error)
                 if has_application_errors(failure):
@@ -376,22 +376,24 @@ def _bind_function(declared: Check | LeaderTask, runner: Runner, clock: Clock) -
 # These functions run in the application's thread. Each has a twin for `def` handlers.
 
 
-async def _serve_async(endpoint: Endpoint, body: bytes, is_json: bool) -> bytes:
-    value = await endpoint.handler(*endpoint.arguments(body, is_json=is_json))
-    return endpoint.result(value, is_json=is_json)
+async def _serve_async(endpoint: Endpoint, incoming: Incoming) -> bytes:
+    value = await endpoint.handler(*_arguments(endpoint, incoming))
+    return endpoint.result(value, is_json=bool(incoming.flags & JSON))
 
 
-def _serve(endpoint: Endpoint, body: bytes, is_json: bool) -> bytes:
-    value = endpoint.handler(*endpoint.arguments(body, is_json=is_json))
-    return endpoint.result(value, is_json=is_json)
+def _serve(endpoint: Endpoint, incoming: Incoming) -> bytes:
+    value = endpoint.handler(*_arguments(endpoint, incoming))
+    return endpoint.result(value, is_json=bool(incoming.flags & JSON))
 
 
-async def _arguments_async(endpoint: Endpoint, body: bytes, is_json: bool) -> tuple[Any, ...]:
-    return endpoint.arguments(body, is_json=is_json)
+async def _arguments_async(endpoint: Endpoint, incoming: Incoming) -> tuple[Any, ...]:
+    return _arguments(endpoint, incoming)
 
 
-def _arguments(endpoint: Endpoint, body: bytes, is_json: bool) -> tuple[Any, ...]:
-    return endpoint.arguments(body, is_json=is_json)
+def _arguments(endpoint: Endpoint, incoming: Incoming) -> tuple[Any, ...]:
+    if incoming.on_start is not None:
+        incoming.on_start()
+    return endpoint.arguments(incoming.body, is_json=bool(incoming.flags & JSON))
 
 
 async def _send_async_items(

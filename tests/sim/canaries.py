@@ -511,10 +511,11 @@ CANARIES = (
         name="counts-an-event-as-handled-while-its-handler-runs",
         breaks="A report acknowledges events whose handlers have not returned.",
         module="microos.event.consumer",
-        text="            for position, event in partition.open.items()\n        ]",
+        text="            attempts = event.attempts\n",
         replacement=(
-            "            for position, event in partition.open.items()\n"
-            "            if not event.is_running\n        ]"
+            "            if event.is_running:\n"
+            "                continue\n"
+            "            attempts = event.attempts\n"
         ),
         world="events",
         dies=("safety event.reported",),
