@@ -467,16 +467,17 @@ class Node(Handle):
         return self._lifecycle.members()
 
     async def wait_ready(self, timeout: float = math.inf) -> None:
-        """Wait until this node has caught up and no key of the store lacks a copy.
+        """Wait until this node has joined the cluster, has caught up, and holds its own data.
 
-        Its durable subscribers then get all further events. If it has an account
+        That means its replicas of the store and its durable events, so a rollout that waits for
+        this on each node loses nothing. The condition latches: once met, it stays met even if a
+        peer fails. Clients hold no data and skip it.
+
+        The node's durable subscribers have then joined their groups. If it has an account
         (`auth.client_id`), its first token has been requested.
 
-        After that, any single node can be stopped without losing data. A node that owns no keys
-        (`ring.participate = false`) does not wait for copies.
-
         Raises:
-            NoQuorumError: The node was not ready within `timeout` [s]; the message says why.
+            NoQuorumError: The node was not ready within `timeout` seconds; the message says why.
         """
         require_seconds("timeout", timeout)
         clock = self._lifecycle.runtime.clock
@@ -484,7 +485,7 @@ class Node(Handle):
         await self._lifecycle.wait_ready(timeout)
         with clock.timeout_at(deadline):
             await self.event.groups_of_node.wait_joined()
-            await self.kv.wait_ready()
+            await self._lifecycle.wait_data()
             await self.auth.has_tried.wait()
         waiting = self.event.groups_of_node.waiting()
         if waiting:
@@ -492,11 +493,10 @@ class Node(Handle):
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its group "
                 "of subscribers; wait longer, or look at the warnings in the log"
             )
-        if not self.kv.is_ready:
+        if missing := self._lifecycle.missing_data():
             raise NoQuorumError(
-                f"the node is not ready after {timeout:g} s: "
-                f"{self.kv.statistics().under_replicated} slots of the store may lack a copy on a "
-                "live node; wait longer, or look for missing nodes with `microos ring show`",
+                f"the node is not ready after {timeout:g} s: {missing}; wait longer, or run "
+                "`microos doctor`",
                 reason="replicas",
             )
 

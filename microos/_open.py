@@ -61,9 +61,6 @@ CONNECT_TIMEOUT = 2.0
 JOIN_LOOK = 0.01
 """How often a node that opens checks whether it has joined [s]."""
 
-LEAVE_BOUND = 50.0
-"""Longest wait for the node to stop when its block ends [s]."""
-
 
 def open(
     *services: Service,
@@ -316,8 +313,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
                 nursery_open.set()
                 await block_ended.wait()
                 if stop and has_started:
-                    with runtime.clock.timeout_at(runtime.clock.now() + LEAVE_BOUND):
-                        await lifecycle.stop()
+                    await lifecycle.stop()
                 tasks.cancel_scope.cancel()
 
     try:
@@ -336,6 +332,8 @@ async def open_in_runtime(  # det: closed by its own `async with`
         raise _unwrapped(group) from group.__cause__
     finally:
         lifecycle.close()
+    if stop and lifecycle.shutdown_error is not None:
+        raise lifecycle.shutdown_error
 
 
 def _unwrapped(group: BaseExceptionGroup[BaseException]) -> BaseException:

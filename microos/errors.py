@@ -17,6 +17,7 @@
     │   ├── RemoteProtocolError   by another node
     │   └── LocalProtocolError    by this node: a bug in microos
     ├── StorageError          the node's files cannot be used
+    ├── ShutdownError         the node stopped before it had handed over its data
     └── SettingsError         wrong settings; reports all of them before any socket opens
 
 The first three are the whole retry policy. FoundationDB groups its errors the same way: by
@@ -181,6 +182,16 @@ class StorageError(MicroosError):
     """The node's files cannot be used. `damaged`, `foreign`, `locked`, `full`, `failed`."""
 
     reason = "failed"
+
+
+class ShutdownError(MicroosError):
+    """The node stopped before it had handed its data to the nodes that remain.
+
+    `open()` raises it on exit. The message names the data at risk and the cause, and `reason` is
+    `stalled` (`shutdown.stall_timeout`), `timeout` (`shutdown.drain_timeout`) or `aborted`.
+    """
+
+    reason = "stalled"
 
 
 class SettingsError(MicroosError, ValueError):

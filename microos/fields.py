@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -162,7 +162,7 @@ def wanted(kind: Any) -> str:
         return " ".join([wanted(inner), *ranges])
     if get_origin(kind) is Literal:
         return f"one of {', '.join(get_args(kind))}"
-    if get_origin(kind) is UnionType:
+    if get_origin(kind) in (Union, UnionType):
         return " or ".join(wanted(option) for option in get_args(kind))
     if get_origin(kind) is tuple:
         return f"a list, each item {wanted(get_args(kind)[0])}"

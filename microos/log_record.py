@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 LEVELS = {
+    "AwaitingData": "info",
     "BecameLeader": "info",
     "ChangeAllowed": "info",
     "CheckPassed": "info",
@@ -23,6 +24,7 @@ LEVELS = {
     "EpochProposed": "info",
     "EventsAccepted": "info",
     "DiskWritable": "info",
+    "Draining": "info",
     "Founded": "info",
     "GroupCreated": "info",
     "Joined": "info",
@@ -51,6 +53,7 @@ LEVELS = {
     "FilesExhausted": "warning",
     "Foreign": "warning",
     "FoundedAlone": "warning",
+    "InMemoryDataDropped": "warning",
     "LeaderTaskEnded": "warning",
     "LoopBlocked": "warning",
     "MessageFailed": "warning",
@@ -74,6 +77,7 @@ LEVELS = {
     "WrongSecret": "warning",
     "CopiesLost": "error",
     "HandlerFailed": "error",
+    "HandoverIncomplete": "error",
     "InternalError": "error",
     "Quarantined": "error",
     "SameIdentity": "error",

@@ -390,6 +390,13 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
     grace_period: _Pause = 25.0
     """Seconds that a stopping node waits for running application code."""
 
+    drain_timeout: _Pause | None = None
+    """Most seconds that a stopping node spends handing its data to other nodes. By default there is
+    no limit: it continues for as long as it makes progress."""
+
+    stall_timeout: _Seconds = 30.0
+    """Seconds without any progress after which a stopping node gives up handing over its data."""
+
 
 class TraceSettings(Section, frozen=True, kw_only=True):
     """Traces of requests. All spans are recorded in memory. Few traces are stored and exported."""
@@ -727,7 +734,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Given]:
                 continue
             if name in ("seeds", "config.files"):
                 value = tuple(seed for part in value.split(",") if (seed := part.strip()))
-            elif name in ("data_dir", "secret", "join_token"):
+            elif name in ("data_dir", "secret", "join_token", "shutdown.drain_timeout"):
                 value = value or None
             given[name] = Given(value, variable, strict=False)
     if assignments:

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from microos._open import LEAVE_BOUND
 from microos.cli.node import parser
 from microos.metrics import process
+from microos.settings import Settings
 from microos.sim.cluster import Cluster, run_cluster
 from tests.servers.programs import program
 
@@ -112,8 +112,8 @@ def test_supervisors_start_nodes_with_valid_options_and_wait_until_they_stop() -
     ):
         assert Path(command[0]).name == "microos-node"
         parser().parse_args(command[1:])
-    assert int(unit["Service"]["TimeoutStopSec"]) > LEAVE_BOUND
-    assert pod["terminationGracePeriodSeconds"] > LEAVE_BOUND
+    assert int(unit["Service"]["TimeoutStopSec"]) > 2 * Settings().shutdown.grace_period
+    assert pod["terminationGracePeriodSeconds"] > 2 * Settings().shutdown.grace_period
 
 
 @pytest.mark.system

@@ -249,7 +249,7 @@ class Groups:
         self._members.append(member)
         self._kernel.access.on_change.append(member.notify)
         self._kernel.on_start(member.run)
-        self._kernel.on_leave(member.leave)
+        self._kernel.on_stop(lambda deadline: member.leave())
 
 
 class GroupMember:

@@ -38,6 +38,7 @@ from microos.node.calls import TOGETHER_FROM, Later, Outcome
 from microos.node.capacity import WeightedSemaphore
 from microos.node.combiner import Combiner
 from microos.node.durations import Durations
+from microos.node.handover import Backlog
 from microos.node.kernel import Kernel
 from microos.node.statistics import QueueStatistics, names_of
 from microos.ring.core import (
@@ -71,7 +72,7 @@ from microos.ring.messages import (
     decode_requests,
 )
 from microos.ring.planner import Report
-from microos.ring.ring import SLOTS, Owner, slot_set
+from microos.ring.ring import SLOTS, slot_set
 from microos.settings import KvSettings
 from microos.types import NodeId
 
@@ -90,9 +91,6 @@ REPORT_GAP = 0.25
 
 REPORT_AGAIN = 1.0
 """Time after which a report is repeated while slots are joint: the leader may be new [s]."""
-
-LOOK = 0.05
-"""How often a leaving node checks whether everything is handed over [s]."""
 
 
 class StoreDriver:
@@ -140,7 +138,8 @@ class StoreDriver:
         kernel.on_ring(self._ring_changed)
         if participates:
             kernel.on_start(self._run)
-        kernel.on_leave(self._leave)
+            kernel.add_readiness(self._missing_replicas)
+            kernel.add_handover("kv", self._handover_backlog)
         self._durations = Durations(
             kernel.metrics,
             "microos_kv_duration_seconds",
@@ -209,23 +208,56 @@ class StoreDriver:
             return self._kernel.ring()[0].number > 0
         return self._core is not None and self._core.ring.number > 0 and not self.under_replicated
 
-    async def _leave(self) -> None:
-        """Wait until this node owns no slot and has no entries that the owners lack."""
-        core = self._core
-        while core is not None:
-            core.anti_entropy.shorten_grace(self._clock.now())
-            self._alarm.moved()
-            # A node that has just joined is not in the ring yet, but soon will be.
-            if not any(
-                view.node != core.me.node
-                and view.participate
-                and core.is_up(Owner(view.node, view.boot))
-                for view in self._kernel.views()
+    def _missing_replicas(self) -> str:
+        """Return what this node lacks of its replicas, or an empty string.
+
+        A node that replaces a crashed one also waits until the crash has been repaired, so that a
+        rollout doesn't go on to stop a second owner of the same slots.
+        """
+        core = self.core
+        ring, me = core.ring, core.me
+        if all(member.owner != me for member in ring.members):
+            # Probation can last for minutes, and a ring with enough members doesn't need this node.
+            on_probation = any(v.node == me.node and v.crashes for v in self._kernel.views())
+            if not on_probation or len(ring.members) < limits.RING_REPLICAS:
+                why = f", which is paused ({ring.paused})" if ring.paused else ""
+                return f"waiting to join the store's ring{why}"
+        if ring.number == 1 and core.under_replicated and not ring.paused:
+            # The first ring moves no data, so nothing else shows that all its owners are alive.
+            return "waiting for the other owners of the store's first ring"
+        anti_entropy, synced = core.anti_entropy, core.replica.synced
+        assigned = [slot for slot in ring.slots_of(me) if me in ring.chains[slot][-1]]
+        unsynced = [slot for slot in assigned if slot not in synced]
+        if not all(map(anti_entropy.is_beyond_repair, unsynced)):
+            why = ", and kv.memory is too small for them" if anti_entropy.is_full else ""
+            return f"{len(unsynced)} of its {len(assigned)} store slots are not in sync yet{why}"
+        for owner, slots in ring.holdings.items():
+            if not (
+                core.is_up(owner) or ring.paused or all(map(anti_entropy.is_beyond_repair, slots))
             ):
-                return  # No other node stays to take the keys over.
-            if not core.ring.slots_of(core.me) and not core.anti_entropy.foreign:
-                return
-            await self._clock.sleep_until(self._clock.now() + LOOK)
+                return f"the store is still replacing the replicas of {core.name_of(owner.node)}"
+        return ""
+
+    def _handover_backlog(self) -> Backlog | None:
+        """Return the slots that this node still owns, or whose entries the owners may lack."""
+        core = self.core
+        core.anti_entropy.shorten_grace(self._clock.now())
+        self._alarm.moved()
+        slots = len(core.ring.slots_of(core.me)) + core.anti_entropy.foreign
+        if not slots:
+            return None
+        keys = len(core.replica.store)
+        # A node that has just joined is not in the ring yet, but soon will be.
+        staying = {member.node for member in self._kernel.staying()}
+        recipients = [v for v in self._kernel.views() if v.participate and v.node in staying]
+        if not keys and not self._kernel.has_leader:
+            return None
+        return Backlog(
+            remaining=slots,
+            description=f"{keys} keys in {slots} slots",
+            has_recipient=bool(recipients),
+            is_at_risk=keys > 0,
+        )
 
     # Members and the ring.
 

@@ -17,7 +17,7 @@ from microos import limits
 from microos.access import Access, Refused
 from microos.codec import encode
 from microos.errors import LimitError, MicroosError, NoQuorumError, UnavailableError
-from microos.gossip.members import Member
+from microos.gossip.members import Member, State
 from microos.keyring import Keyring
 from microos.metrics.registry import Registry
 from microos.node.admission import Admission
@@ -25,7 +25,9 @@ from microos.node.calls import Calls
 from microos.node.client import ClientGroup
 from microos.node.durations import Durations
 from microos.node.group import Group
-from microos.node.health import OwnHealth
+from microos.node.handover import Backlog
+from microos.node.health import OwnHealth, health_of
+from microos.node.leaving import Leaving
 from microos.node.membership import Membership
 from microos.node.notes import InternalError
 from microos.node.ownership import REPORT, OwnershipMachine, Proposer
@@ -67,6 +69,7 @@ class Kernel:
     _membership: Membership
     _ring_membership: RingMembership
     _proposer: Proposer
+    _leaving: Leaving
     _presence: Presence
 
     def __init__(
@@ -120,7 +123,11 @@ class Kernel:
         self._on_cluster_replaced: list[Callable[[], None]] = []
         self._on_secret: list[Callable[[], Awaitable[None]]] = []
         self._on_start: list[Callable[[], Awaitable[None]]] = []
+        self._on_stop: list[Callable[[float], Awaitable[None]]] = []
         self._on_leave: list[Callable[[], Awaitable[None]]] = []
+        self._backlogs: dict[str, Callable[[], Backlog | None]] = {}
+        self._unmet: list[Callable[[], str]] = []
+        """The readiness conditions that have not held yet."""
         self._queues: list[Callable[[], tuple[QueueStatistics, ...]]] = []
 
         self.access = Access(service, self.report_refusal)
@@ -253,10 +260,6 @@ class Kernel:
         """Run `task` beside the node once it starts."""
         self._on_start.append(task)
 
-    def on_leave(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Run `task` before the node leaves the group; it is cancelled after a timeout."""
-        self._on_leave.append(task)
-
     def internal_error(self, source: str, error: Exception) -> None:
         """Report an exception that has cost one message or one connection; the node goes on.
 
@@ -275,6 +278,66 @@ class Kernel:
     def add_queues(self, queues: Callable[[], tuple[QueueStatistics, ...]]) -> None:
         """Add a feature's queues to the node's statistics."""
         self._queues.append(queues)
+
+    # Readiness and shutdown.
+
+    def add_readiness(self, missing: Callable[[], str]) -> None:
+        """Keep `wait_ready()` and the readiness probe from passing until this node has its data.
+
+        Args:
+            missing: Returns what the node still lacks, or an empty string. It is polled from the
+                moment the node has caught up with the log, and never again once it has returned
+                an empty string, so the condition latches.
+        """
+        self._unmet.append(missing)
+
+    def missing_data(self) -> str:
+        """Return what this node lacks before it is ready; empty once it has had all its data."""
+        raise NotImplementedError
+
+    def on_stop(self, task: Callable[[float], Awaitable[None]]) -> None:
+        """Run `task` when a shutdown begins, to end application code.
+
+        All such tasks run concurrently. Each receives the end of the grace period on the node's
+        clock and must return soon after it. An aborted shutdown cancels them.
+        """
+        self._on_stop.append(task)
+
+    def on_leave(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Run a short cleanup `task` after the `on_stop` tasks, while the node is still a member.
+
+        The tasks run in the order of registration. An aborted shutdown cancels or skips them.
+        """
+        self._on_leave.append(task)
+
+    def add_handover(self, name: str, backlog: Callable[[], Backlog | None]) -> None:
+        """Keep a stopping node running while a feature hands over its data (`handover.py`).
+
+        Args:
+            name: Identifies the feature in logs and errors.
+            backlog: Returns what is left to hand over, or None if nothing is. It is polled
+                throughout the shutdown, and at least once after application code has ended.
+        """
+        self._backlogs[name] = backlog
+
+    def staying(self) -> list[Member]:
+        """Return the other live members that aren't stopping, without clients. Cost: O(members).
+
+        A member that falls silent during this node's shutdown still counts unless its process has
+        provably ended, because a partition must not pass for the end of the cluster.
+        """
+        began = self._leaving.began
+        return [
+            member
+            for member in self.members()
+            if member.node != self.node
+            and not member.is_client
+            and (
+                member.state <= State.SUSPECT
+                or (member.state is State.DEAD and member.since > began and not member.is_refused)
+            )
+            and health_of(member).phase != "draining"
+        ]
 
     # Members.
 

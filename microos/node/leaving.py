@@ -1,10 +1,13 @@
-"""Stops a node cleanly: first its keys, its leadership and its vote move to other nodes.
+"""Graceful shutdown: finish the work, hand over the data, move leadership and vote, depart.
 
-    refuse new calls; copies of keys move to others             (HAND_OVER_TIMEOUT)
-    announce the departure; leadership and, if need be, the
-    vote in the Raft group move to others                       (LEAVE_TIMEOUT)
-    announce through gossip that the node has left
-    close all links
+    reject new calls and announce the shutdown
+    application code ends (`on_stop`)         ┐ concurrently   shutdown.grace_period
+    data moves to other nodes (`handover.py`) ┘                while it makes progress
+    features clean up (`on_leave`); whatever the application still wrote moves, too
+    leadership and, if need be, the Raft vote move           LEAVE_TIMEOUT
+    gossip announces the departure, and all links close
+
+`abort` cuts the waits for application code and for data short.
 
 Stopping is not leaving. A node with a data directory keeps its vote when it stops, because it
 will return. It gives the vote up only if the other voters are no majority without it and
@@ -16,13 +19,16 @@ that. After each timeout, the other nodes proceed as after a crash.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from math import inf
 
 import trio
 
 from microos.clock import Clock
+from microos.errors import ShutdownError
 from microos.net.links import Links
 from microos.node.calls import Calls
+from microos.node.handover import Backlog, Handovers
 from microos.node.health import OwnHealth
 from microos.node.membership import Membership
 from microos.node.ring_membership import RingMembership
@@ -33,8 +39,11 @@ from microos.raft.quorum import tolerated
 from microos.settings import Settings
 from microos.types import NodeId
 
-HAND_OVER_TIMEOUT = 15.0
-"""Longest wait until other nodes have copied all keys of a leaving node [s]."""
+POLL_INTERVAL = 0.05
+"""Seconds between two polls of the handovers."""
+
+CLEANUP_TIMEOUT = 15.0
+"""Seconds for all `on_leave` tasks together, in case one hangs. They hold no application data."""
 
 LEAVE_TIMEOUT = 5.0
 """Longest wait until the group has replaced a leaving voter, and then until gossip has spread
@@ -49,7 +58,8 @@ class Leaving:
     """Stops one node cleanly.
 
     Args:
-        tasks: Registered by features; they end before the node leaves the group.
+        on_stop, on_leave, backlogs: What features have registered with the `Kernel`.
+        note: Reports a diagnostic event.
         leads: Whether this node leads the Raft group.
         configuration: Returns the members of the Raft group, as applied here.
     """
@@ -60,35 +70,54 @@ class Leaving:
         clock: Clock,
         settings: Settings,
         node: NodeId,
+        name: str,
         membership: Membership,
         links: Links,
         calls: Calls,
         health: OwnHealth,
         ring_membership: RingMembership,
-        tasks: Sequence[Callable[[], Awaitable[None]]],
+        on_stop: Sequence[Callable[[float], Awaitable[None]]],
+        on_leave: Sequence[Callable[[], Awaitable[None]]],
+        backlogs: Mapping[str, Callable[[], Backlog | None]],
+        note: Callable[[object], None],
         leads: Callable[[], bool],
         configuration: Callable[[], Configuration],
     ) -> None:
         self._clock = clock
         self._settings = settings
         self._node = node
+        self._name = name
         self._membership = membership
         self._links = links
         self._calls = calls
         self._health = health
         self._ring_membership = ring_membership
-        self._tasks = tasks
+        self._on_stop = on_stop
+        self._on_leave = on_leave
+        self._backlogs = backlogs
+        self._note = note
         self._leads = leads
         self._configuration = configuration
         self._is_spread = trio.Event()
         self._lock = trio.Lock()
         self._has_left = False
+        self._drain_scope = trio.CancelScope()
+        self._aborted_at = inf
+        self.began = inf
+        """When the shutdown began, on the node's clock; infinite until then."""
+        self.error: ShutdownError | None = None
+        """Set if the node gave up a handover that was possible."""
         self.has_handed_over = False
         """Whether the copies are handed over, so that this node must not join again."""
 
     def departure_spread(self) -> None:
         """Note that gossip has spread the departure."""
         self._is_spread.set()
+
+    def abort(self) -> None:
+        """Stop waiting for application code and handovers, now or when the shutdown begins."""
+        self._aborted_at = min(self._aborted_at, self._clock.now())
+        self._drain_scope.cancel()
 
     async def run(self, *, for_good: bool) -> None:
         """Hand over and leave; if another task does so already, wait until it is done.
@@ -109,6 +138,8 @@ class Leaving:
         timeout = max(shortest, 3 * self._settings.raft.election_timeout_max)
         with self._clock.timeout_at(self._clock.now() + timeout):
             while not self._may_go(for_good=for_good):
+                if self._clock.now() > self._aborted_at + self._settings.raft.election_timeout_max:
+                    break
                 pause = self._settings.raft.heartbeat_interval
                 await self._clock.sleep_until(self._clock.now() + pause)
         self._membership.ask(lambda gossip, now: gossip.leave(now))
@@ -117,15 +148,44 @@ class Leaving:
         await self._links.bye(self._settings.gossip.leave_timeout)
 
     async def _drain(self) -> None:
-        """Refuse new calls, wait for running handlers, hand over the copies of keys."""
-        now = self._clock.now()
+        """Let application code finish while the data moves, and record an incomplete handover."""
+        clock, settings = self._clock, self._settings.shutdown
+        self.began = min(self.began, clock.now())
         self._health.enter("draining")
         self._ring_membership.end()
+        handovers = Handovers(self._backlogs, settings, self._note, self.began)
+        work_ended = trio.Event()
+        reason = "aborted"
+        # A scope can be entered only once, and a cancelled `leave` is followed by another run.
+        self._drain_scope = trio.CancelScope()
+        if self._aborted_at < inf:
+            self._drain_scope.cancel()
+        with self._drain_scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._end_work, self.began + settings.grace_period, work_ended)
+                while not work_ended.is_set():
+                    handovers.poll(clock.now())
+                    with clock.timeout_at(clock.now() + POLL_INTERVAL):
+                        await work_ended.wait()
+            while True:
+                handovers.poll(clock.now())
+                if not handovers.is_pending or handovers.reason_to_give_up(clock.now()):
+                    reason = handovers.reason_to_give_up(clock.now())
+                    break
+                await clock.sleep_until(clock.now() + POLL_INTERVAL)
+        if reason == "aborted":
+            handovers.poll(clock.now())
+        self.error = handovers.conclude(self._name, reason)
+
+    async def _end_work(self, deadline: float, ended: trio.Event) -> None:
+        """Give application code until `deadline` to finish, then let the features clean up."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._calls.drain, now + self._settings.shutdown.grace_period)
-            with self._clock.timeout_at(now + HAND_OVER_TIMEOUT):
-                for task in self._tasks:
-                    await task()
+            for stop in (self._calls.drain, *self._on_stop):
+                nursery.start_soon(stop, deadline)
+        with self._clock.timeout_at(self._clock.now() + CLEANUP_TIMEOUT):
+            for clean_up in self._on_leave:
+                await clean_up()
+        ended.set()
 
     def _may_go(self, *, for_good: bool) -> bool:
         """Return whether the Raft group works without this node, or no other node is left."""

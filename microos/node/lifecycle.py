@@ -18,7 +18,7 @@ import trio
 
 from microos.access import Refused
 from microos.clock import next_second
-from microos.errors import NoQuorumError, StorageError, UnavailableError
+from microos.errors import NoQuorumError, ShutdownError, StorageError, UnavailableError
 from microos.gossip.core import Gossip
 from microos.gossip.members import CLIENT, LocalMember, MemberFile, State, listed_members
 from microos.gossip.notes import Died, Joined, LeaveDone, Refuted, Restarted
@@ -45,6 +45,7 @@ from microos.node.leaving import Leaving
 from microos.node.majority import why_undecided
 from microos.node.membership import Membership
 from microos.node.notes import (
+    AwaitingData,
     DiskFull,
     DiskWritable,
     Founded,
@@ -108,6 +109,9 @@ MEMBERS_AT_ONCE = 50
 MEMBERS_PAUSE = 0.0002
 """Shortest time from one reaction to changed members to the next, for each member above that number
 [s]. A reaction costs O(members), and when a large cluster starts, thousands of changes arrive."""
+
+READINESS_POLL_INTERVAL = 0.05
+"""Seconds between two polls of the readiness conditions that have not held yet."""
 
 LOG_WAITING_AFTER = 10.0
 """After this time the reason is logged even if no seed has a problem [s]."""
@@ -262,7 +266,7 @@ class Lifecycle(Kernel):
                 wait_group=self._wait_member,
                 members_only=self._members_only,
             )
-            self.on_leave(self._feeder.end)
+            self.on_stop(lambda deadline: self._feeder.end())
         self._links = Links(
             self._hello,
             label=label,
@@ -334,12 +338,16 @@ class Lifecycle(Kernel):
             clock=self._clock,
             settings=settings,
             node=self.node,
+            name=self.name,
             membership=self._membership,
             links=self._links,
             calls=self.calls,
             health=self.health,
             ring_membership=self._ring_membership,
-            tasks=self._on_leave,
+            on_stop=self._on_stop,
+            on_leave=self._on_leave,
+            backlogs=self._backlogs,
+            note=lambda note: self.note("node", note),
             leads=self.leads,
             configuration=self._configuration,
         )
@@ -363,6 +371,7 @@ class Lifecycle(Kernel):
         )
 
         self._ready = trio.Event()
+        self._has_data = trio.Event()
         self._failed = trio.Event()
         self.epochs = Epochs(
             self,
@@ -398,6 +407,7 @@ class Lifecycle(Kernel):
             nursery.start_soon(self._seeds.keep_resolving)
         nursery.start_soon(self._live, recovered)
         nursery.start_soon(self._log_waiting)
+        nursery.start_soon(self._latch_readiness)
         for task in self._on_start:
             nursery.start_soon(task)
         # Let each task take its first step. Then the node can use its store and its own services.
@@ -899,6 +909,31 @@ class Lifecycle(Kernel):
         if not self._ready.is_set():
             raise NoQuorumError(f"not ready after {timeout:g} s: {self.reason()}")
 
+    async def wait_data(self) -> None:
+        """Wait until every readiness condition has held once (`add_readiness`)."""
+        await self._has_data.wait()
+
+    def missing_data(self) -> str:
+        if self._has_data.is_set():
+            return ""
+        if not self._ready.is_set():
+            return self.reason() or "not ready yet"
+        unmet = [(missing, what) for missing in self._unmet if (what := missing())]
+        self._unmet = [missing for missing, _ in unmet]
+        if not unmet:
+            self._has_data.set()
+        return "; ".join(what for _, what in unmet)
+
+    async def _latch_readiness(self) -> None:
+        """Poll the readiness conditions, so that they latch even if nobody asks."""
+        await self.wait_ready()
+        report_at = self._clock.now() + LOG_WAITING_AFTER
+        while why := self.missing_data():
+            if self._clock.now() >= report_at and self.health.phase == "ready":
+                report_at = self._clock.now() + LOG_WAITING_AFTER
+                self.note("node", AwaitingData(why))
+            await self._clock.sleep_until(self._clock.now() + READINESS_POLL_INTERVAL)
+
     @property
     def has_state(self) -> bool:
         return self._log is not None and not self._files.quarantined
@@ -920,6 +955,15 @@ class Lifecycle(Kernel):
     async def leave(self) -> None:
         """Stop and give up the vote in the Raft group, because this node will not return."""
         await self._leaving.run(for_good=True)
+
+    def abort_shutdown(self) -> None:
+        """Make `stop` and `leave` give up waiting for application code and for handovers."""
+        self._leaving.abort()
+
+    @property
+    def shutdown_error(self) -> ShutdownError | None:
+        """The error to report if `stop` or `leave` gave up a handover that was possible."""
+        return self._leaving.error
 
     # Status.
 

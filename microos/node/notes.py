@@ -30,6 +30,38 @@ class NotReady(msgspec.Struct, frozen=True):
     """As `reason` in the node's statistics."""
 
 
+class AwaitingData(msgspec.Struct, frozen=True):
+    """This node has caught up with the log, but isn't ready because it lacks some of its data."""
+
+    why: str
+
+
+class Draining(msgspec.Struct, frozen=True):
+    """A stopping node is still handing over data."""
+
+    feature: str
+    remaining: str
+    seconds: float
+    """Time since the shutdown began."""
+    obstacle: str
+
+
+class HandoverIncomplete(msgspec.Struct, frozen=True):
+    """A stopping node gave up on data that another node could have taken."""
+
+    feature: str
+    at_risk: str
+    why: str
+
+
+class InMemoryDataDropped(msgspec.Struct, frozen=True):
+    """A stopping node holds data only in memory, and no node remains to take it."""
+
+    feature: str
+    data: str
+    why: str
+
+
 class OtherCluster(msgspec.Struct, frozen=True):
     """A node of another cluster with the same label and secret was refused. Noted once for each."""
 

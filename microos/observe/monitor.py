@@ -283,7 +283,7 @@ class Monitor(Handle):
         elif phase == "draining":
             reason = "the node is stopping"
         else:
-            reason = "; ".join(failed)
+            reason = self._kernel.missing_data() or "; ".join(failed)
         return Readiness(reason, checks)
 
     async def _answer_checks(self, call: Incoming) -> bytes:

@@ -122,6 +122,7 @@ class AntiEntropy:
         self._throttled: deque[Pull] = deque()
         """Transfers that wait until the transfer rate allows a fetch."""
         self.bytes_pulled = 0
+        self.is_full = False
 
     @property
     def deadline(self) -> float:
@@ -138,6 +139,22 @@ class AntiEntropy:
     def foreign(self) -> int:
         """How many slots are stored that this node does not own."""
         return len(self._foreign)
+
+    def is_beyond_repair(self, slot: int) -> bool:
+        """Return whether a slot can't move until dead owners return or are declared gone.
+
+        If this node is filling the slot, it must also have the entries of all other sources.
+        """
+        ring, fill = self.replica.ring, self._fills.get(slot)
+        if len(ring.chains[slot]) == 1:
+            return False
+        members = {member.owner for member in ring.members}
+        current = ring.current(slot)
+        sources = [owner for owner in current if owner not in ring.gone]
+        reachable = [owner for owner in sources if owner in members or self.context.is_up(owner)]
+        return len(reachable) < min(sources_needed(len(current)), len(sources)) and (
+            fill is None or all(o in fill.merged or o == self.replica.me for o in reachable)
+        )
 
     def shorten_grace(self, now: float) -> None:
         """Hand over unowned slots without the usual grace period, because this node is leaving."""

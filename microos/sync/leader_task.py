@@ -88,7 +88,7 @@ class LeaderTasks:
         self._ended = trio.Event()
         if tasks:
             (kernel.spawn if kernel.has_started else kernel.on_start)(self._run)
-            kernel.on_leave(self._stop)
+            kernel.on_stop(self._stop)
 
     async def _run(self) -> None:
         with self._scope:
@@ -97,10 +97,11 @@ class LeaderTasks:
                     nursery.start_soon(self._repeat, task, run)
         self._ended.set()
 
-    async def _stop(self) -> None:
+    async def _stop(self, deadline: float) -> None:
         """End the tasks and resign, so that other nodes can start them at once."""
         self._scope.cancel()
-        await self._ended.wait()
+        with self._clock.timeout_at(deadline):
+            await self._ended.wait()
         await self._sync._finish_releases()
 
     async def _repeat(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
