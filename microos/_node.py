@@ -109,6 +109,8 @@ class Node(Handle):
         self._portal = Portal(lifecycle.spawn)
         threads = ThreadBridge(self._portal, settings.rpc.threads, runtime.observe)
         adapter = program(self._portal, threads)
+        runtime.loop.ping = adapter.ping
+        lifecycle.leases.overdue.callbacks.append(self._portal.abandon_cleanups)
         self._for_program = adapter.wrap(self)
         """This node, as the program uses it."""
         self._for_threads = threads.wrap(self)
@@ -133,7 +135,6 @@ class Node(Handle):
         tasks = bind_leader_tasks(
             services, program=in_program, threads=in_threads, clock=runtime.clock
         )
-        # Before the store: a stopping node resigns first, then hands over its keys.
         LeaderTasks(lifecycle, self.sync, tasks)
         driver = StoreDriver(lifecycle, settings.kv, participates=settings.ring.participate)
         self.kv = Kv(lifecycle, driver, settings.kv.timeout)

@@ -174,6 +174,7 @@ async def _open_system(  # det: closed by its own `async with`
         disk = MemoryDisk().attach()
     else:
         disk = await SystemDisk.at(settings.data_dir)
+    node = None
     try:
         clock = SystemClock()
         runtime = system(clock, disk, observe)
@@ -220,6 +221,9 @@ async def _open_system(  # det: closed by its own `async with`
                 for exporter in node.trace.exporters:
                     exporter.stop()
     finally:
+        # Otherwise the next process would end sessions that still protect threads of this one.
+        if isinstance(disk, SystemDisk) and node and not node._lifecycle.leases.has_code_ended:
+            disk.keep_in_use()
         with trio.CancelScope(shield=True):
             await disk.close()
 

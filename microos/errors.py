@@ -157,7 +157,7 @@ class RemoteError(MicroosError):
 
 
 class LeaseLostError(MicroosError):
-    """The lock was lost before its block ended. `expired`, `revoked`."""
+    """The lock was lost before its block ended. `expired`, `revoked`, `stopping`."""
 
     reason = "expired"
 

@@ -197,6 +197,8 @@ class Consumer:
         self._suspect: _Open | None = None
         """It is announced or running. No other event may begin."""
         self._bytes = 0
+        self.is_leaving = False
+        """Whether the node is stopping (see `leave`)."""
 
     # Partitions.
 
@@ -223,6 +225,17 @@ class Consumer:
         if partition in self._partitions:
             self._revoked[partition] = self._partitions[partition]
             self._revoked[partition].leaves = True
+
+    def leave(self) -> None:
+        """Give back all partitions, and report the running attempts as if they hadn't begun.
+
+        They then don't count if the process is killed, or if they outlast its grace period.
+        """
+        if not self.is_leaving:
+            self.is_leaving = True
+            for number, partition in self._partitions.items():
+                self.revoke(number)
+                partition.has_progress = True
 
     @property
     def partitions(self) -> frozenset[int]:
@@ -471,7 +484,7 @@ class Consumer:
         self._enter(event)
 
     def not_started(self, found: Found, now: float) -> None:
-        """Deliver an event again without using an attempt, because it never reached its handler."""
+        """Deliver an event again without using an attempt: it never ran, or was interrupted."""
         _, event = self._ended(found)
         event.attempts -= 1
         event.due = now + NOT_STARTED_DELAY
@@ -552,7 +565,9 @@ class Consumer:
         for position, event in partition.open.items():
             is_in_flight = event.is_running or (event.is_announced and not gives)
             attempts = event.attempts
-            if not event.is_suspect:
+            if self.is_leaving:
+                attempts, is_in_flight = max(0, attempts - event.is_running), False
+            elif not event.is_suspect:
                 attempts -= position in queued
             elif is_in_flight and not event.is_running:
                 attempts += 1  # If it kills the process, there will be no further report.

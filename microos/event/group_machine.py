@@ -11,6 +11,9 @@ Owners report their progress: all events up to a position are handled, except th
 session of an owner ends, the next owner begins there. It can't know which further events had
 started, and one of them may have killed the process, so the partition counts the crash.
 
+A member whose node is stopping gets no further partitions, so each one that it gives back moves on
+immediately. It starts no new events either, so the end of its session isn't counted as a crash.
+
 The machine does not know the events. So the same groups work with events in another store.
 """
 
@@ -94,6 +97,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=3):
     number: _Position
     """Increases by one. An older report that arrives later is ignored."""
     progress: Annotated[tuple[Progress, ...], msgspec.Meta(max_length=PARTITIONS)]
+    keeps: Annotated[tuple[int, ...], msgspec.Meta(max_length=PARTITIONS)] | None = None
+    """If the member's node is stopping: the partitions that it may still be working on."""
 
 
 class Forget(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -134,6 +139,7 @@ class _Member(msgspec.Struct, array_like=True):
     node: str
     report: int = 0
     """The number of its last report."""
+    is_stopping: bool = False
 
 
 class Group(msgspec.Struct, array_like=True):
@@ -182,6 +188,10 @@ class Group(msgspec.Struct, array_like=True):
             return position <= until and position not in opened
 
         return is_handled
+
+    def staying(self) -> list[Member]:
+        """Return the members that can take partitions."""
+        return [member for member, found in self.members if not found.is_stopping]
 
     def member(self, wanted: Member) -> _Member | None:
         """Return a member, or None. Cost: O(members)."""
@@ -278,6 +288,11 @@ class GroupMachine:
             if progress.gives:
                 partition.owner = None
                 has_given = True
+        if body.keeps is not None:
+            found.is_stopping = has_given = True
+            for number, partition in self.owned(body.group, member).items():
+                if number not in body.keeps:
+                    partition.owner = None
         if has_given:
             self._rebalance(body.group, events)
         return Done()
@@ -309,22 +324,23 @@ class GroupMachine:
         group = self.groups.get(name)
         if group is None or not any(member in gone for member, _ in group.members):
             return Done()
+        staying = group.staying()
         group.members = [each for each in group.members if each[0] not in gone]
         for partition in group.partitions:
             if partition.owner in gone:
-                partition.owner = None
-                if crashed:
+                if crashed and partition.owner in staying:
                     crashes = min(2, partition.progress.crashes + 1)
                     partition.progress = msgspec.structs.replace(
                         partition.progress, crashes=crashes
                     )
+                partition.owner = None
         self._rebalance(name, events)
         return Done()
 
     def _rebalance(self, name: str, events: list[object]) -> None:
         """Give each member the same number of partitions, and move as few as possible."""
         group = self.groups[name]
-        members = [member for member, _ in group.members]
+        members = group.staying()
         events.append(GroupChanged(name))
         counts: dict[Member | None, int] = dict.fromkeys(members, 0)
         least, more = divmod(PARTITIONS, len(members)) if members else (0, 0)
@@ -372,12 +388,12 @@ class GroupMachine:
             members = [member for member, _ in group.members]
             assert len(set(members)) == len(members)
             assert len(group.partitions) == PARTITIONS
-            counts = dict.fromkeys(members, 0)
+            counts = dict.fromkeys(group.staying(), 0)
             for number, partition in enumerate(group.partitions):
                 assert partition.progress.partition == number
-                assert (partition.owner is None) == (not members)
+                assert partition.owner is not None or not counts
                 assert partition.owner in (None, *members)
                 assert partition.next != partition.owner or partition.next is None
-                if partition.owner is not None:
+                if counts and partition.owner is not None:
                     counts[partition.next or partition.owner] += 1
             assert max(counts.values(), default=0) - min(counts.values(), default=0) <= 1

@@ -7,6 +7,10 @@
 A membership belongs to a session, like a lock. If the session is lost, the handlers are cancelled,
 because another member may already have their events. The node then joins again.
 
+A partition is given back only once its handlers have really ended, threads included. A stopping
+node lets them finish within its grace period (`node/leases.py`). It counts none of their attempts
+from then on, because the shutdown may be what makes them fail.
+
 While the rules of access forbid a topic of the group to this program, the node is no member. With
 wildcards, it leaves out the events that it may not read.
 
@@ -17,8 +21,8 @@ that fails, its consumers leave their groups through the leader, which doesn't n
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from math import inf
@@ -64,7 +68,7 @@ from microos.metrics.metric import Counter
 from microos.node.calls import NO_METADATA, Incoming
 from microos.node.kernel import Kernel
 from microos.node.sessions import Session
-from microos.portal.threads import wait_for_abandoned
+from microos.portal.activity import Activity
 from microos.raft.composite import Restored
 from microos.raft.machine import Refused
 from microos.rpc.messages import JSON
@@ -80,9 +84,6 @@ TIMEOUT = 5.0
 
 MISSING_WAIT = 60.0
 """Longest wait for older events that no node can send [s]. Then the group goes on without them."""
-
-LEAVE_TIMEOUT = 5.0
-"""For the handlers that run when the node leaves [s]."""
 
 PAUSE = 1.0
 """Before a failed step is repeated [s]."""
@@ -249,7 +250,7 @@ class Groups:
         self._members.append(member)
         self._kernel.access.on_change.append(member.notify)
         self._kernel.on_start(member.run)
-        self._kernel.on_stop(lambda deadline: member.leave())
+        self._kernel.leases.stopping.callbacks.append(member.stop)
 
 
 class GroupMember:
@@ -303,9 +304,9 @@ class GroupMember:
         self._has_stalled = False
         """Whether the current membership must end because this node couldn't read new events. This
         is final, because the local state may not reflect the partitions that it has given back."""
-        self._handlers: dict[trio.CancelScope, None] = {}
-        self._is_leaving = False
-        self._has_left = trio.Event()
+        self._leases = kernel.leases
+        self._attempts: dict[int, trio.CancelScope] = {}
+        """The attempts in progress, by the position of their event."""
         self.has_joined = trio.Event()
         """Also set if the group has refused this member. The reason is logged then."""
 
@@ -328,30 +329,31 @@ class GroupMember:
     async def run(self) -> None:
         """Take part in the group until the node leaves."""
         refusal = ""
-        while not self._is_leaving:
+        self._leases.expect_release(self)
+        while not self._leases.stopping.is_reached:
             try:
-                session = await self._kernel.session(
-                    self._kernel.settings.sync.ttl, timeout=TIMEOUT
-                )
-                await self._take_part(session)
+                with self._leases.stopping.cancels() as scope:
+                    ttl = self._kernel.settings.sync.ttl
+                    session = await self._kernel.session(ttl, timeout=TIMEOUT)
+                if not scope.cancel_called:
+                    await self._take_part(session)
             except MicroosError as error:
                 if not isinstance(error, UnavailableError) and str(error) != refusal:
                     refusal = str(error)  # Log it once, not every second.
                     self._report_failure("", refusal)
                     self.has_joined.set()
-                await self._clock.sleep_until(self._clock.now() + PAUSE)
-        self._has_left.set()
+                with self._leases.stopping.cancels():
+                    await self._clock.sleep_until(self._clock.now() + PAUSE)
+        self._leases.settle(self)
 
-    async def leave(self) -> None:
-        """Leave the group. Handlers that take too long are cancelled, and their events repeated."""
-        self._is_leaving = True
+    def stop(self) -> None:
+        """Start no more handlers, and give back each partition as soon as it is idle."""
+        for position, scope in self._attempts.items():
+            # `remove` is atomic, so either this or the handler's `on_start` fails.
+            with suppress(KeyError):
+                self._queued.remove(position)
+                scope.cancel()
         self.notify()
-        with self._clock.timeout_at(self._clock.now() + LEAVE_TIMEOUT):
-            await self._has_left.wait()
-        for scope in list(self._handlers):
-            scope.cancel()
-        with self._clock.timeout_at(self._clock.now() + LEAVE_TIMEOUT):
-            await self._has_left.wait()  # Without a quorum, the membership ends with its session.
 
     async def _take_part(self, session: Session) -> None:
         """Be a member until the session is lost, or the node leaves.
@@ -435,6 +437,8 @@ class GroupMember:
 
     def _begin(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
         """Start the handlers of all events that may begin now."""
+        if self._leases.stopping.is_reached:
+            core.leave()
         # A process that was suspended may get here before it is cancelled.
         for item in [] if session.lost else core.take(self._clock.now()):
             # An empty context, because the task of the previous handler may be starting this one.
@@ -453,7 +457,7 @@ class GroupMember:
             require_read(self._kernel.access, self.declared.patterns)
         except UnauthorizedError:
             return True
-        return self._is_leaving or self._has_stalled
+        return self._leases.stopping.is_reached or self._has_stalled
 
     async def _submit(self, session: Session, command: Command) -> Answer:
         """Commit a command, and repeat it until its outcome is known."""
@@ -481,7 +485,7 @@ class GroupMember:
         except MicroosError:
             new, end = [], 0
             self._clock.call_at(self._clock.now() + PAUSE, self.notify)  # Try again.
-        for number in new:
+        for number in [] if core.is_leaving else new:
             core.assign(owned[number].progress, end)
         for number in core.partitions:
             if must_leave or (number in owned and owned[number].next is not None):
@@ -530,9 +534,9 @@ class GroupMember:
                 while not core.is_urgent:
                     await self._is_urgent.park()
             number += 1
-            report = Report(
-                self.declared.group, self._number, number, core.report(self._queued.copy())
-            )
+            progress = core.report(self._queued.copy())
+            keeps = tuple(sorted(core.partitions)) if core.is_leaving else None
+            report = Report(self.declared.group, self._number, number, progress, keeps)
             if isinstance(await self._submit(session, report), Refused):
                 session.end("revoked")  # This cancels the membership.
             core.reported()
@@ -554,13 +558,15 @@ class GroupMember:
                 core.handled(item.found)
             else:
                 core.failed(item.found, item.why, self._clock.now(), for_good=True)
+        elif session.lost or self._leases.stopping.is_reached:  # Since this task was spawned.
+            core.not_started(item.found, self._clock.now())
         else:
-            error = await self._handle(item)
+            error = await self._attempt(item, session)
             is_queued = item.found.position in self._queued
             self._queued.discard(item.found.position)
             if error is None:
                 core.handled(item.found)
-            elif is_queued:
+            elif is_queued or self._leases.stopping.is_reached:
                 core.not_started(item.found, self._clock.now())
                 self._changed.set()
             else:
@@ -571,6 +577,24 @@ class GroupMember:
                 core.failed(item.found, str(error), now, for_good=is_wrong_type)
                 self._changed.set()  # There may be a new deadline.
         self._begin(core, session, nursery)
+
+    async def _attempt(self, delivery: Delivery, session: Session) -> MicroosError | None:
+        """Like `_handle`, but after a failure also wait until the handler has really ended."""
+        position, activity = delivery.found.position, Activity()
+        self._leases.hold(activity, f"partitions of group {self.declared.group!r}", session)
+        try:
+            error: MicroosError | None = None
+            with activity, trio.CancelScope() as self._attempts[position]:
+                error = await self._handle(delivery)
+            if self._attempts[position].cancelled_caught:
+                error = UnavailableError("the node stopped before the handler started")
+            if error is not None:
+                # Neither the next attempt nor the next owner may run beside this one.
+                await activity.wait_ended()
+            return error
+        finally:
+            self._leases.drop(activity)
+            del self._attempts[position]
 
     async def _handle(self, delivery: Delivery) -> MicroosError | None:
         """Run the handler; return the reason if it has not handled the event."""
@@ -596,32 +620,26 @@ class GroupMember:
                 flags,
                 record.span,
                 is_own=True,
-                on_start=partial(self._queued.discard, found.position),
+                on_start=partial(self._queued.remove, found.position),
             )
             self._queued.add(found.position)
-            with self._clock.timeout_at(deadline) as scope, self._cancelled_on_leave(scope):
+            with self._clock.timeout_at(deadline):
                 await subscriber.handler(incoming)
                 return None
-            why = "pass a longer timeout to `Service.on`"
-            if self._is_leaving:
-                why = "because the node leaves; another member handles the event"
-            raise UnavailableError(f"{name} did not end in time and was cancelled; {why}")
+            if found.position in self._queued:
+                raise UnavailableError(
+                    f"{name} could not start within its timeout, which uses no attempt; look for "
+                    "a blocked event loop, or raise rpc.threads"
+                )
+            raise UnavailableError(
+                f"{name} did not end in time and was cancelled; pass a longer timeout to "
+                "`Service.on`"
+            )
         except MicroosError as error:
             # The traceback of a handler is in a line of its own, which does not name the event.
             id = id_of(record, found.position)
             self._report_failure(record.topic, f"event {id}, attempt {delivery.attempt}: {error}")
-            if not self._is_leaving:
-                with trio.CancelScope() as scope, self._cancelled_on_leave(scope):
-                    await wait_for_abandoned()  # The next attempt may not run beside this one.
             return error
-
-    @contextmanager
-    def _cancelled_on_leave(self, scope: trio.CancelScope) -> Iterator[None]:
-        self._handlers[scope] = None
-        try:
-            yield
-        finally:
-            del self._handlers[scope]
 
     async def _store_dead_letter(self, letter: DeadLetter) -> bool:
         """Publish a dead letter. Return False if that is left to the next owner."""
@@ -643,7 +661,7 @@ class GroupMember:
                     is_refused = True
                     self._report_failure(record.topic, str(error))
             await self._clock.sleep_until(self._clock.now() + PAUSE)
-            if self._has_stalled:
+            if self._must_leave:
                 return False
 
     def _report_failure(self, topic: str, why: str) -> None:

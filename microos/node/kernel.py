@@ -27,6 +27,7 @@ from microos.node.durations import Durations
 from microos.node.group import Group
 from microos.node.handover import Backlog
 from microos.node.health import OwnHealth, health_of
+from microos.node.leases import Leases
 from microos.node.leaving import Leaving
 from microos.node.membership import Membership
 from microos.node.notes import InternalError
@@ -104,6 +105,7 @@ class Kernel:
             "Time to commit a change of config, locks or the ring.",
         )
 
+        self.leases = Leases(runtime, settings, self.until_cluster_gone)
         self.calls = calls
         # `node/calls.py` documents these four.
         self.serve, self.serve_inline = calls.serve, calls.serve_inline
@@ -530,7 +532,7 @@ class Kernel:
                     raise
 
     async def session(self, ttl: float, *, timeout: float) -> Session:
-        """Return this node's session with that ttl, opening it if there is none.
+        """Return this node's session for leases with that ttl, opening it if there is none.
 
         Args:
             ttl: At least two election timeouts are used [s].
@@ -540,6 +542,15 @@ class Kernel:
             NoQuorumError, UncertainError, OverloadedError: The session was not opened in time.
         """
         deadline = self._clock.now() + timeout
+        # A process whose leases have lapsed because it is hung must not win them back.
+        with self._clock.timeout_at(deadline) as scope:
+            await self.runtime.loop.wait_responsive()
+        if scope.cancelled_caught:
+            raise UnavailableError(
+                "no lease was acquired, because this process's event loop is blocked; move "
+                "blocking calls to a thread",
+                reason="deadline",
+            )
         return await (await self._wait_group(deadline)).sessions.get(ttl, deadline)
 
     async def submit_in(

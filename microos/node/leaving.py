@@ -1,7 +1,7 @@
 """Graceful shutdown: finish the work, hand over the data, move leadership and vote, depart.
 
     reject new calls and announce the shutdown
-    application code ends (`on_stop`)         ┐ concurrently   shutdown.grace_period
+    application code ends (`leases.py`)       ┐ concurrently   shutdown.grace_period
     data moves to other nodes (`handover.py`) ┘                while it makes progress
     features clean up (`on_leave`); whatever the application still wrote moves, too
     leadership and, if need be, the Raft vote move           LEAVE_TIMEOUT
@@ -30,6 +30,7 @@ from microos.net.links import Links
 from microos.node.calls import Calls
 from microos.node.handover import Backlog, Handovers
 from microos.node.health import OwnHealth
+from microos.node.leases import Leases
 from microos.node.membership import Membership
 from microos.node.ring_membership import RingMembership
 from microos.raft.autopilot import MemberView
@@ -74,6 +75,7 @@ class Leaving:
         membership: Membership,
         links: Links,
         calls: Calls,
+        leases: Leases,
         health: OwnHealth,
         ring_membership: RingMembership,
         on_stop: Sequence[Callable[[float], Awaitable[None]]],
@@ -90,6 +92,7 @@ class Leaving:
         self._membership = membership
         self._links = links
         self._calls = calls
+        self._leases = leases
         self._health = health
         self._ring_membership = ring_membership
         self._on_stop = on_stop
@@ -180,7 +183,8 @@ class Leaving:
     async def _end_work(self, deadline: float, ended: trio.Event) -> None:
         """Give application code until `deadline` to finish, then let the features clean up."""
         async with trio.open_nursery() as nursery:
-            for stop in (self._calls.drain, *self._on_stop):
+            nursery.start_soon(self._leases.shut_down, deadline, self._calls.drain)
+            for stop in self._on_stop:
                 nursery.start_soon(stop, deadline)
         with self._clock.timeout_at(self._clock.now() + CLEANUP_TIMEOUT):
             for clean_up in self._on_leave:

@@ -342,6 +342,7 @@ class Lifecycle(Kernel):
             membership=self._membership,
             links=self._links,
             calls=self.calls,
+            leases=self.leases,
             health=self.health,
             ring_membership=self._ring_membership,
             on_stop=self._on_stop,

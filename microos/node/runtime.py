@@ -21,6 +21,7 @@ from microos.clock import Clock, SystemClock
 from microos.handle import run_here
 from microos.net.network import Network
 from microos.net.system import SystemNetwork
+from microos.portal.activity import LoopMonitor
 from microos.storage.disk import Disk
 from microos.types import Random
 
@@ -47,6 +48,9 @@ class Runtime(msgspec.Struct, frozen=True):
 
     work: Callable[[Callable[[], Any]], Awaitable[Any]] = run_here
     """Runs a function that would block the event loop, such as the hash of a password."""
+
+    loop: LoopMonitor = msgspec.field(default_factory=LoopMonitor)
+    """The application's event loop."""
 
 
 def system(clock: SystemClock, disk: Disk, observe: Callable[[str, object], None]) -> Runtime:

@@ -24,6 +24,9 @@ The node renews a session early enough to survive a lost message or an election
 (`renewal_interval`). It lets a session expire that has held no lock for one ttl. If it can prove
 that its last process has ended, it ends the sessions of that process with its own first one.
 
+A session that carries leases is renewed only right after the application's event loop has had a
+turn. To the cluster, a hung event loop therefore looks like a suspended process.
+
 Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
 """
 
@@ -110,6 +113,15 @@ class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
 _decode: Decoder[KeepAlive | KeepAliveAnswer] = Decoder(KeepAlive | KeepAliveAnswer)
 
 
+class EventLoopHung(msgspec.Struct, frozen=True):
+    """The application's event loop is blocked, so its leases are about to expire."""
+
+    advice: str = (
+        "locks, leaderships and partitions aren't renewed until the event loop responds; move "
+        "blocking calls to a thread or a `def` handler"
+    )
+
+
 def renewal_interval(ttl: float, election_timeout: float) -> float:
     """Return the time from one renewal of a session to the next [s].
 
@@ -182,6 +194,11 @@ class Session:
         return unregister
 
     @property
+    def has_leases(self) -> bool:
+        """Whether a lock, a waiter or a consumer is using the session."""
+        return bool(self._on_lost)
+
+    @property
     def is_unused(self) -> bool:
         """Whether no lock has used the session for one ttl."""
         return not self._on_lost and self._now() >= self.released_at + self.ttl
@@ -241,6 +258,7 @@ class Sessions:
         self._sent: dict[int, float] = {}
         self._notified = trio.Event()
         self._opened = trio.Event()
+        self._has_logged_hang = False
 
         self._term = Term(0)
         self._leading = False
@@ -395,13 +413,31 @@ class Sessions:
             now = self._clock.now()
             self._forget_unused()
             due = [self._due_at(session) for session in self._own.values()]
-            if due and (has_new_leader or min(due) <= now):
-                self._renew(tuple(session.id for session in self._own.values()))
             retry = now + retry_interval(self._consensus.election_timeout)
+            if due and (has_new_leader or min(due) <= now):
+                renewable = await self._renewable(retry)
+                if renewable:
+                    self._renew(tuple(session.id for session in renewable))
             with self._clock.timeout_at(
                 min((at if at > now else retry for at in due), default=inf)
             ):
                 await self._notified.wait()
+
+    async def _renewable(self, deadline: float) -> list[Session]:
+        """Return the sessions to renew: those with leases only if the event loop responds."""
+        with self._clock.timeout_at(deadline) as scope:
+            await self._runtime.loop.probe()
+        own = [session for session in self._own.values() if not session.lost]
+        if not scope.cancelled_caught:
+            self._has_logged_hang = False
+            return own
+        now = self._clock.now()
+        if not self._has_logged_hang and any(
+            session.has_leases and session.deadline - now < session.ttl / 2 for session in own
+        ):
+            self._has_logged_hang = True
+            self._runtime.observe("node", EventLoopHung())
+        return [session for session in own if not session.has_leases]
 
     def _forget_unused(self) -> None:
         """Stop renewing sessions that have ended or that no lock uses any more.

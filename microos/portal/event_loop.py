@@ -13,10 +13,11 @@ import selectors
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
-from inspect import isasyncgen
+from inspect import getclosurevars, isasyncgen, isfunction
 from types import TracebackType
 from typing import Any
 
@@ -24,6 +25,7 @@ import trio
 
 from microos import forks
 from microos.handle import Handle, call_with_bridge, runs_in_caller
+from microos.portal.activity import current_activity
 from microos.portal.portal import Portal, Request
 from microos.portal.proxy import (
     ForeignIterator,
@@ -41,7 +43,8 @@ TOGETHER_FROM = 4
 """With fewer requests in flight, the program is woken at once for each answer."""
 
 CANCEL_TIMEOUT = 5.0
-"""Longest wait for a cancelled function of the program [s]. It may ignore the cancellation."""
+"""Seconds that a call waits for the cleanup of a cancelled coroutine, which may never end. No lease
+depends on this (`portal/activity.py`), and the wait ends with a shutdown's grace period."""
 
 
 class Mailbox:
@@ -217,6 +220,9 @@ class AsyncioBridge:
 
     # For the node.
 
+    def ping(self, respond: Callable[[], None]) -> None:
+        self._mailbox.post(partial(self._portal.post, respond))
+
     async def run_function(self, function: Callable[[], Any]) -> Any:
         async def run() -> Any:
             return function()
@@ -236,8 +242,7 @@ class AsyncioBridge:
                 await call.ended.wait()
             except trio.Cancelled:
                 self._mailbox.post(call.cancel)
-                with trio.move_on_after(CANCEL_TIMEOUT, shield=True):
-                    await call.ended.wait()
+                await self._portal.wait_for_cleanup(call.ended, CANCEL_TIMEOUT)
                 raise
             return call.result()
 
@@ -270,12 +275,17 @@ class _Call:
         self._context = copy_context()
         self._task: asyncio.Task[Any] | None = None
         self.ended = trio.Event()
+        self._activity = current_activity.get()
+        if self._activity is not None:
+            self._activity.submit(self)
+        self._executor_job: Future[Any] | None = None
+        """What the task was waiting for when it was cancelled."""
 
     # In the program's event loop.
 
     def start(self) -> None:
         if self._loop.is_closed():
-            self._portal.post(self.ended.set)
+            self._portal.post(self._finish)
             return
         self._task = self._loop.create_task(self._run(), context=self._context)
         self._task.add_done_callback(self._end)
@@ -289,15 +299,25 @@ class _Call:
     def _end(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
             task.exception()  # Else asyncio logs it if the node no longer waits.
-        self._portal.post(self.ended.set)
+        if self._executor_job is None:
+            self._portal.post(self._finish)
+        else:
+            self._executor_job.add_done_callback(lambda _: self._portal.post(self._finish))
 
     def cancel(self) -> None:
         if self._loop.is_closed():
-            self._portal.post(self.ended.set)
+            self._portal.post(self._finish)
         elif self._task is not None:
+            if self._activity is not None:
+                self._executor_job = _awaited_executor_job(self._task)
             self._task.cancel()
 
     # In the node's thread.
+
+    def _finish(self) -> None:
+        self.ended.set()
+        if self._activity is not None:
+            self._activity.end(self)
 
     def result(self) -> Any:
         """Return the result of the function, or raise its exception."""
@@ -307,6 +327,21 @@ class _Call:
         if error is not None and not isinstance(error, Exception):  # It would end the node.
             raise RuntimeError(f"a function of the program raised {error!r}") from error
         return self._task.result()
+
+
+def _awaited_executor_job(task: asyncio.Task[Any]) -> Future[Any] | None:
+    """Return the job of the `asyncio.to_thread` or `run_in_executor` call that a task is awaiting.
+
+    Cancelling the task leaves that thread running. asyncio has no public way to reach the job, but
+    the callback that forwards the cancellation to it refers to it.
+    """
+    waiter = getattr(task, "_fut_waiter", None)
+    for callback, _ in getattr(waiter, "_callbacks", None) or ():
+        if isfunction(callback) and callback.__module__ == "asyncio.futures":
+            for value in getclosurevars(callback).nonlocals.values():
+                if isinstance(value, Future):
+                    return value
+    return None
 
 
 def _set(future: asyncio.Future[None]) -> None:

@@ -166,6 +166,8 @@ class Portal:
         self._pipe_reader = self._pipe_writer = -1
         self._idle: deque[trio.lowlevel.Task] = deque()
         self._nursery: trio.Nursery
+        self._cleanups: dict[trio.CancelScope, None] | None = {}
+        """The waits of `wait_for_cleanup`, or None after `abandon_cleanups`."""
 
     # In other threads.
 
@@ -253,6 +255,21 @@ class Portal:
                 self._nursery.start_soon(self._work, None)
         finally:
             self.close()
+
+    async def wait_for_cleanup(self, ended: trio.Event, timeout: float) -> None:
+        """Wait for application code to react to a cancellation, in a task that is cancelled too."""
+        cleanups = self._cleanups
+        if cleanups is not None:
+            with trio.move_on_after(timeout, shield=True) as scope:
+                cleanups[scope] = None
+                await ended.wait()
+            del cleanups[scope]
+
+    def abandon_cleanups(self) -> None:
+        """Stop waiting for cancelled application code, because the grace period is over."""
+        for scope in self._cleanups or ():
+            scope.cancel()
+        self._cleanups = None
 
     @property
     def waiting(self) -> int:

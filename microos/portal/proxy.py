@@ -48,6 +48,9 @@ class Adapter(Protocol):
     async def run_function(self, function: Callable[[], Any]) -> Any:
         """Run a synchronous function in the application's thread and return its result."""
 
+    def ping(self, respond: Callable[[], None]) -> None:
+        """Call `respond` in the node's thread once the application's event loop has had a turn."""
+
 
 class OwnLoop:
     """The program runs in the event loop of its node, so nothing changes threads."""
@@ -65,6 +68,9 @@ class OwnLoop:
 
     async def run_function(self, function: Callable[[], Any]) -> Any:
         return function()
+
+    def ping(self, respond: Callable[[], None]) -> None:
+        respond()
 
 
 def adapt_middleware(function: Callable[..., Any], adapter: Adapter) -> Callable[..., Any]:

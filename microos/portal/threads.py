@@ -26,6 +26,7 @@ import trio
 from microos import forks, limits
 from microos.errors import OverloadedError, UnavailableError, about_request
 from microos.handle import Handle, call_depth, call_with_bridge, runs_in_caller
+from microos.portal.activity import current_activity
 from microos.portal.portal import CANCELLED, Portal, Request, interrupted
 from microos.portal.proxy import (
     ForeignIterator,
@@ -71,6 +72,9 @@ class _Job:
         self.abandoned_at = inf
         """[s]"""
         self._event_loop = trio.lowlevel.current_trio_token()
+        self._activity = current_activity.get()
+        if self._activity is not None:
+            self._activity.submit(self)
 
     def run(self, function: Callable[[], Any]) -> Any:
         """Run the function. Called in its thread."""
@@ -84,7 +88,12 @@ class _Job:
                 with suppress(trio.RunFinishedError):
                     self._event_loop.run_sync_soon(self._end)
 
+    def end_activity(self) -> None:
+        if self._activity is not None:
+            self._activity.end(self)
+
     def _end(self) -> None:
+        self.end_activity()
         self.ended.set()
         while self.on_end:
             self.on_end.pop()()
@@ -110,13 +119,6 @@ _job: ContextVar[_Job | None] = ContextVar("microos_job", default=None)
 
 _abandoned: ContextVar[_Job | None] = ContextVar("microos_abandoned", default=None)
 """The function that this task has abandoned last."""
-
-
-async def wait_for_abandoned() -> None:
-    """Wait until the thread has ended in which this task has cancelled a function."""
-    job = _abandoned.get()
-    if job is not None:
-        await job.ended.wait()
 
 
 def after_abandoned(function: Callable[[], None]) -> None:
@@ -281,6 +283,9 @@ class ThreadBridge:
 
     # For the node.
 
+    def ping(self, respond: Callable[[], None]) -> None:
+        respond()  # There is no event loop, and a busy thread says nothing about the others.
+
     async def run_function(self, function: Callable[[], Any]) -> Any:
         return await _run_in_thread(function, _no_limit)
 
@@ -352,6 +357,9 @@ async def _run_in_thread(
         _abandoned.set(job)
         on_abandoned(job)
         raise
+    finally:
+        if not job.is_abandoned:
+            job.end_activity()
     if error is None:
         return value
     try:

@@ -25,7 +25,6 @@ middleware has no overhead. Middleware of a streaming endpoint runs until the st
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, closing
-from contextvars import Context
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -49,6 +48,7 @@ from microos.log_record import text_of
 from microos.node.calls import NO_METADATA, Handler, Incoming
 from microos.node.items import ItemReceiver, ItemSender
 from microos.observe.checks import BoundCheck, Check
+from microos.portal.activity import activity_context
 from microos.portal.proxy import Adapter, OwnLoop
 from microos.router.middleware import compose
 from microos.router.subclasses import capture, has_application_errors, is_application_error
@@ -370,7 +370,7 @@ def _bind_function(declared: Check | LeaderTask, runner: Runner, clock: Clock) -
         with call_context(runner.node, Call("", deadline, NO_METADATA, 1, name)):
             return await function(*arguments)
 
-    return lambda *arguments: in_context(Context(), run(*arguments))
+    return lambda *arguments: in_context(activity_context(), run(*arguments))
 
 
 # These functions run in the application's thread. Each has a twin for `def` handlers.

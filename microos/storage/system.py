@@ -106,6 +106,15 @@ class SystemDisk:
         found = await self._run(partial(os.fstatvfs, self._directory))
         return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
 
+    def keep_in_use(self) -> None:
+        """Keep `predecessor_ended` false for later users of the directory until this process exits.
+
+        Closing the disk proves nothing about application threads that outlive their node.
+        """
+        with suppress(OSError):  # A file system that can't do this fails `_is_unused` too.
+            # Deliberately never closed: the operating system releases the lock with the process.
+            fcntl.flock(os.dup(self._directory), fcntl.LOCK_SH | fcntl.LOCK_NB)
+
     async def close(self) -> None:
         """Close the directory and release its lock after all pending operations. Idempotent."""
         if self._closed:
@@ -257,7 +266,7 @@ def _lock(path: Path, directory: int) -> tuple[int, bool]:
         _, _, last_place = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
         os.truncate(lock, 0)
         os.pwrite(lock, f"{os.getpid()}\n".encode() + place, 0)
-        return lock, bool(place) and place == last_place
+        return lock, bool(place) and place == last_place and _is_unused(directory)
     except BlockingIOError as error:
         holder = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")[0].decode("ascii", "replace")
         user = f"process {holder}" if holder else "another process"
@@ -271,6 +280,16 @@ def _lock(path: Path, directory: int) -> tuple[int, bool]:
     except OSError as error:
         os.close(lock)
         raise _unusable(path, error) from error
+
+
+def _is_unused(directory: int) -> bool:
+    """Return whether every process that has called `keep_in_use` has exited."""
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(directory, fcntl.LOCK_UN)
+    except OSError:
+        return False
+    return True
 
 
 def _place(lock: int) -> bytes:

@@ -7,24 +7,28 @@
 `Service.leader_task` declares them. A node resigns when its function ends or fails, and the next
 node in the queue starts the function at once. Each node doubles its own pause after every run, so a
 function that always fails does not use up the cluster. A long run makes the pause short again.
+
+A stopping node cancels the function, but resigns only once it has really ended, which for a thread
+can be much later (`node/leases.py`).
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from inspect import iscoroutinefunction, signature
 from traceback import format_exception
 from typing import Any
 
 import msgspec
-import trio
 
 from microos import limits
 from microos.errors import MicroosError, without_groups
 from microos.log_record import text_of
 from microos.node.kernel import Kernel
-from microos.sync.lock import Sync
+from microos.portal.activity import Activity
+from microos.sync.lock import Lease, Sync
 from microos.types import FencingToken
 
 PAUSE_MIN = 1.0
@@ -83,43 +87,45 @@ class LeaderTasks:
         self._sync = sync
         self._clock = kernel.runtime.clock
         self._observe = kernel.runtime.observe
-        self._tasks = tasks
-        self._scope = trio.CancelScope()
-        self._ended = trio.Event()
-        if tasks:
-            (kernel.spawn if kernel.has_started else kernel.on_start)(self._run)
-            kernel.on_stop(self._stop)
+        self._stopping = kernel.leases.stopping
+        self._leases: dict[Lease, None] = {}
+        self._stopping.callbacks.append(self._stop)
+        for task, run in tasks:
+            repeat = partial(self._repeat, task, run)
+            (kernel.spawn if kernel.has_started else kernel.on_start)(repeat)
 
-    async def _run(self) -> None:
-        with self._scope:
-            async with trio.open_nursery() as nursery:
-                for task, run in self._tasks:
-                    nursery.start_soon(self._repeat, task, run)
-        self._ended.set()
-
-    async def _stop(self, deadline: float) -> None:
-        """End the tasks and resign, so that other nodes can start them at once."""
-        self._scope.cancel()
-        with self._clock.timeout_at(deadline):
-            await self._ended.wait()
-        await self._sync._finish_releases()
+    def _stop(self) -> None:
+        """Make `lease.check()` raise, which is the only way to stop a thread."""
+        for lease in self._leases:
+            lease._must_stop = True
 
     async def _repeat(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
         pause = PAUSE_MIN
         while True:
             began, why, trace = self._clock.now(), "the function returned", ""
+            activity = Activity()
             try:
                 async with self._sync.leader(task.title) as lease:
                     began = self._clock.now()
                     self._observe("sync", LeaderTaskStarted(task.title, lease.token))
-                    await (run(lease) if task.takes_lease else run())
+                    self._leases[lease] = None
+                    try:
+                        with activity, self._stopping.cancels():
+                            await (run(lease) if task.takes_lease else run())
+                        await activity.wait_ended()
+                    finally:
+                        del self._leases[lease]
             except Exception as error:
                 cause = without_groups(error)
                 why = f"{type(cause).__name__}: {text_of(cause)}"[: limits.HANDLER_ERROR_TEXT]
                 if not isinstance(cause, MicroosError):
                     trace = "".join(format_exception(error))[-limits.TRACEBACK_TEXT :]
+            if self._stopping.is_reached and not trace:
+                return
             if self._clock.now() - began >= PAUSE_MAX:
                 pause = PAUSE_MIN
             self._observe("sync", LeaderTaskEnded(task.title, why, pause, trace))
             await self._clock.sleep_until(self._clock.now() + pause)
+            # After a lost lease, the previous run may still be going on in its thread.
+            await activity.wait_ended()
             pause = min(2 * pause, PAUSE_MAX)

@@ -45,6 +45,7 @@ from microos.errors import (
 from microos.handle import Handle, any_thread
 from microos.node.durations import Durations
 from microos.node.kernel import Kernel
+from microos.node.leases import ShutdownPhase
 from microos.node.sessions import Session
 from microos.node.statistics import QueueStatistics
 from microos.node.watch import Watch, Watches
@@ -71,7 +72,8 @@ LEADERS = "microos.leader"
 """The namespace of elections."""
 
 RELEASE_TIMEOUT = 5.0
-"""Longest wait for the release when a block ends [s]. The release continues in the background."""
+"""Seconds that the end of a block waits for the release, which then continues in the background. A
+stopping node waits for it separately (`node/leases.py`)."""
 
 RELEASE_PAUSE = 0.1
 """Pause before a release is retried [s]. Doubled each time, up to `RELEASE_TIMEOUT`."""
@@ -92,12 +94,21 @@ class Lease(Handle):
         self._revoked = False
         """Whether the log has ended the lease."""
         self._released = False
+        self._must_stop = False
+        """Whether the owner, a leader task, has to return because its node is stopping."""
 
     @property
     def lost(self) -> str:
-        """Why the lock is no longer held (`expired`, `revoked` or `released`). Empty if it is."""
+        """Why the owner must stop using the lock, or an empty string while it may continue.
+
+        The reason is `expired`, `revoked` or `released`. A leader task also sees `stopping` when
+        its node shuts down; it keeps the leadership until it has returned.
+        """
         if self._released:
             return "released"
+        return self._why_lost() or ("stopping" if self._must_stop else "")
+
+    def _why_lost(self) -> str:
         return "revoked" if self._revoked else self._session.why_lost()
 
     @any_thread
@@ -105,8 +116,14 @@ class Lease(Handle):
         """Raise if the lock may no longer be held. Call it before steps that must not run late.
 
         Raises:
-            LeaseLostError: The lease has ended.
+            LeaseLostError: The lease has ended, or this is a leader task and its node is stopping.
         """
+        if self.lost == "stopping":
+            raise LeaseLostError(
+                f"{self._title} is being handed over, because this node is stopping; return from "
+                "the leader task to release it",
+                reason="stopping",
+            )
         if self.lost:
             raise LeaseLostError(
                 f"{self._title} was lost ({self.lost}), and another owner may hold it now; "
@@ -138,18 +155,8 @@ class Sync(Handle):
         self._locks: dict[tuple[SessionId, int], Lock] = {}
         self._watches = Watches()
         """Of elections."""
-        self._releases: dict[trio.Event, None] = {}
-        """An event for each release that is not committed yet."""
         kernel.register(self._machine, self._on_event)
         kernel.add_queues(self._queues)
-        kernel.on_leave(self._finish_releases)
-
-    async def _finish_releases(self) -> None:
-        """Wait for releases in progress; a lost one would block other nodes for a whole TTL."""
-        clock = self._kernel.runtime.clock
-        with clock.timeout_at(clock.now() + RELEASE_TIMEOUT), self._kernel.until_cluster_gone():
-            while self._releases:
-                await next(iter(self._releases)).wait()
 
     @any_thread
     def lock(
@@ -186,7 +193,8 @@ class Sync(Handle):
         Raises (on entering):
             UnavailableError: The lock is taken (`taken`, with wait=0) or was not free within
                 `wait` (`deadline`).
-            NoQuorumError: No majority of the voters answered.
+            NoQuorumError: No majority of the voters responded, or the node is shutting down
+                (`stopped`).
             LimitError: There are too many locks or waiters.
 
         Raises (on leaving):
@@ -320,6 +328,7 @@ class Lock(Handle):
         self._lease = lease
         self._scope.__enter__()
         self._stop_watching = lease._session.on_lost(self._scope.cancel)
+        self._kernel.leases.hold(self, self._title, lease._session)
         return lease
 
     async def __aexit__(
@@ -332,8 +341,9 @@ class Lock(Handle):
         if self._process != forks.process:  # A forked child must not release its parent's lock.
             self._scope.__exit__(kind, error, traceback)
             return
-        lost = self._lease.lost
+        lost = self._lease._why_lost()
         self._stop_watching()
+        self._kernel.leases.drop(self)
         if lost:
             self._forget(self._lease._session)
         else:
@@ -378,6 +388,27 @@ class Lock(Handle):
     # Acquiring.
 
     async def _acquire(self) -> Lease:
+        """Acquire the lock, unless the node shuts down first."""
+        leases = self._kernel.leases
+        # Running code may need locks to finish, whereas a leadership would be new work.
+        phase = leases.stopping if self._namespace == LEADERS else leases.closed
+        if not phase.is_reached:
+            leases.expect_release(self)
+            try:
+                with phase.cancels():
+                    return await self._queue_up(phase)
+            finally:
+                leases.settle(self)
+        raise self._stopped()
+
+    def _stopped(self) -> NoQuorumError:
+        return NoQuorumError(
+            f"{self._title} was not acquired, because the node is stopping or has stopped; use it "
+            "inside the block that opens the node",
+            reason="stopped",
+        )
+
+    async def _queue_up(self, phase: ShutdownPhase) -> Lease:
         started = self._clock.now()
         # With wait=0 the request still needs time to reach the leader and come back.
         latest_answer = started + (self._wait if self._wait > 0 else self._sync._settings.wait)
@@ -386,16 +417,19 @@ class Lock(Handle):
                 self._ttl, timeout=latest_answer - self._clock.now()
             )
             try:
-                return await self._acquire_in(session, latest_answer, started + self._wait)
+                return await self._acquire_in(session, phase, latest_answer, started + self._wait)
             except MicroosError:
                 if not session.lost or self._clock.now() >= started + self._wait:
                     raise
                 # This node was cut off for longer than the ttl. Join the queue again.
 
-    async def _acquire_in(self, session: Session, latest_answer: float, deadline: float) -> Lease:
+    async def _acquire_in(
+        self, session: Session, phase: ShutdownPhase, latest_answer: float, deadline: float
+    ) -> Lease:
         """Acquire the lock in a session.
 
         Args:
+            phase: A grant that crosses this phase of a shutdown is given back.
             latest_answer: Deadline of the request to join the queue.
             deadline: End of the wait in the queue.
         """
@@ -405,6 +439,8 @@ class Lock(Handle):
         try:
             await self._ask(session, latest_answer)
             await self._wait_for_turn(session, deadline)
+            if phase.is_reached:
+                raise self._stopped()
             if self._token is None or session.lost:
                 raise self._not_granted(session)
         except BaseException:
@@ -503,11 +539,13 @@ class Lock(Handle):
 
     def _start_release(self, session: Session, body: bytes) -> trio.Event:
         done = trio.Event()
-        self._sync._releases[done] = None
+        self._kernel.leases.expect_release(done)
 
         async def release() -> None:
+            # A failing node cancels the blocks that it holds for other threads, which run on.
+            await trio.lowlevel.checkpoint_if_cancelled()
             await self._submit_release(session, body)
-            del self._sync._releases[done]
+            self._kernel.leases.settle(done)
             done.set()
 
         self._kernel.spawn(release)

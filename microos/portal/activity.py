@@ -1,0 +1,89 @@
+"""What a node knows about the application code that it runs in other threads.
+
+Cancelling the node's task doesn't end that code: a thread can't be cancelled at all, and an asyncio
+task only ends once its event loop gets around to it. Adapters therefore report to the current
+`Activity` when the code really ends, and `LoopMonitor` tells whether the application's
+event loop is still running callbacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context, ContextVar, Token
+from typing import Self
+
+import trio
+
+current_activity: ContextVar[Activity | None] = ContextVar("microos_activity", default=None)
+
+
+class Activity:
+    """The application code that is run from within a block, including its middleware.
+
+        with Activity() as activity, trio.move_on_after(timeout):
+            await handler()
+        await activity.wait_ended()
+
+    Code that shares the node's event loop isn't tracked, because it ends with the block.
+    """
+
+    def __init__(self) -> None:
+        self._running: dict[object, None] = {}
+        self._ended = trio.lowlevel.ParkingLot()
+        self._token: Token[Activity | None]
+
+    def __enter__(self) -> Self:
+        self._token = current_activity.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        current_activity.reset(self._token)
+
+    async def wait_ended(self) -> None:
+        """Wait until none of the code is running or queued."""
+        while self._running:
+            await self._ended.park()
+
+    # For adapters.
+
+    def submit(self, job: object) -> None:
+        """Record that a function is about to be passed to another thread."""
+        self._running[job] = None
+
+    def end(self, job: object) -> None:
+        """Record that a function has ended or will never start. Idempotent."""
+        self._running.pop(job, None)
+        self._ended.unpark_all()
+
+
+def activity_context() -> Context:
+    """Return a context that is empty except for the current activity."""
+    context = Context()
+    context.run(current_activity.set, current_activity.get())
+    return context
+
+
+class LoopMonitor:
+    """Tells whether the application's event loop is responsive."""
+
+    def __init__(self) -> None:
+        self.ping: Callable[[Callable[[], None]], None] = lambda respond: respond()
+        """See `Adapter.ping`."""
+        self._response: trio.Event | None = None
+
+    async def probe(self) -> None:
+        """Wait until the event loop has run a callback. At most one is ever queued there."""
+        if self._response is None:
+            self._response = trio.Event()
+            self.ping(self._respond)
+        await self.wait_responsive()
+
+    async def wait_responsive(self) -> None:
+        """Wait for the response to the outstanding probe, if there is one."""
+        if self._response is not None:
+            await self._response.wait()
+
+    def _respond(self) -> None:
+        assert self._response is not None
+        self._response.set()
+        self._response = None
