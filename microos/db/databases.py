@@ -202,7 +202,10 @@ class Databases(Handle):
             threads=threads,
         )
         clock = self._kernel.runtime.clock
-        service = service_of(served, partial(publish_events, served.use, self._events, clock))
+        service = service_of(
+            served,
+            partial(publish_events, served.use, served.is_outbox_announced, self._events, clock),
+        )
         try:
             await served.connect()
         except (RejectedError, ValueError, ImportError) as error:

@@ -7,6 +7,9 @@
 If the node fails in between, the next one publishes the same events with the same ids, and their
 topic ignores those that it has. The events of a record keep the order of its versions.
 
+The first write with events creates the table. Listing tables is too expensive for frequent polling,
+so the node that served that write announces it to the others.
+
 A topic at its quota accepts no events. They stay in the table, and those of other topics overtake
 them.
 """
@@ -35,7 +38,7 @@ INTERVAL = 0.2
 """Time between two looks for new events [s]."""
 
 LONG_INTERVAL = 5.0
-"""The same while no program has used the outbox, or a topic is at its quota [s]."""
+"""The same while a topic is at its quota, and between two searches for the outbox's table [s]."""
 
 REPORT_INTERVAL = 60.0
 """Time between two reports that a topic is at its quota [s]."""
@@ -57,12 +60,16 @@ def writes(table: str, row: Row, events: Sequence[Record]) -> Iterator[Write]:
 
 
 async def publish_events(
-    use: Callable[[Callable[[Any], Any]], Awaitable[Any]], events: Events, clock: Clock
+    use: Callable[[Callable[[Any], Any]], Awaitable[Any]],
+    is_announced: Callable[[], bool],
+    events: Events,
+    clock: Clock,
 ) -> None:
     """Publish the events of a database, until cancelled.
 
     Args:
         use: Calls a function with the `Database`.
+        is_announced: Returns whether a node has announced that the outbox exists.
 
     Raises:
         LimitError: A topic has been at its quota. The node logs it, and calls this function again.
@@ -75,15 +82,18 @@ async def publish_events(
             ids = [record.id for record in records]
             await use(lambda database: database.backend.remove(SCHEMA.name, ids))
 
-    is_used = False
+    # The node that created the table may have stopped before its announcement got here.
+    list_tables_at = clock.now()
+    while not is_announced():
+        if clock.now() >= list_tables_at:
+            if SCHEMA.name in await use(lambda database: database.tables()):
+                break
+            list_tables_at = clock.now() + LONG_INTERVAL
+        await clock.sleep_until(clock.now() + INTERVAL)
+
     after, full = "", dict[str, LimitError]()
     report = clock.now() + REPORT_INTERVAL
     while True:
-        # A server needs much longer to list its tables than to read an empty one.
-        is_used = is_used or SCHEMA.name in await use(lambda database: database.tables())
-        if not is_used:
-            await clock.sleep_until(clock.now() + LONG_INTERVAL)
-            continue
         search = Search(after=after, limit=limits.DB_PAGE_MAX)
         found, now = await use(lambda d: (d.search(SCHEMA, search), d.now()))  # noqa: B023
         records = [replace(decode_record(_decode(row.data)), id=row.id) for row in found.rows]

@@ -27,6 +27,7 @@ from microos.config.config import Config, Value
 from microos.db.backend import Kind, Row, open_backend
 from microos.db.database import Database
 from microos.db.messages import Data, Found, Id, Mode, Schema, Search
+from microos.db.outbox import INTERVAL as OUTBOX_INTERVAL
 from microos.db.outbox import SCHEMA as OUTBOX
 from microos.db.workers import Workers
 from microos.discovery.discovery import Discovery
@@ -119,6 +120,7 @@ class ServedDatabase:
         """Of the database; empty until it has answered."""
         self._fault: MicroosError | None = UnavailableError("it has not answered yet")
         """Why the database may not be used. A failure of the server does not count."""
+        self._has_used_outbox = False
 
     async def use(self, function: Callable[[Database], R], *, writes: bool = False) -> R:
         """Call a function that uses the database.
@@ -217,7 +219,37 @@ class ServedDatabase:
     def announce(self) -> None:
         """Announce the database to all members."""
         labels = {"kind": self._template.partition(":")[0], "id": self._id}
+        if self._has_used_outbox:
+            labels["outbox"] = "yes"
         self._discovery.announce(self.service, labels=labels)
+
+    def announce_outbox(self) -> None:
+        """Tell the node that publishes this database's events that the outbox exists."""
+        if not self._has_used_outbox:
+            self._has_used_outbox = True
+            self.announce()
+
+    def is_outbox_announced(self) -> bool:
+        """Return whether any node has called `announce_outbox`. No I/O."""
+        return any("outbox" in each.labels for each in self._discovery.instances(self.service))
+
+    async def run_outbox(self, publish_events: Callable[[], Awaitable[None]]) -> None:
+        """Publish events, and resign during an outage only if another node can take over.
+
+        A leader task that fails backs off for up to a minute, which would delay the first events
+        after the outage. The health check reports the outage itself.
+        """
+        clock = self._kernel.runtime.clock
+        while True:
+            try:
+                await publish_events()
+            except UnavailableError as error:
+                if error.reason != "connection_lost" or any(
+                    each.node != self._kernel.node and each.health != "critical"
+                    for each in self._discovery.instances(self.service)
+                ):
+                    raise
+            await clock.sleep_until(clock.now() + OUTBOX_INTERVAL)
 
     async def _opened(self) -> Database:
         """Return the database. Open it again if a secret in its URL has changed."""
@@ -364,10 +396,13 @@ def service_of(served: ServedDatabase, publish_events: Callable[[], Awaitable[No
         for event in events:
             check_own_topic(event.topic)
             require(f"event.write/{event.topic}")
-        return await served.use(
+        version = await served.use(
             lambda database: database.write(schema, id, data, mode, if_version, ttl, events),
             writes=True,
         )
+        if events:
+            served.announce_outbox()
+        return version
 
     @service.rpc(internal=True, public=True)
     async def delete(schema: Schema, id: Id, if_version: int | None) -> None:
@@ -380,6 +415,6 @@ def service_of(served: ServedDatabase, publish_events: Callable[[], Awaitable[No
 
     @service.leader_task
     async def outbox() -> None:
-        await publish_events()
+        await served.run_outbox(publish_events)
 
     return service

@@ -480,9 +480,11 @@ class GroupMember:
         must_leave = self._must_leave
         new = [] if must_leave else sorted(owned.keys() - core.partitions)
         in_doubt = any(owned[number].progress.crashes for number in new)
-        try:
+        end = None
+        # This task also gives partitions back, so a store that hangs must not block it.
+        with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + TIMEOUT):
             end = await self._store.end() if in_doubt else 0
-        except MicroosError:
+        if end is None:
             new, end = [], 0
             self._clock.call_at(self._clock.now() + PAUSE, self.notify)  # Try again.
         for number in [] if core.is_leaving else new:

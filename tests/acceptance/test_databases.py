@@ -324,6 +324,42 @@ def test_a_topic_at_its_quota_does_not_delay_the_events_of_others(
     run_cluster(scenario, 1, seed=8, within=300.0)
 
 
+@pytest.mark.parametrize("writer", [0, 1])
+def test_first_event_of_an_outbox_is_as_prompt_as_later_ones(server: Server, writer: int) -> None:
+    """One of the two nodes publishes the events, and the writer may be the other one."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async def write_is_published(number: int) -> None:
+            orders = cluster[writer].db.table("orders", int, database="bar")
+            await orders.put("o", number, publish={"order.put": number})
+            await cluster.sleep(1.0)
+            assert len(await cluster[2].event.search("order.put")) == number
+
+        await cluster.ready()
+        for number in (0, 1):
+            await cluster[number].db.serve("bar", f"shared://n{number}@bar")
+        await known(cluster, "bar", 0, 1)
+        await write_is_published(1)
+
+        server.cut_off = {"n0", "n1"}
+        await cluster.sleep(35.0)
+        server.cut_off = set()
+        await known(cluster, "bar", 0, 1)
+        await write_is_published(2)
+
+        for number in (0, 1):
+            await cluster.stop(number)
+            cluster.start(number)
+            await cluster.ready()
+        await cluster[writer].db.serve("bar", f"shared://n{writer}@bar")
+        await known(cluster, "bar", writer)
+        await write_is_published(3)
+
+    run_cluster(
+        scenario, 3, seed=9, settings=Settings.local(ring={"participate": False}), within=300.0
+    )
+
+
 def test_events_are_committed_with_their_record_and_published_once(server: Server) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

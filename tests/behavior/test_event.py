@@ -118,6 +118,28 @@ async def test_a_durable_subscriber_resumes_after_a_restart(app: App) -> None:
     assert [group.name for group in await node.event.groups()] == ["mail"]
 
 
+async def test_a_new_group_starts_with_the_retained_events_unless_told_otherwise(app: App) -> None:
+    mails = Service("mails")
+    everything: list[int] = []
+    only_new: list[int] = []
+
+    @mails.on("order.*", group="everything", durable=True)
+    async def mail(number: int) -> None:
+        everything.append(number)
+
+    @mails.on("order.*", group="only-new", durable=True, start="latest")
+    async def notify(number: int) -> None:
+        only_new.append(number)
+
+    topic = (await app.open()).event.topic("order.placed", int)
+    await topic.publish(1, key="ann")
+    await app.open(mails)
+    await topic.publish(2, key="ann")
+    await app.eventually(lambda: 2 in everything and 2 in only_new)
+
+    assert (set(everything), set(only_new)) == ({1, 2}, {2})
+
+
 async def test_a_failed_event_becomes_a_dead_letter_and_can_be_retried(app: App) -> None:
     mails = Service("mails")
     attempts: list[Order] = []

@@ -53,7 +53,7 @@ class Member:
     def __init__(self, world: World, session: int) -> None:
         self.world = world
         self.session = SessionId(session)
-        self.core = Consumer(attempts=ATTEMPTS, ordered=world.ordered, parallel=8)
+        self.core = Consumer(attempts=world.attempts, ordered=world.ordered, parallel=8)
         self.is_alive = True
         self.is_leaving = False
         self.reports = 0
@@ -132,8 +132,9 @@ class Member:
 class World:
     """Some members of one group, and its events."""
 
-    def __init__(self, seed: int, *, ordered: bool) -> None:
+    def __init__(self, seed: int, *, ordered: bool, attempts: int = ATTEMPTS) -> None:
         self.random = Random(seed)
+        self.attempts = attempts
         self.ordered = ordered
         self.now = 0.0
         self.machine = GroupMachine()
@@ -166,7 +167,7 @@ class World:
         dice = self.random.random()
         self.handlers[position] = Handler(
             self.random.choice((0.001, 0.01, 0.3)),
-            failures=self.random.randint(1, 3) if dice < 0.1 else 0,
+            failures=min(self.random.randint(1, 3), self.attempts - 1) if dice < 0.1 else 0,
             ends_process=dice > 0.995,
         )
         key = key_hash(f"k{self.random.randrange(KEYS)}", position)
@@ -230,6 +231,15 @@ def test_each_event_is_handled_in_order_or_becomes_a_dead_letter(
     killers = {p for p, handler in world.handlers.items() if handler.ends_process}
     assert world.is_done(), f"missing after {world.now} s"
     assert set(world.dead) == killers, "only events that end their process become dead letters"
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_poison_event_takes_no_neighbor_along_even_with_a_single_attempt(seed: int) -> None:
+    world = World(seed, ordered=True, attempts=1)
+    world.run()
+
+    assert world.is_done(), f"missing after {world.now} s"
+    assert set(world.dead) == {p for p, handler in world.handlers.items() if handler.ends_process}
 
 
 @pytest.mark.parametrize("seed", range(30))

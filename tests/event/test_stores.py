@@ -348,6 +348,34 @@ async def test_group_handles_events_of_redis_after_a_member_has_crashed(server: 
 
 
 @pytest.mark.srv
+async def test_new_group_starts_with_the_events_retained_in_redis(server: Server) -> None:
+    handled: dict[str, set[int]] = {"earliest": set(), "latest": set()}
+    mailer = Service("mailer")
+
+    @mailer.on("order.*", group="earliest", durable=True)
+    async def mail(value: int) -> None:
+        handled["earliest"].add(value)
+
+    @mailer.on("order.*", group="latest", durable=True, start="latest")
+    async def notify(value: int) -> None:
+        handled["latest"].add(value)
+
+    async with opened(server.url) as (member, _):
+        topic = member.event.topic("order.placed", int)
+        await topic.publish_many(range(MANY), keys=["k"] * MANY)
+        settings = Settings.local(event={"backend": server.url})
+        async with microos.open(
+            mailer, settings=settings, seeds=[member.address], client=True
+        ) as node:
+            await node.wait_ready(60.0)
+            await topic.publish(MANY, key="k")
+            await trio.to_thread.run_sync(
+                eventually, lambda: all(MANY in each for each in handled.values()), "both got it"
+            )
+    assert handled == {"earliest": set(range(MANY + 1)), "latest": {MANY}}
+
+
+@pytest.mark.srv
 async def test_redis_stores_all_events_or_none_and_removes_old_ones(server: Server) -> None:
     async with opened(server.url) as (member, client):
         redis: Any = member.event._store._client  # type: ignore[attr-defined]
