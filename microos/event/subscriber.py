@@ -437,7 +437,7 @@ class GroupMember:
 
     def _begin(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
         """Start the handlers of all events that may begin now."""
-        if self._leases.stopping.is_reached:
+        if self._leases.stopping.is_reached or self._has_stalled:
             core.leave()
         # A process that was suspended may get here before it is cancelled.
         for item in [] if session.lost else core.take(self._clock.now()):

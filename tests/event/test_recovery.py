@@ -31,6 +31,12 @@ def notes(cluster: Cluster, kind: type[Any]) -> list[Any]:
     return [note.what for note in cluster.notes if isinstance(note.what, kind)]
 
 
+async def settled(cluster: Cluster, *groups: Group) -> None:
+    """Wait until every consumer knows its partitions."""
+    await joined(cluster, *groups)
+    await cluster.sleep(1.0)
+
+
 def lasting(seconds: float) -> Callable[[Run], Awaitable[None]]:
     async def work(run: Run) -> None:
         await trio.sleep(seconds)
@@ -93,7 +99,7 @@ def test_survivor_keeps_its_speed_and_takes_over_before_its_own_backlog_ends() -
     group.before = lasting(1.0)
 
     async def scenario(cluster: Cluster) -> None:
-        await joined(cluster, group)
+        await settled(cluster, group)
         await cluster[0].event.topic("order.placed", int).publish_many(range(1500))
         await cluster.sleep(1.5)
         interrupted = {run.value for run in group.runs[-128:] if run.machine == 2}
@@ -113,7 +119,7 @@ def test_backlog_of_one_key_needs_no_commit_per_event_after_a_crash() -> None:
     group = Group("mailer", 1, 2)
 
     async def scenario(cluster: Cluster) -> None:
-        await joined(cluster, group)
+        await settled(cluster, group)
         keys = [key_of(cluster, 2)] * 500
         cluster.crash(2)
         await (
@@ -147,7 +153,7 @@ def test_poison_event_becomes_the_only_dead_letter_of_all_groups(attempts: int) 
                 await trio.sleep_forever()
 
         mailer.before = crash
-        await joined(cluster, mailer, billing)
+        await settled(cluster, mailer, billing)
         await cluster[0].event.topic("order.placed", int).publish_many(range(5))
         await cluster.sleep(1.0)
         while any(group.behind for group in await cluster[0].event.groups()):
@@ -187,9 +193,9 @@ def test_consumer_with_a_bad_disk_leaves_after_its_handlers_and_rejoins(
     group.before = block
 
     async def scenario(cluster: Cluster) -> None:
-        await joined(cluster, group)
-        await cluster.sleep(1.0)
-        assert cluster.leader() != 3
+        await cluster.ready()
+        cluster.start(3)  # Later than the others, so that it isn't the leader.
+        await settled(cluster, group)
         topic, key = cluster[0].event.topic("order.placed", int), key_of(cluster, 3)
         await topic.publish_many([-1, -2], keys=[key] * 2)
         await cluster.wait_until(lambda: group.values == [-1], 1.0)
@@ -199,6 +205,8 @@ def test_consumer_with_a_bad_disk_leaves_after_its_handlers_and_rejoins(
         await cluster.sleep(HANDOVER)
         assert len(notes(cluster, ConsumersStalled)) == 1
         assert "n3" in await consumers(cluster, 0), "its handler is still running"
+        assert -2 not in group.values
+        assert is_alone or len(group.runs) > 80, "its idle partitions have moved"
         released.set()
         await cluster.sleep(2.0)
         assert "n3" not in await consumers(cluster, 0)
@@ -214,7 +222,7 @@ def test_consumer_with_a_bad_disk_leaves_after_its_handlers_and_rejoins(
         assert {run.event.attempt for run in group.runs} == {1}
         assert await cluster[0].event.search("order.placed.dlq") == []
 
-    run_cluster(scenario, 4, settings=SETTINGS, services=members(group), within=200.0)
+    run_cluster(scenario, 4, first=3, settings=SETTINGS, services=members(group), within=200.0)
 
 
 @pytest.mark.sim
@@ -246,7 +254,7 @@ def test_leader_with_a_hanging_disk_gives_up_its_partitions() -> None:
     group = Group("mailer", 0, 1, 2)
 
     async def scenario(cluster: Cluster) -> None:
-        await joined(cluster, group)
+        await settled(cluster, group)
         leader = cluster.leader()
         cluster.disk(leader, stalled=True)
         topic = cluster[(leader + 1) % 3].event.topic("order.placed", int)
@@ -264,7 +272,7 @@ def test_consumer_that_cannot_reach_the_store_gives_up_its_partitions() -> None:
         await trio.sleep_forever()
 
     async def scenario(cluster: Cluster) -> None:
-        await joined(cluster, group)
+        await settled(cluster, group)
         store: Any = cluster[1].event._store
         store.end = store.read = hang
         topic = cluster[0].event.topic("order.placed", int)
