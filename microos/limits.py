@@ -338,6 +338,10 @@ KV_OPERATION_BYTES = 4 * KIB
 KV_RELAYED_MAX = 65_536
 """Conditional writes that a node coordinates for other nodes. It takes 64 links to reach this."""
 
+KV_OUTCOMES_KEPT = 16_384
+"""Outcomes of other nodes' conditional writes that a coordinator keeps in order to respond to
+duplicates. At full load, this covers a few seconds."""
+
 KV_BACKLOG_BYTES = 128 * MIB
 """Unacknowledged requests to one owner. Writes that completed without a slow replica pile up until
 their deadlines; beyond this, that replica is skipped and anti-entropy repairs it later."""

@@ -9,6 +9,7 @@ when the members change.
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import chain, islice
+from math import inf
 from types import MappingProxyType, TracebackType
 from typing import Any, Literal, Self
 
@@ -177,6 +178,8 @@ class Discovery(Handle):
         self._records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         self._snapshot: _Snapshot = MappingProxyType({})
         self._listed: Mapping[str, tuple[ServiceRecord, ...]] = {}
+        self._recent: dict[str, tuple[int, float]] = {}
+        """By service: the result of `count_recent` for the current members, and when it expires."""
         self._watches = Watches()
         self._history: deque[Change] = deque(maxlen=limits.CHANGES_KEPT)
         """The changes of the last hour, oldest first."""
@@ -359,12 +362,24 @@ class Discovery(Handle):
 
     def count_recent(self, service: str) -> int:
         """Return the number of instances, with those whose nodes have died in the last minute."""
-        since = self._clock.now() - RECENT
-        return sum(
-            member.state <= State.SUSPECT or (member.state is State.DEAD and member.since > since)
-            for member in listed_members(self._kernel.members())
+        now = self._clock.now()
+        count, expiry = self._recent.get(service, (0, -inf))
+        if now < expiry:
+            return count
+        members = self._kernel.members()
+        # A dead node may only be cut off, unless a live one has taken over its name or address.
+        live = [member for member in members if member.state <= State.SUSPECT]
+        taken = {member.name for member in live} | {member.address for member in live}
+        expiries = [
+            inf if member.state <= State.SUSPECT else member.since + RECENT
+            for member in members
+            if member.state <= State.SUSPECT
+            or (member.state is State.DEAD and taken.isdisjoint((member.name, member.address)))
             if any(record.name == service for record in self._read(member, {}))
-        )
+        ]
+        expiries = [expiry for expiry in expiries if now < expiry]
+        self._recent[service] = len(expiries), min(expiries, default=inf)
+        return len(expiries)
 
     @any_thread
     def subscribe(self, service: str) -> Changes:
@@ -426,6 +441,7 @@ class Discovery(Handle):
         listed: dict[str, list[tuple[Instance, ServiceRecord]]] = {}
         records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         members = self._kernel.members()
+        self._recent.clear()
         kept = self._guard.update(members, self._clock.now())
         self._stop_timer()
         if kept:

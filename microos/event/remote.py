@@ -77,10 +77,14 @@ class RemoteLog:
         member = self._kernel.followed
         while True:
             try:
-                reply = await self._kernel.attempt(
-                    member or self._choose(), READ, encode(request), deadline, flags=flags
-                )
-                return _decode(reply.body)
+                member = member or self._choose()
+                # A long poll can't tell a quiet topic from a broken link, but the state feed can.
+                with self._kernel.until_following_another(member):
+                    reply = await self._kernel.attempt(
+                        member, READ, encode(request), deadline, flags=flags
+                    )
+                    return _decode(reply.body)
+                member = self._kernel.followed
             except MicroosError:
                 member = None
                 if self._clock.now() + PAUSE >= deadline:

@@ -58,6 +58,7 @@ from microos.ring.messages import (
     Compare,
     Do,
     Fetch,
+    Forward,
     Keep,
     List,
     Many,
@@ -81,6 +82,7 @@ ENDPOINT = "microos.kv"
 ENDPOINTS: dict[type, str] = {
     # A relayed write waits for requests to replicas, so the two must not compete for slots.
     Do: "microos.kv.relay",
+    Forward: "microos.kv.forward",
     **dict.fromkeys((Watch, Poll), "microos.kv.watch"),
     **dict.fromkeys((Compare, List, Fetch, Keep, Purge), "microos.kv.repair"),
 }

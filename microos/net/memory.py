@@ -81,6 +81,8 @@ class MemoryNetwork:
         """The host names that `resolve` knows."""
         self.forwards: dict[Address, Address] = {}
         """Addresses of a router, each with the address behind it."""
+        self.rejected: set[tuple[str, str]] = set()
+        """The (dialler, listener) pairs of hosts between which a firewall refuses connections."""
         self._hosts: dict[str, MemoryHost] = {}
         self._host_by_ip: dict[str, str] = {}
         self._host_by_address: dict[Address, str] = {}
@@ -100,6 +102,14 @@ class MemoryNetwork:
         self._hosts[name] = host
         self._host_by_ip[ip] = name
         return host
+
+    def reject(self, a: str, b: str) -> None:
+        """Reset the connections between two hosts, and refuse new ones while in `rejected`."""
+        for here, there in ((a, b), (b, a)):
+            self.rejected.add((here, there))
+            for stream in list(self._hosts[here].streams if here in self._hosts else ()):
+                if stream._out._to == there:
+                    stream.reset()
 
     def host_at(self, address: Address) -> str | None:
         """Return the name of the host at an address, or None if there is no host."""
@@ -309,6 +319,9 @@ class _Dial:
             return
         rules = self._host.hub.rules
         target = self._host.hub.host_at(self._to)
+        if (self._host.name, target) in self._host.hub.rejected:
+            rules.after(SECOND // 1000, self._refuse)
+            return
         delay = None if target is None else rules.segment(self._host.name, target)
         if target is None or delay is None:
             self._retry(self.send)

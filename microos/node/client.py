@@ -8,6 +8,11 @@ read config, locks and the ring locally, as on every node. It follows any one me
 comes from there as a stream, and commands go there. If that member stops, lags, or has no leader,
 the client continues with another one, from the entry that it has reached.
 
+An idle stream looks the same as a broken link. The client therefore probes its member every
+`PROBE_INTERVAL` seconds for an index that a majority has recently confirmed, and must have applied
+that index within `MEMBER_TIMEOUT`. Otherwise it reports its state as stale and moves on, so an
+outdated state goes unnoticed for at most `STALE_AFTER` seconds.
+
 An observer does the same until the group takes it (`place.py`). Then it gets the whole state of a
 member, with which its own log begins.
 """
@@ -23,7 +28,7 @@ import msgspec
 import trio
 
 from microos import limits
-from microos.clock import Clock
+from microos.clock import Clock, next_second
 from microos.codec import Decoder, encode
 from microos.errors import (
     MicroosError,
@@ -59,11 +64,27 @@ COMMIT = "microos.commit"
 BARRIER = "microos.barrier"
 """Endpoint of members: the index up to which everything is committed now (read index)."""
 
+PROBE = "microos.probe"
+"""Endpoint of members: like `BARRIER`, but reuses a confirmation for `PROBE_AGE` seconds."""
+
 RETRY = 0.1
 """Pause before another member is asked [s]."""
 
 MEMBER_TIMEOUT = 2.0
 """A member that is not in the group, has no leader or does not answer for so long is left [s]."""
+
+PROBE_INTERVAL = 2.0
+"""Seconds between the starts of two probes of the followed member."""
+
+PROBE_AGE = 1.0
+"""Seconds for which all probes of a member share one read barrier, so that the leader's load
+doesn't grow with the number of clients."""
+
+STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + MEMBER_TIMEOUT
+"""Seconds after a change is committed by which a client either has it or knows that it is stale."""
+
+AVOID = 30.0
+"""Seconds for which a client prefers other members to one that has failed it."""
 
 CLUSTER_TIMEOUT = 10.0
 """A client that no member has accepted for so long also accepts those of another cluster [s]."""
@@ -171,9 +192,12 @@ class Feeder:
         the bytes after it."""
         self._snapshot: Callable[[], _Snapshot | None] = lambda: None
         """The newest one, while a stream still sends it."""
+        self._confirmed_at = -inf
+        """When the last successful barrier of a probe began."""
         calls.serve(FEED, self._feed)
         calls.serve(COMMIT, self._commit)
         calls.serve(BARRIER, self._barrier)
+        calls.serve(PROBE, self._probe)
 
     async def end(self) -> None:
         """End all streams, because this node stops. The clients continue with other members."""
@@ -188,6 +212,16 @@ class Feeder:
     async def _barrier(self, call: Incoming) -> bytes:
         group = await self._wait_group(call.deadline)
         await group.barrier(call.deadline)
+        return encode(self._newest(group))
+
+    async def _probe(self, call: Incoming) -> bytes:
+        # Give up before the client does, so that it learns the reason.
+        deadline = call.deadline - MEMBER_TIMEOUT / 8
+        group = await self._wait_group(deadline)
+        now = self._clock.now()
+        if now >= self._confirmed_at + PROBE_AGE:
+            await group.barrier(deadline)
+            self._confirmed_at = now
         return encode(self._newest(group))
 
     async def _feed(self, call: Incoming) -> bytes:
@@ -380,6 +414,10 @@ class ClientGroup:
         self.source: NodeId | None = None
         """The member that this client follows."""
         self._following = trio.CancelScope()
+        self.requests: dict[trio.CancelScope, NodeId] = {}
+        """Requests to members that are cancelled once this client follows a different member."""
+        self._failed_at: dict[NodeId, float] = {}
+        """By member: when this client last had to leave it."""
         self._needs_snapshot = True
         """There is no state yet, or a faulty member has damaged it."""
         self._problem = ""
@@ -397,6 +435,7 @@ class ClientGroup:
             boot=boot,
             send=send,
             attempt=calls.attempt,
+            with_log=with_log,
         )
         self.sessions.move(self, self.machines)
 
@@ -406,11 +445,10 @@ class ClientGroup:
         """Follow one member after the other, until cancelled or until the group takes this node."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sessions.run)
-            member: NodeId | None = None
             followed_at = -inf
             while True:
                 self._members_changed = trio.Event()
-                member = self._choose(member)
+                member = self._choose()
                 is_lost = member is None or self._clock.now() >= followed_at + CLUSTER_TIMEOUT
                 if self._belongs and is_lost:
                     # Its members may have restarted without their data, as a new cluster.
@@ -425,6 +463,7 @@ class ClientGroup:
                     self._problem = self._explained(member, error)
                     if isinstance(error, RemoteProtocolError):
                         self._needs_snapshot = True
+                self._failed_at[member] = self._clock.now()
                 if self.source is not None:
                     followed_at = self._clock.now()
                 self.source = None
@@ -460,11 +499,14 @@ class ClientGroup:
         """Return why the last member did not send its state, if there is a reason."""
         return [self._problem] if self._problem else []
 
-    def _choose(self, last: NodeId | None) -> NodeId | None:
-        """Return a member to follow, if possible another one than the last."""
-        able = self._with_log()
-        others = [node for node in able if node != last] or able
-        return self._random.choice(others) if others else None
+    def _choose(self) -> NodeId | None:
+        """Return a member that hasn't failed recently, or else the one that failed longest ago."""
+        able, since = self._with_log(), self._clock.now() - AVOID
+        failed = self._failed_at = {n: at for n, at in self._failed_at.items() if at > since}
+        others = [node for node in able if node not in failed]
+        if others:
+            return self._random.choice(others)
+        return min(able, key=failed.__getitem__, default=None)
 
     async def _follow(self, member: NodeId) -> None:
         """Apply what a member sends, until its stream ends.
@@ -472,6 +514,9 @@ class ClientGroup:
         Raises:
             MicroosError: It ended with an error.
         """
+        # The first message of the stream may be too large for any timeout, so test the link first.
+        began = self._clock.now()
+        await self._calls.attempt(member, PROBE, b"", began + MEMBER_TIMEOUT)
         feed = ItemReceiver[Feed](
             FEED, Feed, clock=self._clock, idle=self._settings.rpc.idle, at_caller=True
         )
@@ -495,6 +540,7 @@ class ClientGroup:
         async with trio.open_nursery() as nursery:
             self._following = nursery.cancel_scope
             nursery.start_soon(call)
+            nursery.start_soon(self._keep_probing, member, began, feed)
             error: MicroosError | None = None
             try:
                 await self._apply(feed, member)
@@ -503,6 +549,23 @@ class ClientGroup:
             nursery.cancel_scope.cancel()
         if error is not None:
             raise error
+
+    async def _keep_probing(self, member: NodeId, began: float, feed: ItemReceiver[Feed]) -> None:
+        """End the feed once its member fails to prove that this client's state is current."""
+        while True:
+            # At a full second, an idle process wakes up anyway.
+            await self._clock.sleep_until(next_second(began + PROBE_INTERVAL - 1.0))
+            began = self._clock.now()
+            if self.source is None:
+                continue  # A snapshot is arriving, and the state counts as stale until it has.
+            deadline = began + MEMBER_TIMEOUT
+            try:
+                reply = await self._calls.attempt(member, PROBE, b"", deadline)
+                if not await self._wait_applied(_decode_index(reply.body), deadline):
+                    raise UnavailableError("the member's updates arrive too late")
+            except MicroosError as error:
+                feed.end(UnavailableError(str(error)))
+                return
 
     async def _apply(self, feed: ItemReceiver[Feed], member: NodeId) -> None:
         chunks: list[bytes] = []
@@ -540,7 +603,11 @@ class ClientGroup:
                 case Applied():
                     if self._needs_snapshot:
                         raise RemoteProtocolError("expected a snapshot, found entries")
-                    self.source = member
+                    if self.source is None:
+                        self.source = member
+                        for scope, asked in self.requests.items():
+                            if asked != member:
+                                scope.cancel()
                     self._belong()
                     for entry in message.entries:
                         self._check_level()
@@ -638,21 +705,21 @@ class ClientGroup:
         if self.source is None:
             raise UnavailableError(self.reason())
         self._in_flight += 1
-        patience = self._clock.now() + MEMBER_TIMEOUT
+        following, patience = self._following, self._clock.now() + MEMBER_TIMEOUT
         try:
             until = min(deadline, patience)
             return (await self._calls.attempt(self.source, endpoint, body, until)).body
         except MicroosError as error:
             # A call that only waited behind this node's own calls says nothing about the member.
             if self._clock.now() >= patience and not isinstance(error, OverloadedError):
-                self._following.cancel()  # This member hangs, so follow another one.
+                following.cancel()  # This member hangs, so follow another one.
             raise
         finally:
             self._in_flight -= 1
 
     async def _wait_applied(self, index: Index, deadline: float) -> bool:
         """Wait until an entry is applied here, so that reads see it; return whether it is."""
-        patience = self._clock.now() + MEMBER_TIMEOUT
+        following, patience = self._following, self._clock.now() + MEMBER_TIMEOUT
         while self.machines.applied < index:
             if self._has_ended:
                 return False
@@ -661,7 +728,7 @@ class ClientGroup:
             if scope.cancelled_caught:
                 if self._clock.now() >= deadline:
                     return False
-                self._following.cancel()  # This member lags, so follow another one.
+                following.cancel()  # This member lags, so follow another one.
                 patience = inf
         return True
 

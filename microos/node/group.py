@@ -52,6 +52,7 @@ class Group:
         send_raft: The same, ahead of all other frames.
         attempt: Calls an endpoint of a node once.
         members: Returns the members, as the choice of voters sees them.
+        with_log: Returns the other live nodes that hold the log.
         on_event: Called with (machine, event) for each event of a machine, in log order.
         on_note: Called with each note of the Raft core.
         on_storage: Called when the state of this node's storage changes.
@@ -72,6 +73,7 @@ class Group:
         send_raft: Callable[[NodeId, Channel, bytes], bool],
         attempt: Attempt,
         members: Callable[[], dict[NodeId, MemberView]],
+        with_log: Callable[[], list[NodeId]],
         on_event: Callable[[int, object], None],
         on_note: Callable[[Note], None],
         on_storage: Callable[[Storage], None],
@@ -134,6 +136,7 @@ class Group:
             boot=boot,
             send=send,
             attempt=attempt,
+            with_log=with_log,
         )
         self.sessions.move(self.consensus, machines)
         self._autopilot = AutopilotDriver(

@@ -451,6 +451,18 @@ class Kernel:
         """The node that this one follows, if it has no log itself."""
         return self._group.source if isinstance(self._group, ClientGroup) else None
 
+    @contextmanager
+    def until_following_another(self, member: NodeId) -> Iterator[None]:
+        """Cancel the block if this node begins to follow a member other than `member`."""
+        group = self._group
+        with trio.CancelScope() as scope:
+            requests = group.requests if isinstance(group, ClientGroup) else {}
+            requests[scope] = member
+            try:
+                yield
+            finally:
+                del requests[scope]
+
     def with_log(self) -> list[NodeId]:
         """Return the other live nodes that hold a copy of the log. Cost: O(members)."""
         return [node for node in self._ring_membership.with_log() if node != self.node]
@@ -570,6 +582,8 @@ class Kernel:
         deadline = self._clock.now() + timeout
         with self.recorder.span("commit", "commit", durations=self._commits):
             sessions = (await self._wait_group(deadline)).sessions
+            # Without a log, no local disk is involved, and the leader may be out of reach.
+            at_leader = at_leader and self.has_log
             return await sessions.submit(machine, command, session, deadline, at_leader=at_leader)
 
     async def _wait_group(self, deadline: float) -> Group | ClientGroup:

@@ -545,6 +545,7 @@ class Lifecycle(Kernel):
             send_raft=self._send_raft,
             attempt=self.attempt,
             members=self._ring_membership.group,
+            with_log=self.with_log,
             on_event=self._event,
             on_note=self._raft_note,
             on_storage=self._storage_changed,

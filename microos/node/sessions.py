@@ -27,6 +27,10 @@ that its last process has ended, it ends the sessions of that process with its o
 A session that carries leases is renewed only right after the application's event loop has had a
 turn. To the cluster, a hung event loop therefore looks like a suspended process.
 
+A keep-alive goes to the leader. If the previous one went unacknowledged, or the node knows no
+leader, another member forwards a second one, so that a single broken link costs no lease. The route
+doesn't affect safety, because the node counts from the moment it sent the keep-alive.
+
 Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
 """
 
@@ -94,13 +98,16 @@ class LogAccess(Protocol):
 
 
 _Ids = Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_WINDOW)]
+_Origin = Annotated[NodeId, msgspec.Meta(max_length=32)]
 
 
 class KeepAlive(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Renews sessions; only the leader answers."""
+    """Renews sessions. The leader responds, and any other member forwards it to the leader."""
 
     number: int
     sessions: _Ids
+    origin: _Origin = NodeId("")
+    """The owner of the sessions, if a member has forwarded the message."""
 
 
 class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -108,6 +115,8 @@ class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     renewed: _Ids
     gone: _Ids
     """Sessions that are no longer in the log."""
+    origin: _Origin = NodeId("")
+    """The node to which the receiver must forward this response."""
 
 
 _decode: Decoder[KeepAlive | KeepAliveAnswer] = Decoder(KeepAlive | KeepAliveAnswer)
@@ -227,7 +236,11 @@ class Session:
 
 
 class Sessions:
-    """All sessions of one node; on the leader also the deadlines of all nodes' sessions."""
+    """All sessions of one node; on the leader also the deadlines of all nodes' sessions.
+
+    Args:
+        with_log: Returns the other live nodes that hold the log, which can forward keep-alives.
+    """
 
     def __init__(
         self,
@@ -240,6 +253,7 @@ class Sessions:
         boot: BootId,
         send: Callable[[NodeId, Channel, bytes], bool],
         attempt: Attempt,
+        with_log: Callable[[], list[NodeId]],
     ) -> None:
         self._runtime = runtime
         self._clock = runtime.clock
@@ -250,12 +264,19 @@ class Sessions:
         self._boot = boot
         self._send = send
         self._attempt = attempt
+        self._with_log = with_log
 
         self._own: dict[float, Session] = {}
         """By ttl."""
         self._opening = trio.Lock()
         self._number = 0
-        self._sent: dict[int, float] = {}
+        self._sent: dict[int, tuple[float, NodeId]] = {}
+        """By number: when a keep-alive was sent, and to which node."""
+        self._leader_is_silent = False
+        """Whether the leader has yet to respond to the last keep-alive sent directly to it."""
+        self._forwarder: NodeId | None = None
+        """The member that forwards keep-alives, until one of them goes unacknowledged."""
+        self._forwarder_turn = 0
         self._notified = trio.Event()
         self._opened = trio.Event()
         self._has_logged_hang = False
@@ -366,7 +387,7 @@ class Sessions:
             command = Command(machine, session.id, sequence, session.answered, body)
             if not at_leader:
                 return await self._submit(command, deadline)
-            leader = self._consensus.leader
+            leader = self._consensus.leader or self._choose_forwarder()
             if leader is None:
                 raise NoQuorumError(f"not sent: {self._consensus.reason()}")
             return (await self._attempt(leader, SUBMIT, encode(command), deadline)).body
@@ -457,16 +478,34 @@ class Sessions:
         return renewed + renewal_interval(session.ttl, self._consensus.election_timeout)
 
     def _renew(self, ids: tuple[SessionId, ...]) -> None:
+        leader = self._consensus.leader
+        if leader != self._node and (self._leader_is_silent or not leader):
+            forwarder, self._forwarder = self._choose_forwarder(), None
+            if forwarder is not None:
+                self._send_keep_alive(forwarder, ids)
+        if leader:
+            self._leader_is_silent = True
+            self._send_keep_alive(leader, ids)
+
+    def _choose_forwarder(self) -> NodeId | None:
+        """Return the member whose last forwarded keep-alive succeeded, or else the next in turn."""
+        members = [node for node in self._with_log() if node != self._consensus.leader]
+        if self._forwarder in members:
+            return self._forwarder
+        self._forwarder_turn += 1
+        # The boot id spreads the nodes of a large cluster over the members.
+        return members[(self._boot + self._forwarder_turn) % len(members)] if members else None
+
+    def _send_keep_alive(self, to: NodeId, ids: tuple[SessionId, ...]) -> None:
         self._number += 1
-        self._sent[self._number] = self._clock.now()
-        while len(self._sent) > 64:
+        self._sent[self._number] = self._clock.now(), to
+        while len(self._sent) > 128:
             del self._sent[next(iter(self._sent))]
         message = KeepAlive(self._number, ids)
-        leader = self._consensus.leader
-        if leader == self._node:
+        if to == self._node:
             self._arrived(message, self._node)
-        elif leader:
-            self._send(leader, Channel.SESSION, encode(message))
+        else:
+            self._send(to, Channel.SESSION, encode(message))
 
     async def _watch_own(self) -> None:
         """End each session at its deadline, even if no code checks it."""
@@ -483,19 +522,33 @@ class Sessions:
         Raises:
             RemoteProtocolError: The frame breaks the protocol.
         """
-        message = _decode(body)
+        message, leader = _decode(body), self._consensus.leader
         match message:
-            case KeepAlive():
-                self._arrived(message, sender)
-            case KeepAliveAnswer() if sender == self._consensus.leader:
-                self._answered(message)
+            case KeepAlive() if leader == self._node:
+                # A client must not keep the sessions of others alive.
+                if not message.origin or sender in self._machines.configuration.members():
+                    self._arrived(message, sender)
+            case KeepAlive(origin="") if leader and leader != sender:
+                self._forward(message, leader, origin=sender)
+            case KeepAliveAnswer(origin=""):
+                self._answered(message, sender)
+            case KeepAliveAnswer() if sender == leader and message.origin != self._node:
+                self._forward(message, message.origin, origin=NodeId(""))
             case _:
-                pass  # Only the leader knows whether a session continues.
+                pass  # The owner of the sessions retries.
 
-    def _answered(self, answer: KeepAliveAnswer) -> None:
-        sent = self._sent.pop(answer.number, None)
-        if sent is None:
+    def _forward(self, message: KeepAlive | KeepAliveAnswer, to: NodeId, origin: NodeId) -> None:
+        self._send(to, Channel.SESSION, encode(msgspec.structs.replace(message, origin=origin)))
+
+    def _answered(self, answer: KeepAliveAnswer, sender: NodeId) -> None:
+        sent, to = self._sent.get(answer.number, (0.0, None))
+        if to != sender:
             return
+        del self._sent[answer.number]
+        if sender == self._consensus.leader:
+            self._leader_is_silent = False
+        else:
+            self._forwarder = sender
         for session in self._own.values():
             if session.id in answer.renewed:
                 session.renew(self._until(sent, session.ttl))
@@ -644,7 +697,8 @@ class Sessions:
         known = self._machines.sessions()
         gone = tuple(id for id in message.sessions if id not in known)
         # Only the node that has opened a session keeps it alive.
-        own = [id for id in message.sessions if id in known and known[id].node == sender]
+        owner = message.origin or sender
+        own = [id for id in message.sessions if id in known and known[id].node == owner]
         heard = [id for id in own if id not in self._unsettled]
         renewed = tuple(id for id in heard if known[id].checkpoint is None)
         for id in heard:
@@ -652,8 +706,8 @@ class Sessions:
             self._deadlines[id] = max(self._deadlines.get(id, -inf), until)
             if known[id].checkpoint is not None and self._propose(Checkpoint(id, None)):
                 self._unsettled[id] = None
-        answer = KeepAliveAnswer(message.number, renewed, gone)
+        answer = KeepAliveAnswer(message.number, renewed, gone, message.origin)
         if sender == self._node:
-            self._answered(answer)
+            self._answered(answer, sender)
         else:
             self._send(sender, Channel.SESSION, encode(answer))

@@ -24,8 +24,6 @@ Source: Rystsov, "CASPaxos: Replicated State Machines without logs" (arXiv:1802.
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from msgspec import field
 
 from microos.errors import (
@@ -33,7 +31,6 @@ from microos.errors import (
     MicroosError,
     OverloadedError,
     UncertainError,
-    by_name,
 )
 from microos.ring.entry import (
     NO_VERSION,
@@ -45,7 +42,7 @@ from microos.ring.entry import (
     version_of,
     written,
 )
-from microos.ring.messages import Accept, Answer, AnyAnswer, Code, Did, Do, Prepare, Request
+from microos.ring.messages import Accept, Answer, Code, Prepare, Request
 from microos.ring.operation import NO_VOTES, Operation, newest_of
 from microos.ring.quorum import Votes
 from microos.ring.ring import Owner
@@ -62,8 +59,9 @@ UPDATE_HOLD = 0.25
 cover a round trip and the caller's function. A write that comes later is still safe: its condition
 fails if another write came first."""
 
-RELAY_PAUSE = 0.1
-"""Pause before a relay looks again for the first owner that is up [s]."""
+REFUSED_WAIT = 0.25
+"""Seconds for which a ballot that one owner has rejected waits for the remaining owners. The link
+to one of them may be broken, and then only a higher ballot can win."""
 
 
 class ConditionalWrite(Operation, eq=False, kw_only=True):
@@ -89,6 +87,8 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
     _tried_ballots: dict[bytes, None] = field(default_factory=dict)
     """Ballots under which an owner may have stored the caller's write."""
     _backoff: float = BACKOFF_MIN
+    _restart: tuple[int, float] = (-1, 0.0)
+    """The last phase in which an owner rejected the ballot, and when to abandon that phase."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -143,6 +143,10 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
         if code & Code.BEHIND:
             self._ask_again(owner, now)
         elif code & (Code.REFUSED | Code.FULL):
+            if code & Code.REFUSED:
+                at = now + max(REFUSED_WAIT, 2 * self.context.hedge_delay)
+                self._restart = self.generation, at
+                self._wake_by(at)
             self._owner_failed(owner, now)
         elif self._accepting is not None:
             self._acks += 1
@@ -179,8 +183,11 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
         self._backoff = min(2 * self._backoff, BACKOFF_MAX)
 
     def _on_wake(self, now: float) -> None:
-        if self.votes is NO_VOTES:
+        generation, at = self._restart
+        if self.votes is NO_VOTES or (generation == self.generation and now >= at):
             self.begin(now)
+        elif generation == self.generation:
+            self._wake_by(at)
 
     def _decide(self, now: float) -> None:
         """Choose the next step by the newest entry found, whether or not it is at a quorum."""
@@ -192,7 +199,7 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
             # An earlier try has succeeded after all.
             self._finish_at_quorum(newest, number_of(version), now)
         elif conflict := self._conflict(newest):
-            self._finish_at_quorum(newest, _uncertain() if self._tried_ballots else conflict, now)
+            self._finish_at_quorum(newest, uncertain() if self._tried_ballots else conflict, now)
         else:
             self._tried_ballots[self._ballot] = None
             entry = written(self.entry, self._ballot, newest)
@@ -225,7 +232,7 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
         return conflict(self.condition, found)
 
     def _fail(self, now: float) -> None:
-        self.context.finish(self, _uncertain() if self._tried_ballots else self._no_quorum())
+        self.context.finish(self, uncertain() if self._tried_ballots else self._no_quorum())
 
     def _on_deadline(self, now: float) -> None:
         if self.revision or not self.context.ring.revision:
@@ -240,88 +247,8 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
             )
 
 
-class Relay(Operation, eq=False, kw_only=True):
-    """Forwards a conditional write, or the read that begins an update, to its coordinator."""
-
-    entry: bytes | None
-    """The entry to write, given in wire format. None: only read."""
-    condition: Version
-    is_update: bool
-    _sent: bool = False
-    """Whether the coordinator may have written the entry."""
-
-    answer_type: ClassVar[type[AnyAnswer]] = Did
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.entry is not None:
-            self.entry = self._received(self.entry)
-
-    def _begin(self, now: float) -> None:
-        """Ask the first owner that is up."""
-        context = self.context
-        if self._sent:
-            self._fail(now)
-            return
-        up = [owner for owner in context.ring.current(self.slot) if context.is_up(owner)]
-        if not up:
-            self._give_up(now)
-        elif up[0] == context.me:
-            entry = None if self.entry is None else self._to_send(self.entry)
-            context.coordinate(self, entry, self.condition, is_update=self.is_update)
-        else:
-            self._ask(up[0])
-
-    def _request(self, owner: Owner, stamp: int) -> Request:
-        left = max(0.0, self.deadline - self.context.now)
-        return Do(
-            owner.boot,
-            self.revision,
-            stamp,
-            self.slot,
-            self.name,
-            None if self.entry is None else self._to_send(self.entry),
-            self.condition.to_bytes(len(NO_VERSION), "big"),
-            int(left * 1000.0),
-            self.is_update,
-        )
-
-    def _answered(self, owner: Owner, answer: Did, now: float) -> None:
-        version = number_of(answer.version)
-        if answer.error:
-            error = by_name(answer.error, answer.message, answer.reason)
-            if version:
-                error.facts["version"] = version
-            self.context.finish(self, error)
-        elif self.entry is None:
-            found = None if answer.entry is None else self._received(answer.entry)
-            self.context.finish(self, found)
-        else:
-            self.context.finish(self, version)
-
-    def _owner_failed(self, owner: Owner, now: float) -> None:
-        if self._sent:
-            self._fail(now)
-        else:
-            self._wake_by(now + RELAY_PAUSE)
-
-    def _mark_sent(self) -> None:
-        self._sent = self.entry is not None
-
-    def _ask_again(self, owner: Owner, now: float) -> None:
-        # After the pause, another owner may be first.
-        self._owner_failed(owner, now)
-
-    def _on_wake(self, now: float) -> None:
-        if not self._asked:
-            self._begin(now)
-
-    def _fail(self, now: float) -> None:
-        was_sent = self._sent or (self._asked and self.entry is not None)
-        self.context.finish(self, _uncertain() if was_sent else self._no_quorum())
-
-
-def _uncertain() -> UncertainError:
+def uncertain() -> UncertainError:
+    """Return the error for a write that may or may not have taken effect."""
     return UncertainError(
         "the conditional write was sent, and its outcome is unknown; read the key"
     )

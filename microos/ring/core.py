@@ -21,11 +21,10 @@ from microos import limits
 from microos.deadlines import Deadlines
 from microos.errors import (
     MicroosError,
-    OverloadedError,
     RemoteProtocolError,
 )
 from microos.ring.anti_entropy import AntiEntropy
-from microos.ring.conditional_write import ConditionalWrite, Relay
+from microos.ring.conditional_write import ConditionalWrite
 from microos.ring.entry import (
     CONDITIONAL,
     HEAD,
@@ -50,6 +49,7 @@ from microos.ring.messages import (
     Compared,
     Did,
     Do,
+    Forward,
     Poll,
     Request,
     Watch,
@@ -57,6 +57,7 @@ from microos.ring.messages import (
 from microos.ring.operation import Operation
 from microos.ring.planner import View
 from microos.ring.put import Put
+from microos.ring.relay import CoordinatorLinks, Deduplicator, Forwarding, Relay, too_many
 from microos.ring.replica import Replica
 from microos.ring.ring import Owner, Ring
 from microos.ring.slot_transfer import HandOver, Requester
@@ -199,6 +200,8 @@ class StoreCore:
         """Keys whose next operation must begin."""
         self._handles: dict[int, int] = {}
         """Operations for other nodes, with the handle for the answer; 0: no answer is needed."""
+        self._deduplicator = Deduplicator()
+        self._coordinator_links = CoordinatorLinks()
         self._handovers: dict[int, HandOver] = {}
         """Writes that hand over entries of a slot."""
         self._asks: list[Ask] = []
@@ -343,6 +346,7 @@ class StoreCore:
                 entry=entry,
                 condition=condition,
                 is_update=is_update,
+                links=self._coordinator_links,
             )
         )
         return number
@@ -467,7 +471,7 @@ class StoreCore:
     def _serve(self, request: Request, sender: NodeId, now: float, handle: int) -> AnyAnswer | None:
         if isinstance(request, Watch | Poll):
             return self._watch(request, sender, now, handle)
-        if not isinstance(request, Do):
+        if not isinstance(request, Do | Forward):
             answer = self.replica.serve(request, now)  # type: ignore[arg-type]
             if isinstance(answer, Compared) and answer.different and sender in self._up:
                 owner = Owner(sender, self._up[sender])
@@ -476,9 +480,19 @@ class StoreCore:
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
             return Did(Code.WRONG_BOOT, self.ring.revision, self.stamp())
-        if len(self._handles) >= limits.KV_RELAYED_MAX:
-            return self._answer_of(_too_many())
+        if isinstance(request, Forward):
+            return self._forward(request, now, handle)
+        if self._deduplicator.join(request, handle):
+            return None
+        outcome = self._deduplicator.outcome(request)
+        if outcome is not None:
+            return self._answer_of(outcome)
         number = self._next_number()
+        self._deduplicator.begin(request, number)
+        if len(self._handles) >= limits.KV_RELAYED_MAX:
+            # A duplicate must not take effect after this rejection.
+            self._deduplicator.end(number, error := too_many())
+            return self._answer_of(error)
         self._handles[number] = handle
         deadline = now + request.budget_ms / 1000.0
         self._coordinate(
@@ -488,8 +502,27 @@ class StoreCore:
             request.entry,
             number_of(request.condition),
             deadline,
-            asker=sender,
+            asker=sender if request.id is None else request.id[0],
             is_update=request.is_update,
+        )
+        return None
+
+    def _forward(self, forward: Forward, now: float, handle: int) -> Did | None:
+        """Pass a request on to its coordinator, which the sender can't reach."""
+        if len(self._handles) >= limits.KV_RELAYED_MAX:
+            return Did(Code.REFUSED, self.ring.revision, self.stamp())
+        request, number = forward.request, self._next_number()
+        self._handles[number] = handle
+        self.start(
+            Forwarding(
+                self,
+                number,
+                request.slot,
+                request.name,
+                now + request.budget_ms / 1000.0,
+                coordinator=Owner(forward.coordinator, request.boot),
+                request=request,
+            )
         )
         return None
 
@@ -541,6 +574,7 @@ class StoreCore:
             case MembersUp():
                 self._up, self._whole_epochs = message.boots, message.whole_epochs
                 self._zones = message.zones
+                self._coordinator_links.retain(self._up)
                 self._under_replicated = None
                 self._routes.invalidate()
 
@@ -734,10 +768,10 @@ class StoreCore:
                 not isinstance(result, MicroosError), self.now
             )
         elif number in self._handles:
-            handle = self._handles.pop(number)
-            if handle:
-                response = self._transit.sending(self._answer_of(result), self.now)
-                self._answers.append((handle, response))
+            for handle in (self._handles.pop(number), *self._deduplicator.end(number, result)):
+                if handle:
+                    response = self._transit.sending(self._answer_of(result), self.now)
+                    self._answers.append((handle, response))
         else:
             self._done.append((number, self._for_caller(result)))
 
@@ -748,6 +782,8 @@ class StoreCore:
     def _answer_of(self, result: object) -> Did:
         """Return the answer to the node that has requested an operation with this result."""
         revision, stamp = self.ring.revision, self.stamp()
+        if isinstance(result, Did):
+            return msgspec.structs.replace(result, revision=revision, stamp=stamp)
         if isinstance(result, MicroosError):
             known = result.facts.get("version", 0)
             assert isinstance(known, int)
@@ -822,13 +858,6 @@ class StoreCore:
         assert self._queued.keys() <= self._operations.keys()
         assert self._handles.keys() <= self._operations.keys()
         assert self._handovers.keys() <= self._operations.keys()
-
-
-def _too_many() -> OverloadedError:
-    return OverloadedError(
-        f"the key's coordinator already has {limits.KV_RELAYED_MAX} conditional writes of other "
-        "nodes in progress; nothing was changed, so try again later"
-    )
 
 
 def _entry(version: bytes, value: bytes | None, left: int, *, flags: int = 0) -> bytes:

@@ -19,13 +19,14 @@ A message is a MessagePack array `[kind, …]`. Every request begins with these 
 | 7 | Fetch | return the entries of some names | yes |
 | 8 | Keep | store these tombstones where they are newer | yes |
 | 9 | Purge | remove these tombstones, which every owner has | yes |
-| 11 | Do | coordinate a conditional write, or the read before it | reads only |
+| 11 | Do | coordinate a conditional write, or the read before it | yes, at the same coordinator |
 | 12 | Many | several Read, Write, Prepare and Accept, in order | yes |
 | 13 | ReadMany | return the versions of some names, and the entries if requested | yes |
 | 14 | WriteMany | store plain entries where they are newer, and return the clock | yes |
 | 15 | Find | return a page of the names of values that begin with a prefix, over all slots | yes |
 | 16 | Watch | add keys to the sender's change stream, and remove others | in a new stream |
 | 17 | Poll | wait for the next changes of that stream | in a new stream |
+| 18 | Forward | pass a `Do` on to a coordinator that the sender can't reach | yes |
 
 An answer contains what the sender needs to decide whether the answer counts.
 """
@@ -39,6 +40,7 @@ from microos import limits
 from microos.codec import Decoder
 from microos.errors import RemoteProtocolError
 from microos.ring.entry import HEAD, NO_HEAD, VERSION
+from microos.types import NodeId
 
 T = TypeVar("T")
 
@@ -50,8 +52,12 @@ _Entry = Annotated[
 _Head = Annotated[bytes, msgspec.Meta(min_length=HEAD, max_length=HEAD)]
 HEAD_SIZE = len(NO_HEAD)
 _Slot = Annotated[int, msgspec.Meta(ge=0, lt=limits.RING_SLOTS)]
+_Node = Annotated[NodeId, msgspec.Meta(max_length=32)]
 _U64 = Annotated[int, msgspec.Meta(ge=0)]
 _Stamp = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+
+RequestId = tuple[_Node, _U64, _U64]
+"""The node id, boot id and operation number at the origin of a request."""
 
 
 class Code:
@@ -67,7 +73,7 @@ class Code:
     NEWER_VERSION = 8
     """The receiver has a newer entry. The answer contains its head."""
     REFUSED = 16
-    """A newer ballot was promised, or the change stream is unknown."""
+    """A newer ballot was promised, the change stream is unknown, or a `Do` wasn't forwarded."""
     WRONG_BOOT = 32
     """The process that the request is for no longer runs."""
     FULL = 64
@@ -75,7 +81,8 @@ class Code:
     TOO_OLD = 128
     """The key has no entry, and the value is not above the floor: it may have been deleted."""
     LATE = 256
-    """The request was too late for its TTLs to be trusted, and had no effect (`transit.py`)."""
+    """The request was too late for its TTLs to be trusted, and had no effect (`transit.py`).
+    In a `Did`: the outcome isn't known yet. Either way, the sender treats the request as lost."""
 
 
 class Timed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
@@ -162,6 +169,13 @@ class Do(Request, frozen=True, array_like=True, tag=11, gc=False):
     is_update: bool = False
     """Whether a read begins an update, or a write completes one. That write is served before all
     others."""
+    id: RequestId | None = None
+    """Lets the coordinator recognize duplicates (`relay.py`)."""
+
+
+class Forward(Request, frozen=True, array_like=True, tag=18, gc=False):
+    coordinator: _Node
+    request: Do
 
 
 class ReadMany(Request, frozen=True, array_like=True, tag=13):
@@ -202,7 +216,19 @@ Single = Read | Write | Prepare | Accept
 """The requests of user operations: one name each, answered by one `Answer`."""
 
 AnyRequest = (
-    Single | Compare | List | Fetch | Keep | Purge | Do | ReadMany | WriteMany | Find | Watch | Poll
+    Single
+    | Compare
+    | List
+    | Fetch
+    | Keep
+    | Purge
+    | Do
+    | ReadMany
+    | WriteMany
+    | Find
+    | Watch
+    | Poll
+    | Forward
 )
 
 
@@ -258,7 +284,7 @@ class Entries(AnswerHead, frozen=True, array_like=True, tag=4):
 
 
 class Did(AnswerHead, frozen=True, array_like=True, tag=6, gc=False):
-    """The answer to Do."""
+    """The response to Do and Forward."""
 
     version: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     """The version that was written, or the one that was found instead."""

@@ -3,7 +3,7 @@
     Put               ask for clocks ─▶ write once to all owners ─▶ W in each row ─▶ version
     Get               read from R owners ─▶ equal? ─▶ entry      no: repair at W, then entry
     ConditionalWrite  prepare at W ─▶ does the condition hold? ─▶ accept at W ─▶ version
-    Relay             forward a conditional write to the first owner
+    Relay             send a conditional write to the first owner
 
 R and W are the sizes of read and write quorums.
 

@@ -49,6 +49,7 @@ from microos.ring.messages import (
     Entries,
     Fetch,
     Find,
+    Forward,
     Found,
     Keep,
     Kept,
@@ -184,7 +185,7 @@ class Replica:
                 if code == Code.OK:
                     self.store.purge(request.slot, request.names)
                 return self._answer(code, now)
-            case Do() | Watch() | Poll():
+            case Do() | Forward() | Watch() | Poll():
                 raise AssertionError("the core answers this request itself")
 
     def _answer(

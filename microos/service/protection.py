@@ -27,9 +27,6 @@ from microos.errors import OverloadedError
 from microos.node.calls import Handler, Incoming
 from microos.rpc.messages import Reply
 
-COUNT_INTERVAL = 1.0
-"""How often the instances that share a limit are counted [s]."""
-
 START = 20.0
 LEAST, MOST = 2.0, 1000.0
 """Calls of a service that may run at once: at first, and the limits of this limit."""
@@ -70,7 +67,7 @@ class RateLimiter:
     """Limits the calls of one endpoint.
 
     Args:
-        instances: Returns the number of instances that share the limit.
+        instances: Returns the number of instances that share the limit. It runs for every call.
     """
 
     def __init__(
@@ -82,8 +79,6 @@ class RateLimiter:
         self._clock = clock
         self._due = -inf
         """When all calls so far would have been due at an even rate [s]."""
-        self._count = 1
-        self._counted_at = -inf
 
     def protect(self, handler: Handler) -> Handler:
         """Return a handler that refuses the calls above the limit, or lets them wait."""
@@ -103,11 +98,10 @@ class RateLimiter:
             OverloadedError: `rate_limit`: not before its deadline, or calls do not wait.
         """
         limit = self._limit
-        if limit.shared and now - self._counted_at >= COUNT_INTERVAL:
-            self._count, self._counted_at = max(1, self._instances()), now
-        interval = self._count / limit.rate
+        count = max(1, self._instances()) if limit.shared else 1
+        interval = count / limit.rate
         due = max(self._due, now)
-        wait = due - now - (max(1.0, limit.burst / self._count) - 1.0) * interval
+        wait = due - now - (max(1.0, limit.burst / count) - 1.0) * interval
         # Sums of intervals are not exact.
         if wait > 1e-9 and not (limit.wait and now + wait < deadline):
             raise OverloadedError(

@@ -34,7 +34,7 @@ from microos.sim.checkers.cluster import ClusterChecks, Note
 from microos.sim.clock import Line
 from microos.sim.loop import simulate
 from microos.sim.machine import PORT, NodeMachine
-from microos.sim.network import SimulatedNetwork, Weather
+from microos.sim.network import Breakage, SimulatedNetwork, Weather
 from microos.sim.process import Process
 from microos.sim.world import MILLISECOND, SECOND, World, exponential
 from microos.storage.memory import MemoryDisk
@@ -428,8 +428,19 @@ class Cluster:
                         for b in other:
                             self.rules.cut(f"n{a}", f"n{b}")
 
+    def break_link(self, a: int, b: int, how: Breakage = "drop") -> None:
+        """Break the link between two nodes, until `heal`.
+
+        Args:
+            how: `drop` silently discards all packets, `outbound` only those from `a` to `b`, and
+                `inbound` only those from `b` to `a`. `reset` also resets the connection and refuses
+                new ones, as a rejecting firewall does.
+        """
+        self.rules.break_link(self.hub, f"n{a}", f"n{b}", how)
+
     def heal(self) -> None:
         """Restore all cut links."""
+        self.hub.rejected.clear()
         self.rules.calm(self.rules.weather)
 
     def weather(self, *, loss: float = 0.0, latency: float = 0.001) -> None:

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import permutations
+from typing import Literal, get_args
 
 import msgspec
 import xxhash
 
+from microos.net.memory import MemoryNetwork
 from microos.sim.world import MILLISECOND, SECOND, U64, World, exponential, uniform
 from microos.types import region_of
 
@@ -22,6 +24,9 @@ DELAY_MAX = 10 * SECOND
 
 COPIES, FLIP, LOSS, LATENCY, CHUNK, BIAS = range(6)
 """Salts, which make the random decisions about one packet independent of each other."""
+
+Breakage = Literal["drop", "outbound", "inbound", "reset"]
+BREAKAGES: tuple[Breakage, ...] = get_args(Breakage)
 
 
 class Weather(msgspec.Struct):
@@ -91,6 +96,15 @@ class SimulatedNetwork:
             self._cuts[key] = left
         else:
             self._cuts.pop(key, None)
+
+    def break_link(self, hub: MemoryNetwork, a: str, b: str, how: Breakage) -> None:
+        """Break the link between two hosts in one of the ways that `Cluster.break_link` lists."""
+        if how != "inbound":
+            self.cut(a, b)
+        if how != "outbound":
+            self.cut(b, a)
+        if how == "reset":
+            hub.reject(a, b)
 
     def is_cut(self, sender: str, receiver: str) -> bool:
         return (sender, receiver) in self._cuts

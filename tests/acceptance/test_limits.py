@@ -167,3 +167,37 @@ def test_an_overloaded_instance_with_an_adaptive_limit_keeps_its_rate() -> None:
     print(f"{rates[True]} calls/s of 50, without an adaptive limit {rates[False]}")
     assert rates[True] >= 40
     assert rates[False] < 25
+
+
+@pytest.mark.parametrize("client", [True, pytest.param(False, marks=pytest.mark.system)])
+def test_a_shared_rate_holds_for_workers_that_come_go_and_are_cut_off(client: bool) -> None:
+    async def start_worker(cluster: Cluster, number: int) -> None:
+        cluster.start(number, client=client, data_dir=None)
+        await cluster.machines[number].opened.wait()
+        await cluster[number].wait_ready(20.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        load = Load(cluster)
+        await start_worker(cluster, 3)
+        assert 55 <= await load.run({0: 90.0}, seconds=1.0) <= 66
+
+        await start_worker(cluster, 4)
+        await start_worker(cluster, 5)
+        await known(cluster, 3)
+        assert 55 <= await load.run({0: 90.0, 5: 90.0}, seconds=1.0) <= 69
+
+        cluster.partition([0, 1, 3, 4], [2, 5])
+        await cluster.wait_until(lambda: reachable(cluster[0]) == 2, 30.0)
+        await cluster.wait_until(lambda: reachable(cluster[2]) == 1, 30.0)
+        assert await load.run({0: 90.0, 2: 90.0}, seconds=1.0) <= 69
+        cluster.heal()
+        await known(cluster, 3)
+
+        # The share of a worker that stops cleanly is redistributed immediately.
+        await cluster.stop(5)
+        await cluster.wait_until(lambda: reachable(cluster[0]) == 2, 5.0)
+        assert 55 <= await load.run({0: 120.0}, seconds=1.0) <= 69
+
+    services = api_on(3, 4, 5, rate=60, burst=6, shared=True)
+    run_cluster(scenario, 6, first=3, seed=5, services=services)

@@ -19,6 +19,7 @@ from microos.ring.entry import (
     CONDITIONAL,
     HEAD,
     NO_VERSION,
+    TOMBSTONE,
     end_of,
     is_tombstone,
     number_of,
@@ -31,7 +32,7 @@ from microos.ring.entry import (
     version_bytes,
     version_of,
 )
-from microos.ring.messages import Accept, Answer, Code, Did, Do, Prepare, Read, Write
+from microos.ring.messages import Accept, Answer, Code, Did, Do, Forward, Prepare, Read, Write
 from microos.ring.operation import Operation
 from microos.ring.ring import SLOTS
 from microos.types import Version
@@ -594,6 +595,46 @@ def test_conditional_writes_for_other_nodes_are_bounded(monkeypatch: pytest.Monk
     assert did.error == "OverloadedError"
 
 
+@pytest.mark.parametrize("kept", [0, 1])
+def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
+    kept: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its condition holds again, because the key has been deleted since."""
+    harness = Harness(names="a")
+    origin = owner("b").node
+
+    def send(number: int, flags: int, condition: bytes) -> Did:
+        entry = pack(NO_VERSION, end=0, flags=CONDITIONAL | flags, value=b"")
+        request = Do(1, 1, 1, harness.slot, NAME, entry, condition, 500, id=(origin, 1, number))
+        response = harness.core.serve(request, origin, harness.now, number)
+        harness.perform()
+        response = response or harness.answers.pop()[1]
+        assert isinstance(response, Did)
+        return response
+
+    monkeypatch.setattr(limits, "KV_OUTCOMES_KEPT", 1 + kept)
+    created = send(1, 0, NO_VERSION)
+    deleted = send(2, TOMBSTONE, created.version)
+
+    duplicate = send(1, 0, NO_VERSION)
+
+    assert duplicate.version == created.version if kept else duplicate.error == "UncertainError"
+    assert version_of(harness.core.replica.store.get(harness.slot, NAME, 0)) == deleted.version
+
+
+def test_rejected_ballot_does_not_wait_for_a_silent_owner() -> None:
+    harness = Harness()
+    number = harness.write_if()
+    harness.answer("b", Code.REFUSED)
+    harness.asks.clear()
+
+    harness.wait(0.3)
+
+    harness.answer("b")
+    harness.answer("b")
+    assert isinstance(harness.done[number], int)
+
+
 # Updates: a read that holds the key's queue, then a conditional write.
 
 
@@ -715,6 +756,8 @@ def test_relayed_read_is_repeated_and_never_uncertain() -> None:
     harness = Harness(me="b")
     number = harness.begin_update()
     harness.silent("a", sent=True)
+    assert phases(harness) == {Forward}
+    harness.silent("c", sent=True)
 
     harness.wait(0.15)
 
@@ -727,7 +770,9 @@ def test_answer_of_the_wrong_type_counts_as_no_answer() -> None:
     harness = Harness(me="b")
     number = harness.write_if()
     harness.tell(harness.take("a"), Answer(0, 1, 1))
+    harness.wait(2.1)
     assert isinstance(harness.done[number], UncertainError)
+    harness.asks.clear()
 
     read = harness.get()
     [ask] = harness.asks

@@ -106,6 +106,11 @@ def made(kind: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct]:
     return st.builds(kind, **fields)
 
 
+FIELDS["coordinator"] = st.text(max_size=32)
+FIELDS["id"] = st.none() | st.tuples(FIELDS["coordinator"], u64, u64)
+FIELDS["request"] = made(Do)
+
+
 def oracle(message: msgspec.Struct) -> bytes:
     """Return the expected bytes: an array that begins with the kind."""
     config = message.__struct_config__
@@ -127,7 +132,8 @@ def test_answers_round_trip_as_plain_messagepack(message: Any) -> None:
 
 
 def test_kinds_are_numbered_as_documented() -> None:
-    assert [kind.__struct_config__.tag for kind in REQUESTS] == [*range(1, 10), 11, *range(13, 18)]
+    tags = [kind.__struct_config__.tag for kind in REQUESTS]
+    assert tags == [*range(1, 10), 11, *range(13, 19)]
     assert [kind.__struct_config__.tag for kind in ANSWERS] == [1, 2, 3, 4, 6, 8, 9, 10, 11]
     assert all(kind.__struct_fields__[:3] == ("boot", "revision", "stamp") for kind in REQUESTS)
     assert all(kind.__struct_fields__[:3] == ("code", "revision", "stamp") for kind in ANSWERS)

@@ -1,0 +1,287 @@
+"""Deliver a conditional write to its key's coordinator exactly once, even if a link is broken.
+
+    Relay ──────────────── Do ────────────────▶ Deduplicator ─▶ ConditionalWrite
+      └──── Forward ─▶ Forwarding ──── Do ──────────▲
+    origin            another owner             coordinator
+
+If the coordinator is silent although gossip reports it alive, the origin also sends the request
+through another owner. It doesn't choose a different coordinator, because two coordinators would
+preempt each other's ballots and leave the outcomes of contended writes unknown.
+
+Invariants:
+- A write that may have reached one coordinator process is never sent to another.
+- A coordinator executes each write at most once, however many duplicates arrive and however late.
+
+Source: Birrell and Nelson, "Implementing Remote Procedure Calls" (TOCS 1984), §3.2.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Container
+from math import inf
+from typing import ClassVar
+
+from msgspec import field
+from msgspec.structs import replace
+
+from microos import limits
+from microos.errors import OverloadedError, by_name
+from microos.ring.conditional_write import uncertain
+from microos.ring.entry import NO_VERSION, number_of
+from microos.ring.messages import AnyAnswer, Code, Did, Do, Forward, Request, RequestId
+from microos.ring.operation import Operation
+from microos.ring.ring import Owner
+from microos.types import NodeId, Version
+
+RETRY_DELAY = 0.1
+"""Seconds before the next attempt, after every route to the coordinator has failed."""
+
+FORWARD_AFTER = 0.25
+"""Seconds of silence from a coordinator before another route is tried. On slow networks, the hedge
+delay of reads extends it."""
+
+FORWARDERS = 2
+"""Owners that may forward one request. One suffices unless it fails at the same time."""
+
+DUPLICATES_MAX = 16
+"""Duplicates that may wait for one running operation."""
+
+
+class CoordinatorLinks:
+    """What this node has observed about its direct links to coordinators."""
+
+    def __init__(self) -> None:
+        self.heard_at: dict[NodeId, float] = {}
+        """When each coordinator last responded directly."""
+        self.forwarder: dict[NodeId, Owner] = {}
+        """For each coordinator whose link seems broken, the owner that last reached it."""
+
+    def retain(self, nodes: Container[NodeId]) -> None:
+        """Forget all other nodes."""
+        self.heard_at = {node: at for node, at in self.heard_at.items() if node in nodes}
+        self.forwarder = {node: via for node, via in self.forwarder.items() if node in nodes}
+
+
+class Relay(Operation, eq=False, kw_only=True):
+    """Sends a conditional write, or the read that begins an update, to its coordinator."""
+
+    entry: bytes | None
+    """The entry to write, given in wire format. None: only read."""
+    condition: Version
+    is_update: bool
+    links: CoordinatorLinks
+    _coordinator: Owner | None = None
+    _tried: dict[Owner, None] = field(default_factory=dict)
+    """The forwarders that this attempt has used."""
+    _sent: bool = False
+    """Whether the coordinator may have written the entry."""
+
+    answer_type: ClassVar[type[AnyAnswer]] = Did
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.entry is not None:
+            self.entry = self._received(self.entry)
+
+    def _begin(self, now: float) -> None:
+        """Ask the first owner that is up, or the one that may already have the write."""
+        context = self.context
+        owners = [self._coordinator] if self._sent else context.ring.current(self.slot)
+        coordinator = next((o for o in owners if o is not None and context.is_up(o)), None)
+        if coordinator is None and self._sent:
+            self._fail(now)
+        elif coordinator is None:
+            self._give_up(now)
+        elif coordinator == context.me:
+            entry = None if self.entry is None else self._to_send(self.entry)
+            context.coordinate(self, entry, self.condition, is_update=self.is_update)
+        else:
+            self._coordinator = coordinator
+            self._tried.clear()
+            # The direct route is always tried, so that its recovery is noticed.
+            self._ask(coordinator)
+            if coordinator.node in self.links.forwarder:
+                self._forward(coordinator)
+            self._wake_by(now + self._patience)
+
+    @property
+    def _patience(self) -> float:
+        return max(FORWARD_AFTER, 2 * self.context.hedge_delay)
+
+    def _forward(self, coordinator: Owner) -> None:
+        """Send the request through one more owner, if there is one."""
+        context = self.context
+        if len(self._tried) >= FORWARDERS or not context.is_up(coordinator):
+            return
+        known = self.links.forwarder.get(coordinator.node, coordinator)
+        for owner in (known, *context.ring.current(self.slot), *context.ring.holdings):
+            if owner not in (coordinator, context.me, *self._tried) and context.is_up(owner):
+                self._tried[owner] = None
+                self._ask(owner)
+                return
+
+    def _request(self, owner: Owner, stamp: int) -> Request:
+        coordinator, me = self._coordinator, self.context.me
+        assert coordinator is not None
+        request = Do(
+            coordinator.boot,
+            self.revision,
+            stamp,
+            self.slot,
+            self.name,
+            None if self.entry is None else self._to_send(self.entry),
+            self.condition.to_bytes(len(NO_VERSION), "big"),
+            _budget_ms(self),
+            self.is_update,
+            (me.node, me.boot, self.number),
+        )
+        if owner == coordinator:
+            return request
+        return Forward(owner.boot, self.revision, stamp, coordinator.node, request)
+
+    def _answered(self, owner: Owner, answer: Did, now: float) -> None:
+        assert self._coordinator is not None
+        if answer.code & Code.REFUSED:
+            self._owner_failed(owner, now)
+            return
+        if owner == self._coordinator:
+            self.links.heard_at[owner.node] = now
+            self.links.forwarder.pop(owner.node, None)
+        else:
+            self.links.forwarder[self._coordinator.node] = owner
+        version = number_of(answer.version)
+        if answer.error:
+            error = by_name(answer.error, answer.message, answer.reason)
+            if version:
+                error.facts["version"] = version
+            self.context.finish(self, error)
+        elif self.entry is None:
+            found = None if answer.entry is None else self._received(answer.entry)
+            self.context.finish(self, found)
+        else:
+            self.context.finish(self, version)
+
+    def _owner_failed(self, owner: Owner, now: float) -> None:
+        assert self._coordinator is not None
+        if not self._asked.keys() - {self._coordinator}:
+            self._forward(self._coordinator)
+        if self._asked:
+            return
+        if self._sent and not self.context.is_up(self._coordinator):
+            self._fail(now)
+        else:
+            self._wake_by(now + RETRY_DELAY)
+
+    def _mark_sent(self) -> None:
+        self._sent = self.entry is not None
+
+    def _ask_again(self, owner: Owner, now: float) -> None:
+        self._owner_failed(owner, now)
+
+    def _on_wake(self, now: float) -> None:
+        coordinator = self._coordinator
+        if coordinator is None or not self._asked:
+            self._begin(now)
+            return
+        # A coordinator that responds to other requests is merely busy with this key.
+        if now >= self.links.heard_at.get(coordinator.node, -inf) + self._patience:
+            self._forward(coordinator)
+        self._wake_by(now + self._patience)
+
+    def _fail(self, now: float) -> None:
+        was_sent = self._sent or (self._asked and self.entry is not None)
+        self.context.finish(self, uncertain() if was_sent else self._no_quorum())
+
+
+class Forwarding(Operation, eq=False, kw_only=True):
+    """Passes another node's request to the coordinator, once. Its result is the `Did` to return."""
+
+    coordinator: Owner
+    request: Do
+
+    answer_type: ClassVar[type[AnyAnswer]] = Did
+
+    def _begin(self, now: float) -> None:
+        if self.coordinator != self.context.me and self.context.is_up(self.coordinator):
+            self._ask(self.coordinator)
+        else:
+            self.unanswered(self.coordinator, False, now)
+
+    def _request(self, owner: Owner, stamp: int) -> Request:
+        return replace(self.request, stamp=stamp, budget_ms=_budget_ms(self))
+
+    def answered(self, owner: Owner, answer: AnyAnswer, now: float) -> None:
+        self.context.finish(self, answer)
+
+    def unanswered(self, owner: Owner, sent: bool, now: float) -> None:
+        self.context.finish(self, Did(Code.LATE if sent else Code.REFUSED, 0, 0))
+
+    def _fail(self, now: float) -> None:
+        self.unanswered(self.coordinator, bool(self._asked), now)
+
+
+class Deduplicator:
+    """The requests that a coordinator is executing for other nodes, and its recent outcomes."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[RequestId, list[int]] = {}
+        """For each running request, the handles of its duplicates."""
+        self._running: dict[int, tuple[RequestId, bool]] = {}
+        """By operation number: the request, and whether it writes."""
+        self._outcomes: OrderedDict[RequestId, object] = OrderedDict()
+        self._watermarks: OrderedDict[tuple[NodeId, int], int] = OrderedDict()
+        """For each origin process, the highest number among its evicted outcomes."""
+
+    def join(self, request: Do, handle: int) -> bool:
+        """Let a duplicate wait for the running original, and return whether it does."""
+        handles = None if request.id is None else self._waiting.get(request.id)
+        if handles is None or len(handles) >= DUPLICATES_MAX:
+            return False
+        handles.append(handle)
+        return True
+
+    def outcome(self, request: Do) -> object | None:
+        """Return the result for a request that must not be executed, or None for a new one."""
+        id = request.id
+        if id is None:
+            return None
+        if id in self._waiting:
+            return Did(Code.LATE, 0, 0)
+        if id in self._outcomes:
+            return self._outcomes[id]
+        if request.entry is not None and id[2] <= self._watermarks.get(id[:2], -1):
+            return uncertain()
+        return None
+
+    def begin(self, request: Do, number: int) -> None:
+        """Record that an operation executes a new request."""
+        if request.id is not None:
+            self._waiting[request.id] = []
+            self._running[number] = request.id, request.entry is not None
+
+    def end(self, number: int, result: object) -> list[int]:
+        """Record the result of an operation, and return the handles of its duplicates."""
+        if number not in self._running:
+            return []
+        id, writes = self._running.pop(number)
+        if writes:
+            self._outcomes[id] = result
+        if len(self._outcomes) > limits.KV_OUTCOMES_KEPT:
+            (node, boot, evicted), _ = self._outcomes.popitem(last=False)
+            self._watermarks[node, boot] = max(evicted, self._watermarks.pop((node, boot), 0))
+            if len(self._watermarks) > limits.KV_OUTCOMES_KEPT:
+                self._watermarks.popitem(last=False)
+        return self._waiting.pop(id)
+
+
+def too_many() -> OverloadedError:
+    """Return the error of a coordinator that has no room for another request."""
+    return OverloadedError(
+        f"the key's coordinator already has {limits.KV_RELAYED_MAX} conditional writes of other "
+        "nodes in progress; nothing was changed, so try again later"
+    )
+
+
+def _budget_ms(operation: Operation) -> int:
+    return int(max(0.0, operation.deadline - operation.context.now) * 1000.0)
