@@ -1,12 +1,10 @@
-"""The log of events on a member: publishing, reading, and the files of closed chunks.
+"""The log of events on a member: publishing, reading, and keeping disk space free.
 
     publish ─▶ Raft log ─▶ `EventMachine` on every member ─▶ read
                              open chunk, newest chunks           from memory
                              older chunks                        from files, else from other members
 
-Files are written before the node's next snapshot, which only names them. A member that has received
-a snapshot fetches the missing ones from others. A node without a data directory keeps only the
-newest chunks, and asks for the others.
+`chunk_store.py` holds this node's closed chunks, and `replication.py` fetches those that it lacks.
 """
 
 from __future__ import annotations
@@ -18,8 +16,9 @@ import trio
 
 from microos import limits
 from microos.codec import Decoder, encode
-from microos.errors import MicroosError, StorageError, UnavailableError
+from microos.errors import MicroosError, UnavailableError
 from microos.event.chunk import Chunk, Selection, decode_chunk
+from microos.event.chunk_store import ChunkStore
 from microos.event.machine import (
     ClosedChunk,
     EventMachine,
@@ -32,18 +31,11 @@ from microos.event.machine import (
 )
 from microos.event.publisher import Publisher
 from microos.event.record import Found
+from microos.event.replication import ChunkReplication
 from microos.event.store import READ, EventStore, Page, Request
-from microos.hashing import xxh3
 from microos.node.calls import Incoming
 from microos.node.kernel import Kernel
 from microos.raft.composite import Restored
-from microos.storage.files import read_file, replace_file, storage_faults
-
-CHUNK = "microos.event.chunk"
-"""Endpoint of members: returns a file."""
-
-FILE_TIMEOUT = 10.0
-"""Longest wait for a chunk of another member [s]."""
 
 SPACE_KEPT = 256 * limits.MIB
 SPACE_KEPT_SHARE = 0.125
@@ -59,13 +51,7 @@ SPACE_PAUSE = 2.0
 LOADED_MAX = 8
 """Chunks of files that are kept in memory for their readers."""
 
-PAUSE_MIN = 5.0
-PAUSE_MAX = 300.0
-"""Before missing chunks are asked for again: it doubles from one to the other [s]."""
-
-
 _decode_request: Decoder[Request] = Decoder(Request)
-_decode_name: Decoder[str] = Decoder(str)
 
 
 class EventLog:
@@ -74,15 +60,13 @@ class EventLog:
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._random = kernel.runtime.random("events")
         self.machine = EventMachine()
         self.machine.keeps_files = kernel.settings.data_dir is not None
         self._changed = trio.Event()
-        self._restored = trio.Event()
+        self._store = ChunkStore(kernel.runtime.disk, self.machine)
+        self._replication = ChunkReplication(kernel, self.machine, self._store)
         self._loaded: dict[str, Chunk] = {}
         """Chunks that were read from files, the last one used last."""
-        self._needed: set[str] | None = None
-        """Files that the last snapshot refers to; None before the first one."""
         self._publisher = Publisher(kernel)
         self.on_expired: Callable[[Chunk], Awaitable[None]] = _ignore
         """Called on the leader with each chunk that was removed because of its age or size."""
@@ -91,16 +75,14 @@ class EventLog:
         self._has_old_files = False
         """Files of removed chunks may still exist."""
         kernel.register(self.machine, self._on_event, members_only=True)
-        kernel.serve(CHUNK, self._send_chunk)
-        kernel.serve(READ, self._answer)
+        kernel.serve(READ, self._answer, while_draining=True)
         if self.machine.keeps_files:
-            kernel.on_snapshot(self._save)
-            kernel.on_start(self._fetch_missing)
+            kernel.on_snapshot(self._store.save)
             kernel.on_start(self._keep_space)
 
     def _on_event(self, event: object) -> None:
         if isinstance(event, Restored):
-            self._restored.set()
+            self._replication.wake()
             self._has_old_files |= not self._kernel.has_log
         # A node that starts applies old entries. The leader of that time has reported them.
         reports = self._kernel.leads() and self._kernel.health.phase == "ready"
@@ -265,7 +247,7 @@ class EventLog:
             return closed
         chunk = self.machine.chunk_in_memory(closed) or self._loaded.pop(closed.file, None)
         if chunk is None:
-            data = await self._read(closed) or await self._fetch(closed)
+            data = await self._store.read(closed) or await self._replication.fetch(closed)
             if data is None:
                 return None
             chunk = decode_chunk(data)
@@ -273,77 +255,6 @@ class EventLog:
         if len(self._loaded) > LOADED_MAX:
             del self._loaded[next(iter(self._loaded))]
         return chunk
-
-    async def _read(self, closed: ClosedChunk) -> bytes | None:
-        """Return the file of a chunk, unless it is missing or damaged."""
-        if not self.machine.keeps_files:
-            return None
-        try:
-            data = await read_file(self._kernel.runtime.disk, closed.file)
-        except OSError:
-            return None
-        return data if xxh3(data) == closed.digest else None
-
-    async def _fetch(self, closed: ClosedChunk) -> bytes | None:
-        """Ask one member after the other for a chunk."""
-        members = self._kernel.with_log()
-        self._random.shuffle(members)
-        for node in members:
-            deadline = self._clock.now() + FILE_TIMEOUT
-            try:
-                reply = await self._kernel.attempt(node, CHUNK, encode(closed.file), deadline)
-            except MicroosError:
-                continue
-            if xxh3(reply.body) == closed.digest:
-                return reply.body
-        return None
-
-    async def _send_chunk(self, call: Incoming) -> bytes:
-        """Return a chunk that this node has."""
-        file = _decode_name(call.body)
-        closed = next((each for each in self.machine.closed if each.file == file), None)
-        if closed is not None:
-            chunk = self.machine.chunk_in_memory(closed)
-            data = await self._read(closed) if chunk is None else chunk.encode()
-            if data is not None:
-                return data
-        raise UnavailableError("this node does not have the chunk")
-
-    async def _save(self) -> None:
-        """Write the files that the next snapshot refers to, and delete those that none needs.
-
-        Raises:
-            StorageError, OSError: The snapshot cannot be written yet.
-        """
-        machine = self.machine
-        needed = {closed.file for closed in machine.closed}
-        try:
-            for file, data in machine.unsaved().items():
-                if file in needed:
-                    await self._write(file, data)
-                machine.saved(file)
-        except StorageError:
-            # Make room for the next try. The last snapshot may refer to other files, but the log
-            # after it removes their events.
-            await self._remove_files(set())
-            raise
-        if self._needed is not None:  # The last snapshot is valid until the next one is written.
-            await self._remove_files(needed | self._needed)
-        self._needed = needed
-
-    async def _remove_files(self, kept: set[str]) -> None:
-        """Delete all files but these and those of the current state."""
-        disk = self._kernel.runtime.disk
-        with storage_faults("old events"):
-            for name in await disk.names():
-                # A snapshot of the leader may have replaced the state meanwhile.
-                current = {closed.file for closed in self.machine.closed}
-                if name.startswith("events-") and name not in kept | current:
-                    await disk.remove(name)
-
-    async def _write(self, file: str, data: bytes) -> None:
-        with storage_faults(file):
-            await replace_file(self._kernel.runtime.disk, file, [data])
 
     async def _keep_space(self) -> None:
         """Keep some of the disk free for config and locks, which are in the same log as events.
@@ -362,7 +273,7 @@ class EventLog:
                 # `_expired` still reads the files.
                 if self.machine.is_paused or (self._has_old_files and not self._expiring.locked()):
                     self._has_old_files = False
-                    await self._remove_files(set())
+                    await self._store.remove_old()
                 if self._kernel.leads():
                     free, size = await self._kernel.runtime.disk.space()
                     is_short = free < min(SPACE_KEPT, size * SPACE_KEPT_SHARE)
@@ -370,30 +281,6 @@ class EventLog:
                         await self._publisher.pause(is_short)
             except (MicroosError, OSError):
                 self._has_old_files = True  # Try again.
-
-    async def _fetch_missing(self) -> None:
-        """Get the chunks that a received snapshot refers to, the newest first."""
-        pause = PAUSE_MIN
-        while True:
-            await self._restored.wait()
-            self._restored = trio.Event()
-            try:
-                with storage_faults("old events"):
-                    has = set(await self._kernel.runtime.disk.names())
-                for closed in reversed(tuple(self.machine.closed)):
-                    if closed.file in has or self.machine.chunk_in_memory(closed) is not None:
-                        continue
-                    data = await self._fetch(closed)
-                    if data is None:
-                        self._restored.set()  # Try again.
-                    else:
-                        await self._write(closed.file, data)
-                        pause = PAUSE_MIN
-            except StorageError:  # For example, the disk is full.
-                self._restored.set()
-            if self._restored.is_set():
-                await self._clock.sleep_until(self._clock.now() + pause)
-                pause = min(2 * pause, PAUSE_MAX)
 
 
 async def _ignore(chunk: Chunk) -> None:

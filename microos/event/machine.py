@@ -6,7 +6,7 @@
 
 The state contains the open chunk, a description of each closed one and the ids of the last ten
 minutes. It does not contain the closed chunks: a node writes them to files before it writes a
-snapshot (`event/log.py`). Until then they can be restored from the Raft log.
+snapshot (`event/chunk_store.py`). Until then they can be restored from the Raft log.
 
 Positions increase over the lifetime of the cluster. The position of an event is the log index of
 its entry, or the last position plus one if that is greater: an entry can contain many events.
@@ -176,7 +176,7 @@ class EventMachine:
         self.keeps_files = False
         """Whether this node has files for the closed chunks. If not, it forgets the older ones."""
         self.recent: dict[str, Chunk] = {}
-        """Closed chunks in memory, by the name of their file, oldest first."""
+        """Closed chunks in memory, by the name of their file."""
         self._recent_size = 0
         self._unsaved: dict[str, bytes] = {}
         """Files that this node has not written yet."""
@@ -339,7 +339,7 @@ class EventMachine:
             self.recent[closed.file] = chunk
             self._recent_size += chunk.size
         while self._recent_size > limits.EVENTS_IN_MEMORY:
-            self.forget(next(iter(self.recent)))
+            self.forget(min(self.recent))  # File names sort by position.
 
     def forget(self, file: str) -> None:
         """Free the memory of a chunk."""
@@ -350,6 +350,10 @@ class EventMachine:
     def unsaved(self) -> dict[str, bytes]:
         """Return the files that this node has not written yet."""
         return dict(self._unsaved)
+
+    def is_unsaved(self, file: str) -> bool:
+        """Return whether a file is waiting to be written."""
+        return file in self._unsaved
 
     def receive(self, files: Mapping[str, bytes]) -> None:
         """Take over the contents of files to which a restored state refers."""

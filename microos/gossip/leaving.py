@@ -74,6 +74,8 @@ class Leaving:
             return
         asked = {boot: None for boot in self._pings.values() if boot not in self._acks}
         peers = [self._state.table.boots[boot] for boot in asked if boot in self._state.table.boots]
+        # A member that has left in the meantime will never acknowledge.
+        peers = [peer for peer in peers if peer.state is not State.LEFT]
         self._announce(peers, now)
 
     def on_ack(self, seq: int, boot: BootId) -> None:

@@ -273,6 +273,10 @@ class Calls:
         """In place of a caller, for handlers without one."""
         self._handlers: dict[str, Handler] = {}
         self._inline: dict[str, Inline] = {}
+        self._undrained: dict[str, None] = {}
+        """The endpoints that a stopping node keeps serving."""
+        self._undrained_scopes: set[trio.CancelScope] = set()
+        """The scopes of their running handlers."""
         self._running: dict[str, int] = {}
         """By service: number of running handlers."""
         self._workers: Workers | None = None
@@ -301,13 +305,19 @@ class Calls:
 
     # Serving.
 
-    def serve(self, endpoint: str, handler: Handler) -> None:
+    def serve(self, endpoint: str, handler: Handler, *, while_draining: bool = False) -> None:
         """Let `handler` answer calls of `endpoint`. A call that waits delays no other.
 
         A MicroosError that it raises reaches the caller unchanged, any other as RemoteError.
+
+        Args:
+            while_draining: Keep serving the endpoint until the links close. `drain` neither waits
+                for its handlers nor cancels them.
         """
         assert endpoint not in self._handlers
         self._handlers[endpoint] = handler
+        if while_draining:
+            self._undrained[endpoint] = None
 
     def serve_inline(self, endpoint: str, handler: Inline) -> None:
         """Let `handler` answer requests of microos itself at once: it must be fast and not wait."""
@@ -768,7 +778,7 @@ class Calls:
                 f"this node has no endpoint {call.endpoint!r}", reason="unknown_endpoint"
             )
             peer.connection.fail(call.id, unknown, None)
-        elif self.draining or self._workers is None:
+        elif (self.draining and call.endpoint not in self._undrained) or self._workers is None:
             load = Load(self.running, 0, 1, DRAINING)
             peer.connection.fail(call.id, self._draining(call.endpoint), load)
         else:
@@ -796,6 +806,8 @@ class Calls:
             return  # Cancelled or expired before it started.
         service = call.endpoint.rpartition(".")[0]
         self._running[service] = self._running.get(service, 0) + 1
+        if call.endpoint in self._undrained:
+            self._undrained_scopes.add(scope)
         result: bytes | Reply | None = None
         failure: MicroosError | None = None
         try:
@@ -824,7 +836,8 @@ class Calls:
                 self._running[service] = left
             else:
                 del self._running[service]
-            if not self._running:
+            self._undrained_scopes.discard(scope)
+            if self.draining:
                 self._idle.set()
             if call.flags:
                 peer.streams.pop((False, call.id), None)
@@ -906,16 +919,18 @@ class Calls:
         """
         self.draining = True
         with self._clock.timeout_at(until):
-            while self._running or any(p.connection.has_queued_responses for p in self._ends()):
+            while self.running > len(self._undrained_scopes) or any(
+                peer.connection.has_queued_responses for peer in self._ends()
+            ):
                 self._idle = trio.Event()
                 await self._idle.wait()
         for peer in self._ends():
             for id, scope in list(peer.scopes.items()):
-                if scope is not None:
-                    scope.cancel()
-                else:  # It arrived a moment before.
+                if scope is None:  # It arrived a moment before.
                     del peer.scopes[id]
                     peer.connection.fail(id, self._draining("the handler"), None)
+                elif scope not in self._undrained_scopes:
+                    scope.cancel()
             self._pump(peer)
 
     def _ends(self) -> list[_Peer]:

@@ -194,10 +194,10 @@ class Feeder:
         """The newest one, while a stream still sends it."""
         self._confirmed_at = -inf
         """When the last successful barrier of a probe began."""
-        calls.serve(FEED, self._feed)
-        calls.serve(COMMIT, self._commit)
-        calls.serve(BARRIER, self._barrier)
-        calls.serve(PROBE, self._probe)
+        calls.serve(FEED, self._feed, while_draining=True)
+        calls.serve(COMMIT, self._commit, while_draining=True)
+        calls.serve(BARRIER, self._barrier, while_draining=True)
+        calls.serve(PROBE, self._probe, while_draining=True)
 
     async def end(self) -> None:
         """End all streams, because this node stops. The clients continue with other members."""

@@ -472,6 +472,21 @@ class Kernel:
         """Whether this node follows a leader. If not, it may lack committed changes."""
         return self._group is not None and self._group.leader is not None
 
+    def is_log_durable(self) -> bool:
+        """Return whether a member of the Raft group, running or not, has a data directory."""
+        if self.settings.data_dir is not None:
+            return True
+        members = self._group.machines.configuration.members() if self._group is not None else ()
+        views = self._ring_membership.group()
+        return any(node in views and views[node].durable for node in members)
+
+    def log_progress(self) -> tuple[int, int]:
+        """Return the last applied index, and the bytes received so far of a newer snapshot."""
+        group = self._group
+        if not isinstance(group, Group):
+            return 0, 0
+        return group.machines.applied, group.snapshots.received
+
     def until_cluster_gone(self) -> AbstractContextManager[trio.CancelScope]:
         """Cancel the block once no majority of the voters responds, which takes less than a second.
 

@@ -4,17 +4,10 @@
     application code ends (`leases.py`)       ┐ concurrently   shutdown.grace_period
     data moves to other nodes (`handover.py`) ┘                while it makes progress
     features clean up (`on_leave`); whatever the application still wrote moves, too
-    leadership and, if need be, the Raft vote move           LEAVE_TIMEOUT
+    leadership and, if need be, the Raft vote move           `vote_handover.py`
     gossip announces the departure, and all links close
 
 `abort` cuts the waits for application code and for data short.
-
-Stopping is not leaving. A node with a data directory keeps its vote when it stops, because it
-will return. It gives the vote up only if the other voters are no majority without it and
-another node can take over. A node that leaves for good waits until the group has removed it.
-
-The leader moves leadership and vote (`raft/autopilot.py`), and the leaving node waits for
-that. After each timeout, the other nodes proceed as after a crash.
 """
 
 from __future__ import annotations
@@ -32,13 +25,10 @@ from microos.node.handover import Backlog, Handovers
 from microos.node.health import OwnHealth
 from microos.node.leases import Leases
 from microos.node.membership import Membership
+from microos.node.presence import Presence
 from microos.node.ring_membership import RingMembership
-from microos.raft.autopilot import MemberView
-from microos.raft.configuration import is_voter
-from microos.raft.entry import Configuration
-from microos.raft.quorum import tolerated
+from microos.node.vote_handover import VoteHandover
 from microos.settings import Settings
-from microos.types import NodeId
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the handovers."""
@@ -46,13 +36,11 @@ POLL_INTERVAL = 0.05
 CLEANUP_TIMEOUT = 15.0
 """Seconds for all `on_leave` tasks together, in case one hangs. They hold no application data."""
 
-LEAVE_TIMEOUT = 5.0
-"""Longest wait until the group has replaced a leaving voter, and then until gossip has spread
-the departure [s]. The first wait lasts at least three election timeouts."""
+SPREAD_TIMEOUT = 5.0
+"""Seconds to wait for gossip to spread the departure."""
 
-VOTE_TIMEOUT = 20.0
-"""The same for a node that leaves for good. Its vote is lost with it, and that of the only voter is
-the whole group, so it waits for the end of a short partition [s]."""
+UNHEARD_BYE_TIMEOUT = 0.1
+"""Seconds that a client's links get to close if its cluster doesn't respond."""
 
 
 class Leaving:
@@ -61,8 +49,6 @@ class Leaving:
     Args:
         on_stop, on_leave, backlogs: What features have registered with the `Kernel`.
         note: Reports a diagnostic event.
-        leads: Whether this node leads the Raft group.
-        configuration: Returns the members of the Raft group, as applied here.
     """
 
     def __init__(
@@ -70,7 +56,6 @@ class Leaving:
         *,
         clock: Clock,
         settings: Settings,
-        node: NodeId,
         name: str,
         membership: Membership,
         links: Links,
@@ -82,12 +67,11 @@ class Leaving:
         on_leave: Sequence[Callable[[], Awaitable[None]]],
         backlogs: Mapping[str, Callable[[], Backlog | None]],
         note: Callable[[object], None],
-        leads: Callable[[], bool],
-        configuration: Callable[[], Configuration],
+        presence: Presence,
+        vote: VoteHandover,
     ) -> None:
         self._clock = clock
         self._settings = settings
-        self._node = node
         self._name = name
         self._membership = membership
         self._links = links
@@ -99,8 +83,9 @@ class Leaving:
         self._on_leave = on_leave
         self._backlogs = backlogs
         self._note = note
-        self._leads = leads
-        self._configuration = configuration
+        self._presence = presence
+        self._vote = vote
+        self._is_acknowledged = False
         self._is_spread = trio.Event()
         self._lock = trio.Lock()
         self._has_left = False
@@ -113,8 +98,9 @@ class Leaving:
         self.has_handed_over = False
         """Whether the copies are handed over, so that this node must not join again."""
 
-    def departure_spread(self) -> None:
-        """Note that gossip has spread the departure."""
+    def departure_spread(self, acknowledgements: int) -> None:
+        """Note that gossip has finished announcing the departure."""
+        self._is_acknowledged = acknowledgements > 0
         self._is_spread.set()
 
     def abort(self) -> None:
@@ -136,19 +122,41 @@ class Leaving:
     async def _leave(self, *, for_good: bool) -> None:
         await self._drain()
         self.has_handed_over = True
-        self._ring_membership.end("leave" if for_good else "stop")
-        shortest = VOTE_TIMEOUT if for_good else LEAVE_TIMEOUT
-        timeout = max(shortest, 3 * self._settings.raft.election_timeout_max)
-        with self._clock.timeout_at(self._clock.now() + timeout):
-            while not self._may_go(for_good=for_good):
-                if self._clock.now() > self._aborted_at + self._settings.raft.election_timeout_max:
-                    break
-                pause = self._settings.raft.heartbeat_interval
-                await self._clock.sleep_until(self._clock.now() + pause)
+        await self._hand_over_vote(for_good=for_good)
         self._membership.ask(lambda gossip, now: gossip.leave(now))
-        with self._clock.timeout_at(self._clock.now() + LEAVE_TIMEOUT):
+        deadline = self._clock.now() + SPREAD_TIMEOUT
+        with self._clock.timeout_at(deadline), self._presence.until_cluster_gone():
             await self._is_spread.wait()
-        await self._links.bye(self._settings.gossip.leave_timeout)
+        timeout = self._settings.gossip.leave_timeout
+        if self._settings.client and (self._presence.is_cluster_gone or not self._is_acknowledged):
+            timeout = min(timeout, UNHEARD_BYE_TIMEOUT)
+        await self._links.bye(timeout)
+
+    async def _hand_over_vote(self, *, for_good: bool) -> None:
+        """Wait until the Raft group can do without this node, and report if it can't."""
+        clock, vote, settings = self._clock, self._vote, self._settings
+        drain_timeout = settings.shutdown.drain_timeout
+        # Even a shutdown that was cut short has time for an ordinary change of the voters.
+        least = settings.raft.election_timeout_max
+        limit = (
+            inf if drain_timeout is None else max(self.began + drain_timeout, clock.now() + least)
+        )
+        vote.begin(is_permanent=for_good)
+        reason = ""
+        while not await vote.poll():
+            if clock.now() > self._aborted_at + least:
+                reason = "aborted"
+            elif clock.now() > min(limit, vote.deadline):
+                reason = "timeout" if clock.now() > limit else "stalled"
+            if reason:
+                break
+            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+        if warning := vote.warning():
+            self._note(warning)
+        handovers = Handovers({"raft": vote.backlog}, settings.shutdown, self._note, clock.now())
+        handovers.poll(clock.now())
+        error = handovers.conclude(self._name, reason)
+        self.error = self.error or error
 
     async def _drain(self) -> None:
         """Let application code finish while the data moves, and record an incomplete handover."""
@@ -190,41 +198,3 @@ class Leaving:
             for clean_up in self._on_leave:
                 await clean_up()
         ended.set()
-
-    def _may_go(self, *, for_good: bool) -> bool:
-        """Return whether the Raft group works without this node, or no other node is left."""
-        configuration = self._configuration()
-        members = self._ring_membership.group()
-        # A suspected node is probably alive: under packet loss, all others may be suspected.
-        others = {
-            node: members[node]
-            for node in configuration.members()
-            if node != self._node and node in members
-        }
-        staying = {
-            n: member for n, member in others.items() if member.state in ("alive", "suspect")
-        }
-        if not staying:
-            # A dead member may only be cut off. Without this vote it could never elect a leader.
-            return not (for_good and any(self._may_return(n, m) for n, m in others.items()))
-        if not is_voter(configuration, self._node):
-            return not self._leads()
-        if for_good:
-            return False
-        if tolerated(configuration, staying) >= 0:
-            return not self._leads()
-        # Only a node with a data directory may replace a voter that returns with its own.
-        return not any(
-            member.durable and not is_voter(configuration, node) for node, member in staying.items()
-        )
-
-    def _may_return(self, node: NodeId, member: MemberView) -> bool:
-        """Return whether a member counts as dead, but could take part again.
-
-        It may only be cut off. If its process has ended, which a refused connection shows, it can
-        return only with a data directory.
-        """
-        has_ended = self._settings.raft.evidence and any(
-            known.node == node and known.is_refused for known in self._membership.members
-        )
-        return member.state == "dead" and not (has_ended and member.durable is False)

@@ -73,6 +73,7 @@ from microos.node.statistics import (
     names_of,
     voters_may_fail,
 )
+from microos.node.vote_handover import VoteHandover
 from microos.raft.bootstrap import Cluster
 from microos.raft.composite import SYSTEM, Machines, Restored
 from microos.raft.configuration import voters as all_voters
@@ -258,7 +259,7 @@ class Lifecycle(Kernel):
         label = label_hash(settings.cluster)
         self.calls.open(self.node, service)
         if not settings.client:
-            self.serve(SUBMIT, self._submit_for_another)
+            self.serve(SUBMIT, self._submit_for_another, while_draining=True)
             self._feeder = Feeder(
                 self._clock,
                 self.calls,
@@ -332,12 +333,12 @@ class Lifecycle(Kernel):
             settings.gossip,
             configuration=self._configuration,
             barrier=lambda timeout: self.barrier(timeout=timeout),
+            progress=self.log_progress,
         )
         self.on_start(self._presence.run)
         self._leaving = Leaving(
             clock=self._clock,
             settings=settings,
-            node=self.node,
             name=self.name,
             membership=self._membership,
             links=self._links,
@@ -349,8 +350,17 @@ class Lifecycle(Kernel):
             on_leave=self._on_leave,
             backlogs=self._backlogs,
             note=lambda note: self.note("node", note),
-            leads=self.leads,
-            configuration=self._configuration,
+            presence=self._presence,
+            vote=VoteHandover(
+                self._clock,
+                settings,
+                self.node,
+                self._membership,
+                self._ring_membership,
+                self._presence,
+                leader=lambda: self._group.leader if self._group is not None else None,
+                configuration=self._configuration,
+            ),
         )
         self._seeds = Seeds(
             runtime=runtime,
@@ -817,7 +827,7 @@ class Lifecycle(Kernel):
     def _gossip_note(self, note: object) -> None:
         match note:
             case LeaveDone():
-                self._leaving.departure_spread()
+                self._leaving.departure_spread(note.acknowledged)
             case Died():
                 self.calls.died(note.node)
             case Joined() | Restarted() | Refuted():

@@ -64,8 +64,10 @@ def why_undecided(
             f"the majority is lost: {len(replaced)} of {len(voters)} voters have returned without "
             f"their data: {listed(replaced)}. Stop this node and run `microos-node recover`"
         )
+    is_scaled_in = any(node in group and group[node].state == "stopped" for node in missing)
     return (
         f"no majority: {len(missing)} of {len(voters)} voters are missing: {listed(missing)}. "
         "Start them, or repair the network; if their addresses have changed, name one of them as a "
         "seed; if their disks are lost, see `microos-node recover --help`"
+        + ("; to scale in, start them and remove each with `microos leave`" if is_scaled_in else "")
     )

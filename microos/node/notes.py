@@ -62,6 +62,17 @@ class InMemoryDataDropped(msgspec.Struct, frozen=True):
     why: str
 
 
+class MajorityStopped(msgspec.Struct, frozen=True):
+    """This node's departure leaves the running nodes without a majority of the voters."""
+
+    stopped: tuple[str, ...]
+    running: tuple[str, ...]
+    advice: str = (
+        "config changes, locks and events are unavailable until a stopped voter is restarted; to "
+        "scale in, remove each node with `microos leave` or set leave_on_stop"
+    )
+
+
 class OtherCluster(msgspec.Struct, frozen=True):
     """A node of another cluster with the same label and secret was refused. Noted once for each."""
 

@@ -51,7 +51,7 @@ class Place:
         self._random = kernel.runtime.random("place")
         self._wait_member = wait_member
         self._members = members
-        kernel.serve(PLACE, self._answer)
+        kernel.serve(PLACE, self._answer, while_draining=True)
 
     async def _answer(self, call: Incoming) -> bytes:
         group = await self._wait_member(call.deadline)

@@ -13,16 +13,16 @@ end waits that are safe to abandon: an unreleased lease expires, and an unannoun
 detected like a crash. It never interrupts application code or decides whether data is safe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 
+import msgspec
 import trio
 
 from microos.clock import Clock
+from microos.codec import Decoder, encode
 from microos.errors import MicroosError
-from microos.node.calls import Calls
+from microos.node.calls import Calls, Later
 from microos.raft.configuration import voters
 from microos.raft.entry import Configuration
 from microos.raft.quorum import tolerated
@@ -30,7 +30,7 @@ from microos.settings import GossipSettings
 from microos.types import NodeId
 
 PING = "microos.ping"
-"""Endpoint that responds with one byte: whether the node has announced its departure."""
+"""Endpoint that returns a `Pong`."""
 
 PROBE_INTERVAL = 0.05
 """Seconds before each probe. Most waits end sooner and cause no traffic."""
@@ -38,8 +38,24 @@ PROBE_INTERVAL = 0.05
 PROBE_TIMEOUT = 0.6
 """Seconds of silence after which a node counts as absent, unless gossip allows a longer delay."""
 
+SEND_TIME = 0.01
+"""Seconds that a block still gets after the verdict, so that its request is sent regardless."""
+
 BARRIER_TIMEOUT = 0.15
-"""Seconds that the barrier has left once the pings have failed."""
+"""Seconds that the barrier gets even if every ping fails immediately."""
+
+
+class Pong(msgspec.Struct, frozen=True, array_like=True):
+    """A node's response to a ping."""
+
+    is_stopping: bool
+    is_departing: bool
+    """Whether its shutdown has reached the point where it gives up its part in the Raft group."""
+    progress: tuple[int, int]
+    """See `Kernel.log_progress`."""
+
+
+_decode_pong: Decoder[Pong] = Decoder(Pong)
 
 
 class Presence:
@@ -48,6 +64,7 @@ class Presence:
     Args:
         configuration: Returns the Raft configuration as applied on this node.
         barrier: Runs a read barrier with a timeout in seconds.
+        progress: See `Kernel.log_progress`.
     """
 
     def __init__(
@@ -58,27 +75,30 @@ class Presence:
         *,
         configuration: Callable[[], Configuration],
         barrier: Callable[[float], Awaitable[None]],
+        progress: Callable[[], tuple[int, int]],
     ) -> None:
         self._clock = clock
         self._calls = calls
         self._timeout = max(PROBE_TIMEOUT, settings.probe_timeout_max)
         self._configuration = configuration
         self._barrier = barrier
+        self.progress = progress
         self._waits: dict[trio.CancelScope, None] = {}
         self._needed = trio.lowlevel.ParkingLot()
         self.is_cluster_gone = False
         """The latest verdict. Probing continues for as long as it is true."""
         self.is_departing = False
-        """What this node responds to pings."""
-        calls.serve_inline(PING, lambda body, sender, later: bytes([self.is_departing]))
+        calls.serve_inline(PING, self._pong)
+
+    def _pong(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+        return encode(Pong(self._calls.draining, self.is_departing, self.progress()))
 
     @contextmanager
     def until_cluster_gone(self) -> Iterator[trio.CancelScope]:
         """See `Kernel.until_cluster_gone`."""
         with trio.CancelScope() as scope:
             if self.is_cluster_gone:
-                # One interval lets the block send its request, in case the verdict is wrong.
-                self._clock.call_at(self._clock.now() + PROBE_INTERVAL, scope.cancel)
+                self._clock.call_at(self._clock.now() + SEND_TIME, scope.cancel)
             self._waits[scope] = None
             self._needed.unpark()
             try:
@@ -101,13 +121,12 @@ class Presence:
 
     async def _may_have_quorum(self) -> bool:
         configuration, began = self._configuration(), self._clock.now()
-        limit = self._timeout + BARRIER_TIMEOUT
         is_confirmed = False
 
         async def confirm() -> None:
             nonlocal is_confirmed
             with suppress(MicroosError):
-                await self._barrier(limit)
+                await self._barrier(self._timeout)
                 is_confirmed = True
                 nursery.cancel_scope.cancel()
 
@@ -117,21 +136,22 @@ class Presence:
             if configuration.voters and tolerated(configuration, present) >= 0:
                 is_confirmed = True
             else:
-                await self._clock.sleep_until(self._clock.now() + BARRIER_TIMEOUT)
+                await self._clock.sleep_until(began + BARRIER_TIMEOUT)
             nursery.cancel_scope.cancel()
         # If this process was stalled itself, the responses may still be in its socket buffers.
-        return is_confirmed or self._clock.now() > began + limit + BARRIER_TIMEOUT
+        return is_confirmed or self._clock.now() > began + self._timeout + BARRIER_TIMEOUT
 
-    async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, bool]:
-        """Return the nodes that respond, each with whether it has announced its departure."""
+    async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, Pong]:
+        """Ping nodes concurrently, and return the responses that arrive in time."""
         deadline = self._clock.now() + self._timeout
-        departing: dict[NodeId, bool] = {}
+        pongs: dict[NodeId, Pong] = {}
 
         async def ping(node: NodeId) -> None:
             with suppress(MicroosError):
-                departing[node] = any((await self._calls.attempt(node, PING, b"", deadline)).body)
+                response = await self._calls.attempt(node, PING, b"", deadline)
+                pongs[node] = _decode_pong(response.body)
 
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 nursery.start_soon(ping, node)
-        return departing
+        return pongs

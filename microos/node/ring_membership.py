@@ -165,6 +165,7 @@ class RingMembership:
             advert.writable,
             advert.level,
             self._membership.is_linked(member.node),
+            health_of(member).phase == "draining",
         )
 
     def table(self, level: int) -> MemberTable:

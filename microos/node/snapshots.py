@@ -111,8 +111,13 @@ class Snapshots:
         self._incoming: _Incoming | None = None
         self._outgoing: dict[int, _Outgoing] = {}
 
+    @property
+    def received(self) -> int:
+        """The bytes that have arrived of an incomplete snapshot."""
+        return 0 if self._incoming is None else len(self._incoming.data)
+
     def queues(self) -> tuple[QueueStatistics, ...]:
-        size = 0 if self._incoming is None else len(self._incoming.data)
+        size = self.received
         return (
             QueueStatistics("snapshots.incoming_bytes", size, limits.SNAPSHOT_MAX, "latest", 0),
         )

@@ -204,9 +204,10 @@ class Metrics(Handle):
 
     async def _hand_over(self) -> None:
         """Leave the last values of this process with the other nodes."""
-        async with trio.open_nursery() as nursery:
-            for name in self._counters:
-                nursery.start_soon(self._exchange, name, HAND_OVER_TIMEOUT)
+        with self._kernel.until_cluster_gone():
+            async with trio.open_nursery() as nursery:
+                for name in self._counters:
+                    nursery.start_soon(self._exchange, name, HAND_OVER_TIMEOUT)
 
     async def _answer(self, call: Incoming) -> bytes:
         question = _decode_counted(call.body)

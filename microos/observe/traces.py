@@ -345,10 +345,11 @@ class Traces(Handle):
 
     async def _leave(self) -> None:
         """Hand over the last traces."""
-        for node, traces in self._requests():
-            with suppress(MicroosError):
-                deadline = self._clock.now() + TIMEOUT
-                await self._kernel.attempt(node, KEEP, encode(traces), deadline)
+        with self._kernel.until_cluster_gone():
+            for node, traces in self._requests():
+                with suppress(MicroosError):
+                    deadline = self._clock.now() + TIMEOUT
+                    await self._kernel.attempt(node, KEEP, encode(traces), deadline)
 
     def _keep(self, body: bytes, sender: NodeId, _: Later) -> bytes:
         at = self._clock.now() + SETTLE

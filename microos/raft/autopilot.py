@@ -6,7 +6,8 @@ steps that applies is taken:
 1. A leader that is leaving, or no longer eligible, transfers its leadership. So does one that
    cannot reach a member although others can.
 2. Live nodes that are not members become learners, until `copies` nodes hold the log. The others
-   are observers, which follow one of these nodes.
+   are observers, which follow one of these nodes. If nearly all holders are stopping, observers
+   become learners too.
 3. Learners that left, or have been dead for `dead_after`, are removed. So are surplus ones.
 4. Voters that left are replaced or removed at once, even if only one voter remains.
    Voters that have been dead for `dead_after` are replaced by learners that have caught
@@ -26,8 +27,8 @@ short time. It is replaced only if the other voters are no majority without it.
 
 Nodes with a data directory are preferred as voters, because a node without one loses
 its vote and its log when its process ends. As soon as one of them votes, only such
-nodes are eligible. Among equals, the order is: other regions, other zones, other
-hosts, longest uptime.
+nodes are eligible. Among equals, the order is: not stopping, other regions, other
+zones, other hosts, longest uptime.
 
 Source: Ongaro, dissertation, §4.2.1 (catching up), §4.4; HashiCorp's raft-autopilot for
 dead-server cleanup and stabilisation time.
@@ -50,6 +51,9 @@ LAG_MAX = 1000
 
 LEARNERS_PER_CHANGE = 64
 """Maximum number of learners that one change adds or removes."""
+
+STAYING_HOLDERS_MIN = 3
+"""Observers become learners, even beyond `copies`, until this many holders aren't stopping."""
 
 OBSERVERS = 3
 """The feature level from which on a node can do without a log."""
@@ -76,6 +80,8 @@ class MemberView(msgspec.Struct, frozen=True):
     """The newest feature level that it supports."""
     linked: bool = True
     """Whether the leader has a link to it."""
+    draining: bool = False
+    """Whether its shutdown has begun. It still takes part until it is `stopped` or has `left`."""
 
 
 class ProgressView(msgspec.Struct, frozen=True):
@@ -156,6 +162,7 @@ def _best_successor(view: View, successors: Iterable[NodeId]) -> NodeId:
 
     def order(node: NodeId) -> tuple[object, ...]:
         return (
+            _is_stopping(view, node),
             not _is_eligible(view, node),
             regions.get(node) != regions.get(view.me),
             -view.progress[node].match,
@@ -213,6 +220,12 @@ def _learners(view: View) -> Change | None:
     outside = [n for n, m in view.members.items() if m.state == "alive" and n not in known]
     room = max(0, view.copies - (len(holding) - len(learners)))
     chosen = dict.fromkeys(_best_learners(view, learners, outside, room))
+    # Stopping nodes keep their places, so without this the log would have nowhere to go.
+    staying = [node for node in holding if not _is_stopping(view, node)]
+    lacking = min(STAYING_HOLDERS_MIN, view.copies) - len(staying)
+    if lacking >= 0:
+        able = [node for node in outside if not _is_stopping(view, node)]
+        chosen |= dict.fromkeys((*staying, *_best_learners(view, [], able, lacking)))
     new = sorted(node for node in outside if node in chosen)
     if new:
         return Change(add_learners=tuple(new[:LEARNERS_PER_CHANGE]))
@@ -326,6 +339,7 @@ def _drop_voters(view: View, voting: list[NodeId]) -> list[NodeId]:
     order.sort(
         key=lambda node: (
             not _is_gone(view, node),
+            not _is_stopping(view, node),
             _is_eligible(view, node),
             _is_healthy(view, node),
             [-flaw for flaw in _flaws(view, node, [n for n in voting if n != node])],
@@ -384,6 +398,12 @@ def _is_stopped(view: View, node: NodeId) -> bool:
     return member is not None and member.state == "stopped"
 
 
+def _is_stopping(view: View, node: NodeId) -> bool:
+    """Return whether the node is shutting down, or has shut down."""
+    member = view.members.get(node)
+    return member is not None and (member.draining or member.state in ("stopped", "left"))
+
+
 def _is_gone(view: View, node: NodeId) -> bool:
     """Return whether the node left, or was dead or stopped and silent for `dead_after`."""
     if node == view.me or _has_left(view, node):
@@ -437,6 +457,7 @@ def _best_spares(
         for node in view.configuration.learners
         if node in view.members
         and view.members[node].since <= latest
+        and not (long_lived and _is_stopping(view, node))
         and view.members[node].durable is not None
         and _is_eligible(view, node)
         and _is_healthy(view, node)
@@ -446,7 +467,15 @@ def _best_spares(
     while spares and len(best) < count:
         selected = [*voting, *best]
         best.append(
-            min(spares, key=lambda node: (_flaws(view, node, selected), spares[node], node))
+            min(
+                spares,
+                key=lambda node: (
+                    _is_stopping(view, node),
+                    _flaws(view, node, selected),
+                    spares[node],
+                    node,
+                ),
+            )
         )
         del spares[best[-1]]
     return best
