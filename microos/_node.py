@@ -12,6 +12,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar, TypeVarTuple, overload
 
@@ -105,6 +106,7 @@ class Node(Handle):
         program: MakeAdapter = in_own_loop,
     ) -> None:
         self._lifecycle = lifecycle
+        self._token = trio.lowlevel.current_trio_token()
         settings, runtime = lifecycle.settings, lifecycle.runtime
         self._portal = Portal(lifecycle.spawn)
         threads = ThreadBridge(self._portal, settings.rpc.threads, runtime.observe)
@@ -510,8 +512,24 @@ class Node(Handle):
 
         Without this call the end of the block only stops the node. A stopped voter with a data
         directory keeps its vote in the Raft group until `raft.dead_after`.
+
+        Raises:
+            ShutdownError: The node has left without handing over all its data.
         """
         await self._lifecycle.leave()
+        if self._lifecycle.shutdown_error is not None:
+            raise self._lifecycle.shutdown_error
+
+    @any_thread
+    def abort_shutdown(self) -> None:
+        """Make the node's shutdown stop waiting for running handlers and for its data to move.
+
+        Call it on a second SIGTERM or SIGINT if your application handles signals itself. It returns
+        immediately and is safe in any thread and in signal handlers. If data is left behind, the
+        node's block raises `ShutdownError`. A call before the shutdown takes effect when it begins.
+        """
+        with suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(self._lifecycle.abort_shutdown)
 
     async def wait_left(self) -> None:
         """Wait until `microos leave` has removed this node. The process should then exit."""

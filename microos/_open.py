@@ -32,6 +32,7 @@ from microos.errors import (
     NoMemberError,
     NoQuorumError,
     UnavailableError,
+    report_shutdown,
     without_groups,
 )
 from microos.identity import identify
@@ -72,6 +73,10 @@ def open(
 ) -> AbstractAsyncContextManager[Node, None]:
     """Run a node in this process while the returned block runs (`async with`).
 
+    When the block ends, the node finishes its running work and hands its data to the remaining
+    nodes for as long as that makes progress. Ctrl-C during this wait, or `node.abort_shutdown()`,
+    cuts it short; cancellation doesn't.
+
     Args:
         services: Services that this process offers while the block runs.
         seeds: HOST:PORT of some nodes of the cluster, the same list on every node. Without seeds
@@ -92,6 +97,8 @@ def open(
         SettingsError: Lists all wrong settings. No socket has been opened.
         UnavailableError: The port is in use.
         StorageError: The data directory is in use or belongs to another cluster.
+        ShutdownError: On exit, if the node stopped before it had handed over its data. It replaces
+            a cancellation, Ctrl-C or `sys.exit(0)`; any other exception gets it as a note.
         RuntimeError: The block does not run under trio.
         TypeError: One of `services` is not a `Service`.
     """
@@ -305,7 +312,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
 
     service = services[0].name if services else ""
     lifecycle = await Lifecycle.open(runtime, settings, service, listen_locally)
-    nursery_open, block_ended = trio.Event(), trio.Event()
+    nursery_open, block_ended, stopped = trio.Event(), trio.Event(), trio.Event()
     tasks: trio.Nursery
     has_started = False
 
@@ -315,9 +322,12 @@ async def open_in_runtime(  # det: closed by its own `async with`
         with trio.CancelScope(shield=True):
             async with trio.open_nursery() as tasks:
                 nursery_open.set()
-                await block_ended.wait()
-                if stop and has_started:
-                    await lifecycle.stop()
+                try:
+                    await block_ended.wait()
+                    if stop and has_started:
+                        await lifecycle.stop()
+                finally:
+                    stopped.set()
                 tasks.cancel_scope.cancel()
 
     try:
@@ -332,12 +342,30 @@ async def open_in_runtime(  # det: closed by its own `async with`
                 yield node
             finally:
                 block_ended.set()
+                if stop and has_started:
+                    await _wait_stopped(lifecycle, stopped)
     except BaseExceptionGroup as group:
-        raise _unwrapped(group) from group.__cause__
+        error = _unwrapped(group)
+        if stop and lifecycle.shutdown_error is not None:
+            report_shutdown(lifecycle.shutdown_error, error)
+        raise error from group.__cause__
     finally:
         lifecycle.close()
     if stop and lifecycle.shutdown_error is not None:
         raise lifecycle.shutdown_error
+
+
+async def _wait_stopped(lifecycle: Lifecycle, stopped: trio.Event) -> None:
+    """Wait for the shutdown, and abort it on Ctrl-C.
+
+    Trio's cancellation is level-triggered, so a second one can't be told from the first.
+    """
+    try:
+        with trio.CancelScope(shield=True):
+            await stopped.wait()
+    except KeyboardInterrupt:
+        lifecycle.abort_shutdown()
+        raise
 
 
 def _unwrapped(group: BaseExceptionGroup[BaseException]) -> BaseException:

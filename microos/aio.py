@@ -38,6 +38,7 @@ def open(
     """Run a node in this process while the returned block runs (`async with`).
 
     Arguments and errors are those of `microos.open`. `observe` is called in the node's thread.
+    Cancelling the task again while the node hands over its data aborts the shutdown.
     """
     open_node = opener(services, seeds, settings, middleware, observe, client)
 
@@ -46,4 +47,5 @@ def open(
         manager = open_node(lambda portal, threads: AsyncioBridge(portal, loop, threads))
         return NodeThread(manager, entered, done)
 
-    return cast(AbstractAsyncContextManager[Node, None], Block(start, attrgetter("_for_program")))
+    block = Block(start, attrgetter("_for_program"), abort=Node.abort_shutdown)
+    return cast(AbstractAsyncContextManager[Node, None], block)

@@ -42,13 +42,14 @@ def open(
     """Run a node in this process while the returned block runs (`with`).
 
     Arguments and errors are those of `microos.open`. `observe` is called in the node's thread.
+    `KeyboardInterrupt` or `SystemExit` while the node hands over its data aborts the shutdown.
     """
     open_node = opener(services, seeds, settings, middleware, observe, client)
 
     def start(entered: OnEntered, done: Callable[[], None]) -> RunningBlock:
         return NodeThread(open_node(lambda portal, threads: threads), entered, done)
 
-    return Block(start, attrgetter("_for_program"))
+    return Block(start, attrgetter("_for_program"), abort=Node.abort_shutdown)
 
 
 def lazy(
@@ -113,6 +114,8 @@ class LazyNode:
         self._lock = threading.Lock()
         self._block: Block | None = None
         self._node: Any = None
+        self._latest: Any = None
+        """The node that was opened last, even if it is closing."""
         self._failure: Exception | None = None
         """Why the last attempt to open it has failed."""
 
@@ -137,7 +140,7 @@ class LazyNode:
             if self._node is None:
                 try:
                     block = self._open_now()
-                    self._node = block.__enter__()
+                    self._node = self._latest = block.__enter__()
                 except Exception as error:
                     self._failure = error
                     raise
@@ -150,6 +153,11 @@ class LazyNode:
             block, self._block, self._node = self._block, None, None
         if block is not None:
             block.__exit__(None, None, None)
+
+    def abort_shutdown(self) -> None:
+        """Call `Node.abort_shutdown` on the open or closing node, without ever opening one."""
+        if self._latest is not None:
+            self._latest.abort_shutdown()
 
     def __repr__(self) -> str:
         return repr(self._node) if self._node is not None else "<Node, not open yet>"

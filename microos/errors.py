@@ -290,6 +290,23 @@ def require_count(argument: str, value: object) -> None:
         raise ValueError(f"{argument} must be 0 or more, found {value}")
 
 
+def report_shutdown(failure: ShutdownError, error: BaseException) -> None:
+    """Make an incomplete handover visible although the node's block has raised `error`.
+
+    A real error keeps priority and gets a note. Cancellation, Ctrl-C and `sys.exit(0)` only ask the
+    process to stop and usually end in exit code 0, so `failure` is raised in their place.
+    """
+    if (
+        isinstance(error, Exception | GeneratorExit)
+        or (isinstance(error, SystemExit) and error.code)
+        or (isinstance(error, BaseExceptionGroup) and error.subgroup(Exception))
+    ):
+        if error is not failure:
+            error.add_note(f"the shutdown was also incomplete: {failure}")
+    else:
+        raise failure from error
+
+
 def without_groups(error: BaseException) -> BaseException:
     """Return the only exception in a group, which nurseries raise, or the error itself."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:

@@ -1,8 +1,9 @@
 """`microos-node`: run one node as a separate process.
 
 Settings come from a file, the environment and the options below. All wrong settings are reported
-together. SIGTERM and SIGINT stop the node cleanly. `microos leave` removes it from the cluster
-for good. In both cases the exit code is 0. `recover.py` contains `microos-node recover`.
+together. SIGTERM and SIGINT stop the node gracefully, and a second signal aborts its handover.
+`microos leave` decommissions it. The exit code is 0 unless the node abandoned data that another
+node could have taken. `recover.py` contains `microos-node recover`.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ examples:
   microos-node --print-settings > microos.toml           write a documented settings file
   microos-node recover --help                            continue after the loss of a majority
 
-exit codes: 0 stopped cleanly, 2 wrong usage or settings, 3 port in use, 1 any other error
+SIGTERM or SIGINT hands the node's data to the other nodes and exits; a second signal aborts that.
+
+exit codes: 0 stopped cleanly, 2 wrong usage or settings, 3 port in use,
+            1 incomplete handover or any other error
 """
 
 
@@ -274,9 +278,10 @@ def _run(
     def queues() -> tuple[QueueStatistics, ...]:
         return (QueueStatistics("log", log.waiting, LINES_MAX, "drop_newest", log.drops),)
 
-    async def run_node() -> str:
-        """Run the node until a signal arrives; return why it failed, or an empty text."""
-        failures: list[str] = []
+    failures: list[str] = []
+
+    async def run_node() -> None:
+        """Run the node until a signal arrives, it leaves, or it fails."""
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             async with open(*external, settings=settings, observe=printer.note) as node:
                 node._lifecycle.add_queues(queues)
@@ -288,32 +293,39 @@ def _run(
                         await node.db.serve(name, url)
                     except (ValueError, ImportError) as error:
                         raise SettingsError([f"--db {name}: {error}"]) from error
+                # The HTTP server outlives the handover, so that liveness probes keep passing.
                 async with _answering(server, node, printer), trio.open_nursery() as nursery:
+                    stopping = trio.Event()
 
                     async def fail() -> None:
                         failures.append(await node.wait_failed())
-                        nursery.cancel_scope.cancel()
+                        printer.line("error", "node.failed", {"why": failures[0]})
+                        stopping.set()
 
                     async def leave() -> None:
                         await node.wait_left()
-                        nursery.cancel_scope.cancel()
+                        stopping.set()
 
-                    nursery.start_soon(fail)
-                    nursery.start_soon(leave)
-                    async for number in signals:
-                        printer.line(
-                            "info", "node.leaving", {"signal": signal.Signals(number).name}
-                        )
-                        nursery.cancel_scope.cancel()
-                        break
-        return "".join(failures)
+                    async def receive_signals() -> None:
+                        event = "node.leaving"
+                        async for number in signals:
+                            printer.line("info", event, {"signal": signal.Signals(number).name})
+                            if event == "node.aborting":
+                                node.abort_shutdown()
+                            event = "node.aborting"
+                            stopping.set()
+
+                    for task in (fail, leave, receive_signals):
+                        nursery.start_soon(task)
+                    await stopping.wait()
+                    await node._lifecycle.stop()
+                    nursery.cancel_scope.cancel()
 
     try:
-        failure = trio.run(run_node)
+        trio.run(run_node)
     except MicroosError as error:
         return failed("microos-node", error)
-    if failure:
-        printer.line("error", "node.failed", {"why": failure})
+    if failures:
         return 1
     printer.line("info", "node.left", {})
     return 0

@@ -53,6 +53,7 @@ from microos.errors import (
     OverloadedError,
     ProtocolError,
     RejectedError,
+    ShutdownError,
     UnauthorizedError,
     name_of,
     root_cause,
@@ -375,8 +376,12 @@ class Connection:
         _check_may_leave(self._node)
         # The node must finish leaving even if the client closes the connection.
         with trio.CancelScope(shield=True):
-            await self._node.leave()
-            await self._send(Item(request.id, {"node": self._node.name}))
+            try:
+                await self._node.leave()
+            except ShutdownError as error:
+                await self._send(_failure(request, error))
+            else:
+                await self._send(Item(request.id, {"node": self._node.name}))
             self._node.confirm_left()
 
 

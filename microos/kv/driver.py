@@ -32,6 +32,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.kv.rollout import draining_owners, handover_backlog, missing_replicas
 from microos.kv.watches import KeyWatches
 from microos.node.alarm import Alarm
 from microos.node.calls import TOGETHER_FROM, Later, Outcome
@@ -94,6 +95,9 @@ REPORT_GAP = 0.25
 REPORT_AGAIN = 1.0
 """Time after which a report is repeated while slots are joint: the leader may be new [s]."""
 
+PROGRESS_INTERVAL = 1.0
+"""Least seconds between two announcements of how far this node has filled its replicas."""
+
 
 class StoreDriver:
     """The store of one node.
@@ -122,6 +126,10 @@ class StoreDriver:
         self._report_at = inf
         self._whole = 0
         """The newest ring epoch in which all copies here were whole, as announced to all."""
+        self._has_draining_owner = False
+        self._progress = (0, False)
+        """The fill progress as last announced."""
+        self._progress_due = -inf
         self._moved = trio.Event()
         self._begun = trio.Event()
         """Operations have begun whose requests are still to be sent."""
@@ -140,7 +148,7 @@ class StoreDriver:
         kernel.on_ring(self._ring_changed)
         if participates:
             kernel.on_start(self._run)
-            kernel.add_readiness(self._missing_replicas)
+            kernel.add_readiness(lambda: missing_replicas(kernel, self.core))
             kernel.add_handover("kv", self._handover_backlog)
         self._durations = Durations(
             kernel.metrics,
@@ -203,70 +211,33 @@ class StoreDriver:
     def is_ready(self) -> bool:
         """Whether this process is in the ring, and no slot of the ring lacks a copy.
 
-        A rolling restart that waits for this on each node loses no data. A node that owns no keys
-        does not wait for the copies of others.
+        Unlike the node's readiness (`rollout.py`), this describes the whole ring and doesn't latch.
+        A node that owns no keys only waits for the ring to exist.
         """
         if not self._participates:
             return self._kernel.ring()[0].number > 0
         return self._core is not None and self._core.ring.number > 0 and not self.under_replicated
 
-    def _missing_replicas(self) -> str:
-        """Return what this node lacks of its replicas, or an empty string.
-
-        A node that replaces a crashed one also waits until the crash has been repaired, so that a
-        rollout doesn't go on to stop a second owner of the same slots.
-        """
-        core = self.core
-        ring, me = core.ring, core.me
-        if all(member.owner != me for member in ring.members):
-            # Probation can last for minutes, and a ring with enough members doesn't need this node.
-            on_probation = any(v.node == me.node and v.crashes for v in self._kernel.views())
-            if not on_probation or len(ring.members) < limits.RING_REPLICAS:
-                why = f", which is paused ({ring.paused})" if ring.paused else ""
-                return f"waiting to join the store's ring{why}"
-        if ring.number == 1 and core.under_replicated and not ring.paused:
-            # The first ring moves no data, so nothing else shows that all its owners are alive.
-            return "waiting for the other owners of the store's first ring"
-        anti_entropy, synced = core.anti_entropy, core.replica.synced
-        assigned = [slot for slot in ring.slots_of(me) if me in ring.chains[slot][-1]]
-        unsynced = [slot for slot in assigned if slot not in synced]
-        if not all(map(anti_entropy.is_beyond_repair, unsynced)):
-            why = ", and kv.memory is too small for them" if anti_entropy.is_full else ""
-            return f"{len(unsynced)} of its {len(assigned)} store slots are not in sync yet{why}"
-        for owner, slots in ring.holdings.items():
-            if not (
-                core.is_up(owner) or ring.paused or all(map(anti_entropy.is_beyond_repair, slots))
-            ):
-                return f"the store is still replacing the replicas of {core.name_of(owner.node)}"
-        return ""
-
     def _handover_backlog(self) -> Backlog | None:
-        """Return the slots that this node still owns, or whose entries the owners may lack."""
-        core = self.core
-        core.anti_entropy.shorten_grace(self._clock.now())
+        self.core.anti_entropy.shorten_grace(self._clock.now())
         self._alarm.moved()
-        slots = len(core.ring.slots_of(core.me)) + core.anti_entropy.foreign
-        if not slots:
-            return None
-        keys = len(core.replica.store)
-        # A node that has just joined is not in the ring yet, but soon will be.
-        staying = {member.node for member in self._kernel.staying()}
-        recipients = [v for v in self._kernel.views() if v.participate and v.node in staying]
-        if not keys and not self._kernel.has_leader:
-            return None
-        return Backlog(
-            remaining=slots,
-            description=f"{keys} keys in {slots} slots",
-            has_recipient=bool(recipients),
-            is_at_risk=keys > 0,
-        )
+        return handover_backlog(self._kernel, self.core)
+
+    def _announce_progress(self, core: StoreCore) -> None:
+        """Show draining owners that their data is moving, even while no slot is complete."""
+        progress = (core.anti_entropy.entries_filled, core.anti_entropy.is_full)
+        if progress != self._progress and self._clock.now() >= self._progress_due:
+            self._progress, self._progress_due = progress, self._clock.now() + PROGRESS_INTERVAL
+            self._kernel.announce_fill_progress(*progress)
 
     # Members and the ring.
 
     def _members_changed(self) -> None:
         core = self._core
         if core is not None:
-            core.receive(MembersUp.of(self._kernel.views()), self._clock.now())
+            views = self._kernel.views()
+            core.receive(MembersUp.of(views), self._clock.now())
+            self._has_draining_owner = bool(draining_owners(core.ring, views))
             self._watches.reroute()
             self._pump(core)
 
@@ -466,6 +437,8 @@ class StoreDriver:
         if whole > self._whole:
             self._whole = whole
             self._kernel.copies_are_whole(whole)
+        if self._has_draining_owner or core.anti_entropy.is_full != self._progress[1]:
+            self._announce_progress(core)
         self._alarm.moved()
 
     def _finish(self, number: int, result: object) -> None:

@@ -38,6 +38,7 @@ from microos.node.runtime import Runtime
 from microos.node.sessions import Session
 from microos.node.statistics import QueueStatistics, names_of
 from microos.raft.machine import Machine
+from microos.raft.quorum import tolerated
 from microos.ring.epochs import RingState
 from microos.ring.planner import Report, View
 from microos.ring.ring import Owner, Ring
@@ -341,6 +342,13 @@ class Kernel:
             and health_of(member).phase != "draining"
         ]
 
+    def staying_voters_have_quorum(self) -> bool:
+        """Return whether the log could still commit if every stopping member were gone."""
+        if self._group is None or not self._group.machines.configuration.voters:
+            return False
+        staying = [member.node for member in self.staying()]
+        return tolerated(self._group.machines.configuration, staying) >= 0
+
     # Members.
 
     def members(self) -> tuple[Member, ...]:
@@ -393,6 +401,10 @@ class Kernel:
     def copies_are_whole(self, epoch: int) -> None:
         """Announce to all members that the copies on this node are complete in a ring epoch."""
         self._ring_membership.copies_are_whole(epoch)
+
+    def announce_fill_progress(self, entries: int, is_full: bool) -> None:
+        """Announce how many entries this node has pulled, and whether its memory ran out."""
+        self._ring_membership.set_fill_progress(entries, is_full)
 
     def report(self, report: Report) -> None:
         """Report to the leader which copies on this node are complete."""

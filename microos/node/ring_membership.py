@@ -57,6 +57,10 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     """The newest feature level that it supports."""
     has_log: bool = True
     """Whether it holds a copy of the log, or expects one. Observers do not."""
+    entries_filled: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """How many entries it has pulled into new replicas. Updated only while an owner is draining."""
+    is_full: bool = False
+    """Whether it lacks the memory to fill its replicas."""
 
 
 _decode_advert: Decoder[RingAdvert] = Decoder(RingAdvert)
@@ -110,6 +114,10 @@ class RingMembership:
     def copies_are_whole(self, epoch: int) -> None:
         """Announce that all copies on this node are complete in a ring epoch."""
         self._announce(msgspec.structs.replace(self._own, whole_epoch=epoch))
+
+    def set_fill_progress(self, entries: int, is_full: bool) -> None:
+        """Announce how far this node has filled its replicas, for owners that are draining."""
+        self._announce(msgspec.structs.replace(self._own, entries_filled=entries, is_full=is_full))
 
     def set_writable(self, writable: bool) -> None:
         """Announce whether the disk of this node accepts writes."""
@@ -206,6 +214,8 @@ class RingMembership:
                     advert.zone,
                     advert.whole_epoch,
                     max(names[member.name], addresses[member.address]),
+                    advert.entries_filled,
+                    advert.is_full,
                 )
             )
         return tuple(views)

@@ -46,6 +46,10 @@ CANCEL_TIMEOUT = 5.0
 """Seconds that a call waits for the cleanup of a cancelled coroutine, which may never end. No lease
 depends on this (`portal/activity.py`), and the wait ends with a shutdown's grace period."""
 
+SAME_CANCELLATION = 0.1
+"""Seconds within which another cancellation counts as part of the first. `asyncio.run` cancels a
+task again if the main task has cancelled it without waiting, and that must not abandon data."""
+
 
 class Mailbox:
     """Runs functions in an event loop, which is woken once for all that wait.
@@ -357,10 +361,18 @@ class Block:
 
     Args:
         convert: Converts the value of the node's block for the program.
+        abort: Called with that value if the application interrupts its wait for the block's end.
     """
 
-    def __init__(self, start: StartBlock, convert: Callable[[Any], Any]) -> None:
+    def __init__(
+        self,
+        start: StartBlock,
+        convert: Callable[[Any], Any],
+        abort: Callable[[Any], None] | None = None,
+    ) -> None:
         self._start = start
+        self._abort = abort
+        self._value: Any = None
         self._convert = convert
         self._held: RunningBlock
         self._end: Callable[[], None]
@@ -394,7 +406,7 @@ class Block:
         return self._convert(value)
 
     def _on_entered(self, value: Any, end: Callable[[], None]) -> None:
-        self._end = end
+        self._value, self._end = value, end
         if not self._entered.done():
             self._entered.set_result(value)
 
@@ -424,7 +436,8 @@ class Block:
         if self._process != forks.process:
             return  # The block belongs to the parent, and the node's thread exists only there.
         self.end()
-        cancellation = await _outlast(self._ended)
+        abort = None if self._abort is None else partial(self._abort, self._value)
+        cancellation = await _outlast(self._ended, abort)
         is_ours = self._was_interrupted and self._task.uncancel() <= self._cancelling
         if error is None or (is_ours and isinstance(error, asyncio.CancelledError)):
             if cancellation is None:
@@ -437,12 +450,18 @@ class Block:
             raise cancellation
 
 
-async def _outlast(future: asyncio.Future[None]) -> asyncio.CancelledError | None:
+async def _outlast(
+    future: asyncio.Future[None], abort: Callable[[], None] | None = None
+) -> asyncio.CancelledError | None:
     """Wait for a future even if this task is cancelled; return the cancellation, if any.
 
     Callers must raise that very exception, because anyio recognizes its own by the message.
+
+    Args:
+        abort: Called for a cancellation that arrives after `SAME_CANCELLATION`.
     """
-    cancellation = None
+    cancellation, loop = None, future.get_loop()
+    began = loop.time()  # det: the application's event loop
     # A cancelled anyio scope cancels every wait again, which would turn this into a busy loop.
     anyio = sys.modules.get("anyio")
     with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
@@ -451,6 +470,8 @@ async def _outlast(future: asyncio.Future[None]) -> asyncio.CancelledError | Non
                 await asyncio.wait([future])
             except asyncio.CancelledError as error:
                 cancellation = error
+                if abort is not None and loop.time() > began + SAME_CANCELLATION:
+                    abort()
     return cancellation
 
 

@@ -21,6 +21,7 @@ from typing import Any, Protocol
 import trio
 
 from microos import forks
+from microos.errors import ShutdownError, report_shutdown
 from microos.handle import Handle, call_with_bridge, is_for_any_thread
 from microos.portal.portal import Portal
 
@@ -192,6 +193,8 @@ def note_failure(block: RunningBlock, error: BaseException) -> None:
     """Add the exception of a block of the node, if there is one, to that of the program's block."""
     try:
         block.result()
+    except ShutdownError as failure:
+        report_shutdown(failure, error)
     except Exception as failure:
         error.add_note(f"before that, the block of the node ended with {failure!r}")
 

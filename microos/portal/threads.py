@@ -373,10 +373,18 @@ class Block:
 
     Args:
         convert: Converts the value of the node's block for the program.
+        abort: Called with that value if the application interrupts its wait for the block's end.
     """
 
-    def __init__(self, start: StartBlock, convert: Callable[[Any], Any]) -> None:
+    def __init__(
+        self,
+        start: StartBlock,
+        convert: Callable[[Any], Any],
+        abort: Callable[[Any], None] | None = None,
+    ) -> None:
         self._start = start
+        self._abort = abort
+        self._value: Any = None
         self._convert = convert
         self._answers: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
         """The value of the node's block and the function that ends it, then None at its end."""
@@ -414,8 +422,8 @@ class Block:
             held.cancel()
             self._answers.get()
             raise interrupted(CANCELLED)
-        value, self._end = entered
-        return self._convert(value)
+        self._value, self._end = entered
+        return self._convert(self._value)
 
     def end(self) -> None:
         """Begin to end the block of the node. The end of this block waits for that."""
@@ -431,7 +439,13 @@ class Block:
         if self._process != forks.process:
             return  # The block belongs to the parent, and the node's thread exists only there.
         self.end()
-        self._answers.get()
+        try:
+            self._answers.get()
+        except BaseException as interruption:  # Raised by a signal handler.
+            if self._abort is not None:
+                self._abort(self._value)
+                note_failure(self._held, interruption)
+            raise
         if error is None:
             self._held.result()
         else:

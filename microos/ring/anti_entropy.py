@@ -49,9 +49,15 @@ from microos.ring.slot_transfer import (
 from microos.ring.store import TOMBSTONE_SHARE
 from microos.settings import KvSettings
 
-TRANSFERS_MAX = 4
-"""How many slots are transferred at once. One slow transfer then delays few others, and no owner is
-overloaded."""
+TRANSFERS_MIN, TRANSFERS_MAX = 4, 64
+"""Bounds on the number of concurrent slot transfers."""
+
+PAGES_IN_FLIGHT = 16
+"""Transfers are pipelined up to this many full pages. Small slots then don't each cost a round trip
+in sequence, while large ones neither flood a slow link nor monopolize the event loop."""
+
+FULL_RETRY = 2.0
+"""Seconds before a node that ran out of memory tries to fill its replicas again."""
 
 FILL_RETRY = 0.1
 """Pause before sources that could not be counted are asked again [s]."""
@@ -121,8 +127,15 @@ class AntiEntropy:
         """When everything fetched so far would have arrived at the transfer rate [s]."""
         self._throttled: deque[Pull] = deque()
         """Transfers that wait until the transfer rate allows a fetch."""
+        self._page_load = 1.0
+        """The decaying peak of the work per request, in full pages."""
+        self._full_at = -inf
+        """When a fill last ran out of memory."""
+        self._lacking_room: dict[int, None] = {}
+        """Slots whose fill has run out of memory."""
         self.bytes_pulled = 0
-        self.is_full = False
+        self.entries_filled = 0
+        """How many entries fills have stored, as a measure of progress."""
 
     @property
     def deadline(self) -> float:
@@ -134,6 +147,11 @@ class AntiEntropy:
     def filling(self) -> int:
         """How many copies are not whole."""
         return len(self._fills)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a replica can't be filled for lack of memory."""
+        return bool(self._lacking_room)
 
     @property
     def foreign(self) -> int:
@@ -170,6 +188,7 @@ class AntiEntropy:
         replica = self.replica
         for slot in changed:
             self._fills.pop(slot, None)
+            self._lacking_room.pop(slot, None)
             if replica.ring.chains[slot] and self._needs_fill(slot):
                 self._fills[slot] = Fill(
                     replica.ring.positions[slot], now, self._unconfirmed_names(slot)
@@ -269,6 +288,7 @@ class AntiEntropy:
         if not late and any(self.context.is_up(owner) for owner in missing):
             return
         del self._fills[slot]
+        self._lacking_room.pop(slot, None)
         if enough:
             self._drop_unconfirmed(slot, fill)
         self.replica.mark_whole(slot)
@@ -284,8 +304,9 @@ class AntiEntropy:
     def _ask_sources(self, now: float) -> None:
         """Compare every copy that is not whole with the sources that it still lacks."""
         digests_by_owner: dict[Owner, dict[int, int]] = {}
+        is_backing_off = now < self._full_at + FULL_RETRY
         for slot, fill in self._fills.items():
-            if slot in self._busy_slots:
+            if slot in self._busy_slots or (is_backing_off and slot in self._lacking_room):
                 continue
             digest = self.replica.store.digest(slot)
             for owner in self._sources(slot):
@@ -348,8 +369,23 @@ class AntiEntropy:
             for name in names:
                 fill.unconfirmed.pop(name, None)
 
+    def is_filling(self, slot: int) -> bool:
+        return slot in self._fills
+
+    def filled(self, slot: int, stored: int, is_full: bool, now: float) -> None:
+        """Record how many entries of a page a fill has stored, and whether some didn't fit."""
+        self.entries_filled += stored
+        if is_full:
+            self._lacking_room[slot] = None
+            self._full_at = now
+
+    def _measure_page(self, entries: int, size: int) -> None:
+        load = max(entries / limits.KV_PAGE_NAMES, size / limits.KV_PAGE_BYTES)
+        self._page_load = max(load, 0.9 * self._page_load, PAGES_IN_FLIGHT / TRANSFERS_MAX)
+
     def _begin_transfers(self) -> None:
-        while self._transfers and self._running < TRANSFERS_MAX:
+        window = max(TRANSFERS_MIN, int(PAGES_IN_FLIGHT / self._page_load))
+        while self._transfers and self._running < window:
             self._running += 1
             self._transfers.popleft().list_names()
 
@@ -373,8 +409,10 @@ class AntiEntropy:
         self._paid_until = max(self._paid_until, now) + pause
         return True
 
-    def fetched(self, size: int) -> None:
-        """Record the size of a page that has arrived; 0 if it has not."""
+    def fetched(self, entries: int, size: int) -> None:
+        """Record a page's number of entries and its size in bytes; both 0 if it didn't arrive."""
+        if entries:
+            self._measure_page(entries, size)
         self._paid_until += (size - limits.KV_PAGE_BYTES) / self._settings.transfer_rate
         self.bytes_pulled += size
 
@@ -443,7 +481,7 @@ class AntiEntropy:
     def drop_slot(self, slot: int) -> None:
         """Drop a slot whose owners have all its entries, unless this node owns it again."""
         if self.replica.me not in self.replica.ring.all_owners[slot]:
-            self.replica.store.drop(slot)
+            self._measure_page(self.replica.store.drop(slot), 0)
             self._foreign.pop(slot, None)
 
     # Purging.
@@ -491,6 +529,7 @@ class AntiEntropy:
         """Assert the invariants."""
         assert 0 <= self._running <= TRANSFERS_MAX
         assert len(self._busy_slots) == self._running + len(self._transfers)
+        assert self._lacking_room.keys() <= self._fills.keys()
         assert len(self._throttled) <= self._running
         for slot in self._fills:
             assert not self.replica.is_whole(slot)

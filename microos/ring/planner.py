@@ -13,7 +13,8 @@ replaced at once.
 A process whose predecessor has crashed joins the ring only after it has stayed up for a while. This
 time doubles with each crash. Otherwise, a process that crashes at every start would soon be the
 majority of the owners of some keys. This concerns only nodes without a data directory. Others have
-the same id again, so they replace their old process in the ring.
+the same id again, so they replace their old process in the ring. A ring that is one member short of
+three replicas admits one such process immediately, because it is a minority of every slot's owners.
 
 At most a minority of the members is removed as dead within a minute. Otherwise, a minority of nodes
 with a majority of voters could rebuild the cluster on itself. Above that limit the ring is paused,
@@ -21,7 +22,8 @@ until no member is dead any more. After a minute it resumes also if only a minor
 a node without a data directory never returns under its old id.
 
 A slot settles when all living owners in the next row, and a quorum of them, have reported whole
-copies. A report counts only for slots whose position its sender knew. The sender may have a newer
+copies. An owner that has run out of memory isn't waited for; its replica doesn't vote until it is
+filled. A report counts only for slots whose position its sender knew. The sender may have a newer
 ring than this node. That is safe, because `Settle` contains the revision that this node has seen.
 
 Only one command is in flight at a time. The driver sends `Answered` when it has ended. A new leader
@@ -94,6 +96,10 @@ class View(msgspec.Struct, frozen=True):
     """The newest ring epoch in which all its copies were whole, as it announces."""
     crashes: int = 0
     """How many dead nodes had its name or its address."""
+    entries_filled: int = 0
+    """How many entries it had pulled into new replicas when it last reported its progress."""
+    is_full: bool = False
+    """Whether it lacks the memory to fill its replicas."""
 
 
 class MemberTable(msgspec.Struct, frozen=True):
@@ -346,13 +352,12 @@ class Planner:
             left = view is not None and view.state == "left" and not self._is_outdated(view)
             if left or member.owner in self._state.gone:
                 members.pop(member.node, None)
+        on_probation: list[Member] = []
         for view in self._views.values():
             if view.state != "alive" or self._is_outdated(view):
                 continue
             before = members.pop(view.node, None)
             is_new = before is None or before.boot != view.boot
-            if is_new and self._is_on_probation(view, now):
-                continue
             incarnation = view.incarnation
             if before is not None and before.boot == view.boot:
                 incarnation = before.incarnation
@@ -364,7 +369,12 @@ class Planner:
                 and member.owner not in self._state.gone
                 and len(members) < limits.RING_MEMBERS_MAX
             ):
-                members[view.node] = member
+                if is_new and self._is_on_probation(view, now):
+                    on_probation.append(member)
+                else:
+                    members[view.node] = member
+        if on_probation and len(members) == REPLICAS - 1:
+            members[on_probation[0].node] = on_probation[0]
         return tuple(members[node] for node in sorted(members))
 
     def _departed(self, members: tuple[Member, ...]) -> tuple[Owner, ...]:
@@ -407,12 +417,14 @@ class Planner:
         slots, lossy = [], []
         for slot in joint:
             row, position = state.next[slot], state.positions[slot]
-            alive = [owner for owner in row if living[owner]]
-            have = 0
-            for owner in alive:
+            have, is_awaited = 0, False
+            for owner in row:
                 revision, bits = synced.get(owner, (Revision(-1), 0))
-                have += revision >= position and bits >> slot & 1
-            if have < len(alive) or have < wanted(len(row)):
+                if living[owner] and revision >= position and bits >> slot & 1:
+                    have += 1
+                elif living[owner] and not self._views[owner.node].is_full:
+                    is_awaited = True
+            if is_awaited or have < wanted(len(row)):
                 continue
             slots.append(slot)
             former = state.current[slot]

@@ -280,6 +280,7 @@ class Replica:
         *,
         honors_promise: bool,
         is_pulled: bool = False,
+        is_fill: bool = False,
     ) -> tuple[int, bytes | None, bytes] | None:
         """Store a received entry if it is newer.
 
@@ -287,6 +288,7 @@ class Replica:
             honors_promise: Whether to refuse a conditional entry below a promised ballot.
             is_pulled: Whether it was pulled from another copy. `slot_transfer.py` has then checked
                 that it is not too old.
+            is_fill: Whether this replica needs it to become whole, so that it may use the headroom.
 
         Returns:
             None if it is stored, or was already. Otherwise code, head of the newer entry, and
@@ -306,7 +308,8 @@ class Replica:
             promised = self._promised(slot, name)
             if promised > version_of(entry):
                 return Code.REFUSED, None, promised
-        if not self.store.make_room(slot, name, entry):
+        has_room = self.store.make_room(slot, name, entry)
+        if not (has_room or (is_fill and self.store.has_room_to_fill(name, entry))):
             return Code.FULL, None, b""
         self.store.apply(slot, name, entry)
         return None

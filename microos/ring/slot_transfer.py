@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
 from microos import limits
-from microos.ring.entry import is_conditional, is_tombstone, outgoing, version_of
+from microos.ring.entry import is_conditional, is_evictable, is_tombstone, outgoing, version_of
 from microos.ring.messages import (
     Answer,
     AnyAnswer,
@@ -64,7 +64,9 @@ class TransferContext(Protocol):
     replica: Replica
 
     def may_fetch(self, transfer: Pull, now: float) -> bool: ...
-    def fetched(self, size: int) -> None: ...
+    def fetched(self, entries: int, size: int) -> None: ...
+    def is_filling(self, slot: int) -> bool: ...
+    def filled(self, slot: int, stored: int, is_full: bool, now: float) -> None: ...
     def confirm(self, slot: int, names: Iterable[bytes] | None) -> None: ...
     def count_source(
         self, slot: int, owner: Owner, revision: int, synced: bool, now: float
@@ -115,6 +117,8 @@ class Pull(SlotTransfer):
         super().__init__(anti_entropy, slot, owner)
         self._wanted: list[bytes] = []
         self._is_fetching = False
+        self._lacks_room = False
+        """Whether an entry didn't fit, in which case the source must not count as merged."""
         self._listing: Listing | None = None
         self._first: Listing | None = None
         """The first page. It contains the ring revision of the source at the start."""
@@ -126,7 +130,8 @@ class Pull(SlotTransfer):
         if self._is_fetching:
             self._is_fetching = False
             entries = answer.entries if isinstance(answer, Entries) else ()
-            self.anti_entropy.fetched(sum(len(name) + len(entry) for name, entry in entries))
+            size = sum(len(name) + len(entry) for name, entry in entries)
+            self.anti_entropy.fetched(len(entries), size)
             if not isinstance(answer, Entries):
                 answer = None
         match answer:
@@ -144,7 +149,10 @@ class Pull(SlotTransfer):
                 self._continue(now)
             case Entries() if self._listing is not None:
                 self._store_entries(answer, self._listing, now)
-                self._continue(now)
+                if self._lacks_room and self.anti_entropy.is_filling(self.slot):
+                    self.anti_entropy.transfer_ended(self, now)
+                else:
+                    self._continue(now)
             case _:
                 self.anti_entropy.transfer_ended(self, now)
 
@@ -168,14 +176,27 @@ class Pull(SlotTransfer):
         # joint slot, the current row decides.
         honors_promise = len(replica.ring.chains[self.slot]) == 1 and self.slot in replica.synced
         is_whole = listing.code == Code.OK and self._is_floor_unchanged()
+        is_fill, stored = self.anti_entropy.is_filling(self.slot), 0
         for name, entry in answer.entries:
             if not is_whole and self._may_be_deleted(name, entry, now):
                 continue
             refused = replica.write_entry(
-                self.slot, name, entry, now, honors_promise=honors_promise, is_pulled=True
+                self.slot,
+                name,
+                entry,
+                now,
+                honors_promise=honors_promise,
+                is_pulled=True,
+                is_fill=is_fill,
             )
-            if refused is not None and refused[0] == Code.REFUSED:
+            if refused is None:
+                stored += 1
+            elif refused[0] == Code.REFUSED:
                 self.anti_entropy.context.resolve(self.slot, name)
+            elif refused[0] == Code.FULL and not is_evictable(entry):
+                self._lacks_room = True
+        if is_fill:
+            self.anti_entropy.filled(self.slot, stored, self._lacks_room, now)
         last = answer.entries[-1][0] if answer.entries else None
         if last in self._wanted:
             del self._wanted[: self._wanted.index(last) + 1]
@@ -214,7 +235,7 @@ class Pull(SlotTransfer):
 
     def _end(self, listing: Listing, now: float) -> None:
         first = self._first or listing
-        if self._is_floor_unchanged():
+        if self._is_floor_unchanged() and not self._lacks_room:
             synced = first.code == Code.OK
             self.anti_entropy.count_source(self.slot, self.owner, first.revision, synced, now)
         self.anti_entropy.transfer_ended(self, now)

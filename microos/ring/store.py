@@ -56,6 +56,10 @@ TOMBSTONE_RESERVE = 5
 """Evictable values leave this fraction of the memory (one part in 5) to tombstones. Each evicted
 value becomes one for some seconds."""
 
+FILL_SHARE = 10
+"""A replica that is being filled may exceed the memory limit by this fraction (one part in 10).
+Full replicas differ in the writes that they rejected, so their union is larger than the limit."""
+
 SEPARATOR = b"\0"
 
 
@@ -135,6 +139,10 @@ class Store:
         names = self._names.irange(max(prefix, after), inclusive=(after < prefix, True))
         return list(islice(takewhile(lambda name: name.startswith(prefix), names), count))
 
+    def count_values(self, prefix: bytes = b"") -> int:
+        """Return how many values have a name with this ASCII prefix. Cost: O(log n)."""
+        return int(self._names.bisect_left(prefix + b"\xff") - self._names.bisect_left(prefix))
+
     def digest(self, slot: int) -> int:
         """Return the digest of the slot: equal copies have equal digests."""
         return self._digests.get(slot, 0)
@@ -173,6 +181,10 @@ class Store:
         if is_tombstone(entry):
             limit += limit // TOMBSTONE_SHARE
         return more <= 0 or self.size + more <= limit
+
+    def has_room_to_fill(self, name: bytes, entry: bytes) -> bool:
+        """Return whether an entry fits into the headroom for filling replicas."""
+        return self.size + cost_of(name, entry) <= self.size_max + self.size_max // FILL_SHARE
 
     def make_room(self, slot: int, name: bytes, entry: bytes) -> bool:
         """Evict values if the memory is short; return whether there is memory for an entry."""
@@ -252,11 +264,13 @@ class Store:
         if entry is not None:
             self._remove(slot, name, entry)
 
-    def drop(self, slot: int) -> None:
-        """Remove all entries of a slot, without tombstones."""
-        for name, entry in list(self._slots.get(slot, {}).items()):
+    def drop(self, slot: int) -> int:
+        """Remove all entries of a slot, without tombstones, and return how many there were."""
+        entries = list(self._slots.get(slot, {}).items())
+        for name, entry in entries:
             self._remove(slot, name, entry)
         self._slots.pop(slot, None)
+        return len(entries)
 
     def old_tombstones(self, slot: int, before: bytes) -> list[tuple[bytes, bytes]]:
         """Return (name, version) of the slot's tombstones below a version.

@@ -282,7 +282,7 @@ class NodesWorld(Layer):
     async def _depart(self, machine: Member, process: Process, node: Node) -> None:
         """Wait for a request to stop or leave, carry it out and end the process."""
         await machine.end_requested.wait()
-        await (node.leave() if machine.shall_leave else node._lifecycle.stop())
+        await (node._lifecycle.leave() if machine.shall_leave else node._lifecycle.stop())
         machine.has_left = machine.shall_leave
         self.note(machine, "process", "Left" if machine.shall_leave else "Stopped")
         self.crash(machine.number, silent=False)

@@ -57,7 +57,7 @@ class _HeapKernel:
         self.metrics = Registry()
         self.copies_are_whole = copies_are_whole
         self.spawn = self.on_members = self.on_ring = self.on_start = _ignore
-        self.add_readiness = self.add_handover = _ignore
+        self.add_readiness = self.add_handover = self.announce_fill_progress = _ignore
         self.add_queues = self.on_cluster_replaced = _ignore
         self.members = tuple  # Without names, errors contain the ids of nodes.
         self._member = member
