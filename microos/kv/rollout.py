@@ -37,11 +37,11 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     if ring.number == 1 and core.under_replicated and not ring.paused:
         # The first ring moves no data, so nothing else shows that all its owners are alive.
         return "waiting for the other owners of the store's first ring"
-    assigned = [slot for slot in ring.slots_of(me) if me in ring.chains[slot][-1]]
-    unsynced = [slot for slot in assigned if slot not in core.replica.synced]
+    owned, synced = ring.slots_of(me), core.replica.synced
+    unsynced = (slot for slot in owned if slot not in synced and me in ring.chains[slot][-1])
     if not all(map(anti_entropy.is_beyond_repair, unsynced)):
         why = ", and kv.memory is too small for them" if anti_entropy.is_full else ""
-        return f"{len(unsynced)} of its {len(assigned)} store slots are not in sync yet{why}"
+        return f"{len(owned) - len(synced)} of its {len(owned)} slots are not in sync yet{why}"
     for owner, slots in ring.holdings.items():
         if not (core.is_up(owner) or ring.paused or all(map(anti_entropy.is_beyond_repair, slots))):
             return f"the store is still replacing the replicas of {core.name_of(owner.node)}"
