@@ -142,6 +142,10 @@ class Layer:
     def stop(self, node: int) -> None:
         """Stop a node in order. Only layer `node` can do that."""
 
+    def break_link(self, node: int, fault: Fault) -> Callable[[], None] | None:
+        """Break one link of a node, and return what repairs it. Only layer `node` can do that."""
+        return None
+
     def operate(self, number: int) -> None:
         """Let an operator work on the nodes until the quiet tail. Only layer `node` can do that.
 
@@ -216,6 +220,8 @@ class Layer:
         match fault.kind:
             case "cut":
                 return self._cut_links([(fault.number("from"), fault.number("to"))])
+            case "link":
+                return self.break_link(node, fault)
             case "partition":
                 return self._cut_links(self._between(fault.numbers("side")))
             case "isolate":

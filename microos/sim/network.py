@@ -97,14 +97,20 @@ class SimulatedNetwork:
         else:
             self._cuts.pop(key, None)
 
-    def break_link(self, hub: MemoryNetwork, a: str, b: str, how: Breakage) -> None:
-        """Break the link between two hosts in one of the ways that `Cluster.break_link` lists."""
-        if how != "inbound":
-            self.cut(a, b)
-        if how != "outbound":
-            self.cut(b, a)
+    def break_link(self, hub: MemoryNetwork, a: str, b: str, how: Breakage) -> Callable[[], None]:
+        """Break a link as `Cluster.break_link` describes, and return what repairs it."""
+        pairs = {"outbound": [(a, b)], "inbound": [(b, a)]}.get(how, [(a, b), (b, a)])
+        for pair in pairs:
+            self.cut(*pair)
         if how == "reset":
             hub.reject(a, b)
+
+        def repair() -> None:
+            for pair in pairs:
+                self.mend(*pair)
+                hub.rejected.discard(pair)
+
+        return repair
 
     def is_cut(self, sender: str, receiver: str) -> bool:
         return (sender, receiver) in self._cuts

@@ -30,15 +30,17 @@ from microos.sim.faulty_member import FaultyMember
 from microos.sim.layer import RESTART_AFTER, Layer
 from microos.sim.loop import simulate
 from microos.sim.machine import PORT, Machine, NodeMachine
+from microos.sim.network import BREAKAGES
 from microos.sim.node_auth_workload import AuthUsers
 from microos.sim.node_config_workload import Holding, Users
 from microos.sim.node_event_workload import EventUsers
 from microos.sim.node_feature_workload import FeatureChecker, FeatureUsers
+from microos.sim.node_link_workload import LinkChecker, LinkUsers
 from microos.sim.node_store_workload import StoreWorkload, service_of
 from microos.sim.operator import Operator
 from microos.sim.process import Process
 from microos.sim.store_history import place_of
-from microos.sim.swarm import Config, Fault
+from microos.sim.swarm import FOLLOWED, Config, Fault
 from microos.sim.world import FAULT, SECOND
 from microos.storage.memory import MemoryDisk
 from microos.types import FencingToken, NodeId
@@ -85,6 +87,7 @@ class NodesWorld(Layer):
         )
         self.machines = [Member(self, number) for number in range(config.nodes)]
         self._checker.kv = self.kv
+        self._link_checker = LinkChecker(self.world)
         self._abandoned: dict[FencingToken, str] = {}
         """Locks that had an owner but no running `async with` block at that time."""
         self._access_tokens: list[str] = []
@@ -130,6 +133,7 @@ class NodesWorld(Layer):
         for machine in self.machines:
             if machine.end_requested.is_set():
                 self.crash(machine.number, silent=False)  # It would leave during the tail.
+        self._hub.rejected.clear()
         super()._calm()
 
     def _check(self) -> None:
@@ -256,8 +260,13 @@ class NodesWorld(Layer):
             features = FeatureUsers(self, process, self._checker.features)
             features.declare(service)
 
+        def is_over() -> bool:
+            return self.world.now >= self.network.horizon or machine.end_requested.is_set()
+
         async def run(node: Node) -> None:
             async with trio.open_nursery() as nursery:
+                if self.config.has_one_broken_link:
+                    nursery.start_soon(LinkUsers(node, process, self._link_checker, is_over).run)
                 if store is not None:
                     nursery.start_soon(StoreWorkload(self, store, node, process).run)
                 if events is not None:
@@ -378,6 +387,18 @@ class NodesWorld(Layer):
             assert isinstance(group, Group)
             if not self.machines[to].is_client:
                 group.consensus.transfer(NodeId(target.id))
+
+    def break_link(self, node: int, fault: Fault) -> Callable[[], None] | None:
+        machine, peer = self.machines[node], fault.number("peer")
+        if peer == FOLLOWED and machine.node is not None:
+            followed = machine.node._lifecycle.followed
+            peer = next((m.number for m in self.machines if m.node and m.node.id == followed), peer)
+        if peer < 0:
+            peer = self.leader() or 0
+        if peer == node:
+            return None
+        how = BREAKAGES[fault.number("how")]
+        return self.network.break_link(self._hub, machine.name, self.machines[peer].name, how)
 
     def operate(self, number: int) -> None:
         chance = self.world.random(f"operator {number}")

@@ -14,7 +14,7 @@ import msgspec
 
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
 from microos.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring
-from microos.sim.network import Weather
+from microos.sim.network import BREAKAGES, Weather
 from microos.sim.world import MICROSECOND, MILLISECOND, SECOND, exponential, log_uniform
 from microos.types import region_of
 
@@ -27,7 +27,7 @@ KINDS = (
     *("stall", "full", "sync_error"),
     *("transfer", "change"),
 )
-"""All kinds of fault except `stop`, `leave`, `nonsense` and `operator`, which are drawn
+"""All kinds of fault except `stop`, `leave`, `link`, `nonsense` and `operator`, which are drawn
 separately."""
 
 SYNC_RARE_FACTOR = 50
@@ -35,11 +35,17 @@ SYNC_RARE_FACTOR = 50
 OPERATED = 0.2
 """Share of the worlds of layer `node` in which nothing happens but the steps of an operator."""
 
+ONE_LINK = 0.3
+"""Share of the remaining runs with clients in which one link breaks between healthy nodes."""
+
 REGIONAL = 0.25
 """Share of the worlds with two regions."""
 
 LEADER = -1
 """In a fault: the leader at that time."""
+
+FOLLOWED = -2
+"""As the `peer` of a `link` fault: the member that the node follows, or else the leader."""
 
 
 class Fault(msgspec.Struct, frozen=True, array_like=True):
@@ -135,6 +141,9 @@ class Config(msgspec.Struct, kw_only=True):
     client_nodes: int = 0
     """The last nodes, this many, are clients: they have no log and own no keys."""
 
+    has_one_broken_link: bool = False
+    """Nothing happens except that one link breaks and that clients are stopped or killed."""
+
     shares_locks: bool = False
     """Some locks are shared or semaphores, and there are elections."""
 
@@ -172,12 +181,19 @@ class Config(msgspec.Struct, kw_only=True):
 
 
 def draw(
-    seed: int, nodes: int, seconds: int, layer: str, *, regional: float = REGIONAL
+    seed: int,
+    nodes: int,
+    seconds: int,
+    layer: str,
+    *,
+    regional: float = REGIONAL,
+    client_faults: bool = True,
 ) -> tuple[Config, list[Fault]]:
     """Return the configuration and the fault plan of a seed. Equal arguments give equal results.
 
     Args:
         regional: Share of the worlds with two regions.
+        client_faults: Whether layer `node` gets more clients, and faults that target them.
     """
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/swarm")
     config = _config(chance, seed, nodes, seconds, layer)
@@ -206,6 +222,18 @@ def draw(
     if layer == "node" and chance.random() < OPERATED:
         fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})
         return _operated(config), [fault]
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/client faults")
+    if layer == "node" and client_faults and nodes > 3 and config.tail_ns > 4 * SECOND:
+        config.client_nodes = min(nodes - 3, max(config.client_nodes, chance.choice((0, 1, 1, 2))))
+        if config.client_nodes and chance.random() < ONE_LINK:
+            config = msgspec.structs.replace(_operated(config), has_one_broken_link=True)
+            at = chance.randrange(2 * SECOND, 4 * SECOND)
+            link = _broken_link(chance, config, at, config.tail_ns - at)
+            return config, [link, *_client_restarts(chance, config)]
+        for _ in range(chance.randrange(3) if config.client_nodes else 0):
+            at = chance.randrange(config.tail_ns)
+            plan.append(_broken_link(chance, config, at, 1 + chance.randrange(config.tail_ns - at)))
+        plan += _client_restarts(chance, config)
     plan += cuts
     plan += _departures(Random(f"{seed}/{nodes}/{seconds}/{layer}/leave"), config)
     return config, plan + _nonsense(Random(f"{seed}/{nodes}/{seconds}/{layer}/nonsense"), config)
@@ -356,6 +384,30 @@ def _departures(chance: Random, config: Config) -> list[Fault]:
     for node in chance.sample(range(config.nodes), chance.randrange(config.nodes)):
         at = chance.randrange(SECOND, config.tail_ns + 1)
         plan.append(Fault(at, chance.choice(kinds), {"node": node}))
+    return plan
+
+
+def _broken_link(chance: Random, config: Config, at: int, duration: int) -> Fault:
+    """Return a fault that breaks the link between a node, usually a client, and a member."""
+    members = config.nodes - config.client_nodes
+    what: dict[str, int | list[int]] = {
+        "node": chance.randrange(chance.choice((0, members, members)), config.nodes),
+        "peer": chance.choice((LEADER, FOLLOWED, chance.randrange(members))),
+        "how": chance.randrange(len(BREAKAGES)),
+        "for_ns": duration,
+    }
+    return Fault(at, "link", what)
+
+
+def _client_restarts(chance: Random, config: Config) -> list[Fault]:
+    """Return faults that stop and kill clients, as a server does with its workers."""
+    plan = []
+    for node in range(config.nodes - config.client_nodes, config.nodes):
+        for _ in range(chance.choice((0, 0, 1, 3))):
+            at, kind = chance.randrange(config.tail_ns), chance.choice(("stop", "crash"))
+            duration = 1 + chance.randrange(min(SECOND, config.tail_ns - at))
+            silent = chance.randrange(2)
+            plan.append(Fault(at, kind, {"node": node, "silent": silent, "for_ns": duration}))
     return plan
 
 

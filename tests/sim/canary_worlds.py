@@ -52,7 +52,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[Fault]]:
     """Draw a world without regions, events, logins, users of features and faulty members."""
-    config, plan = swarms.draw(seed, nodes, seconds, layer, regional=0.0)
+    config, plan = swarms.draw(seed, nodes, seconds, layer, regional=0.0, client_faults=False)
     config.events, config.logins_ns, config.has_features = None, 0, False
     return config, [fault for fault in plan if fault.kind != "nonsense"]
 
