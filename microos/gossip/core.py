@@ -291,6 +291,11 @@ class Gossip:
         else:
             self._state.raise_incarnation(self._state.me.incarnation + 1, now)
 
+    def supersede(self, incarnation: int, now: float) -> None:
+        """Move above an incarnation that an earlier process of this node has used."""
+        if not self._state.has_left and self._state.me.incarnation <= incarnation < 1 << 62:
+            self._state.raise_incarnation(incarnation + 1, now)
+
     def announce_again(self, now: float) -> None:
         """Announce the same record again if its hash is now computed in another way."""
         self.announce(self._state.me.body, now)

@@ -327,6 +327,7 @@ class Lifecycle(Kernel):
             observe=self._ring_event,
         )
         self.serve_inline(REPORT, self._proposer.reported)
+        self.on_ring(self._supersede_predecessor)
         self._presence = Presence(
             self._clock,
             self.calls,
@@ -849,6 +850,16 @@ class Lifecycle(Kernel):
             self._group.sessions.restored()
         else:
             self._group.sessions.on_event(event)
+
+    def _supersede_predecessor(self) -> None:
+        """Raise this process's incarnation above the one that the ring has for its predecessor.
+
+        It can be lower if the member file was lost. After a restart of all nodes, gossip has
+        forgotten the old one, and the ring would reject this process as outdated forever.
+        """
+        incarnation, boot = self._ownership.state.newest.get(self.node, (0, self.boot))
+        if boot != self.boot:
+            self._membership.ask(lambda gossip, now: gossip.supersede(incarnation, now))
 
     def _ring_event(self, event: object) -> None:
         # Each restart of a single node empties its store, which is in memory. That is no fault.

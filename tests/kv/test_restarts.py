@@ -93,3 +93,30 @@ def test_a_restarted_node_is_not_ready_before_it_has_its_copies() -> None:
         assert cluster[0].kv.statistics().entries == len(KEYS)
 
     run_cluster(scenario, nodes=2, seeds=2, settings=Settings.local(trace={"rate": 0}))
+
+
+def test_the_ring_accepts_a_node_whose_incarnation_went_backwards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its member file was never written, and its wall clock was set back."""
+
+    async def fail(*arguments: object) -> None:
+        raise OSError("input/output error")
+
+    monkeypatch.setattr("microos.node.membership.write_small", fail)
+
+    async def scenario(cluster: Cluster) -> None:
+        for _ in range(2):
+            await cluster.ready()
+            for node in cluster.nodes:
+                await node.wait_ready(10.0)
+            await cluster[0].kv.bucket("hits", int).incr("k")
+            for number in range(3):
+                cluster.crash(number)
+            cluster.shift_wall_clock(1, -3600.0)
+            for number in range(3):
+                cluster.restart(number)
+            for machine in cluster.machines:
+                await machine.opened.wait()
+
+    run_cluster(scenario, 3)
