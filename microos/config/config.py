@@ -103,7 +103,10 @@ class ConfigItem(msgspec.Struct, frozen=True):
     revision: int
     """Position of the last change in the log."""
     is_stale: bool = False
-    """Whether this node knows no leader. It may then lack changes."""
+    """Whether this node may be missing changes, because it is cut off or there is no leader.
+
+    A client notices this within 5 seconds of a change that it has missed.
+    """
 
 
 class ConfigChange(msgspec.Struct, frozen=True):

@@ -190,8 +190,13 @@ class Relay(Operation, eq=False, kw_only=True):
         self._wake_by(now + self._patience)
 
     def _fail(self, now: float) -> None:
-        was_sent = self._sent or (self._asked and self.entry is not None)
-        self.context.finish(self, uncertain() if was_sent else self._no_quorum())
+        coordinator = self._coordinator
+        if self._sent or (self._asked and self.entry is not None):
+            self.context.finish(self, uncertain())
+            return
+        if coordinator is not None and self.context.is_up(coordinator):
+            self._to_retry[coordinator] = None  # So that the error names it between attempts, too.
+        self.context.finish(self, self._no_quorum())
 
 
 class Forwarding(Operation, eq=False, kw_only=True):

@@ -28,7 +28,7 @@ from microos.sim.network import Weather
 from microos.sim.nodes import NodesWorld
 from microos.sim.store_history import place_of
 from microos.sim.streams import StreamsWorld
-from microos.sim.swarm import LEADER, Config, Events, Fault, Store
+from microos.sim.swarm import FOLLOWED, LEADER, Config, Events, Fault, Store
 from microos.sim.world import MILLISECOND, SECOND
 from microos.storage.files import DamagedError
 from microos.storage.memory import MemoryDisk
@@ -104,6 +104,26 @@ def with_client(number: int) -> Outcome:
     config, plan = draw(number, 4, 16, "node")
     config.client_nodes, config.store = 1, None
     return _nodes(config, plan)
+
+
+def broken_link(number: int) -> Outcome:
+    """Run healthy nodes while the link from a client to the leader or to its member is broken."""
+    config, _ = draw(number, 4, 21, "node")
+    config = msgspec.structs.replace(
+        _calm(config, timeout=0.5),
+        raft=RaftSettings(),
+        gossip=GossipSettings(),
+        store=None,
+        think_ns=SECOND,
+        client_nodes=1,
+        has_one_broken_link=True,
+    )
+    what: dict[str, int | list[int]] = {
+        "node": 3,
+        "peer": (LEADER, FOLLOWED)[number % 2],
+        "for_ns": 8 * SECOND,
+    }
+    return _nodes(config, [Fault(3 * SECOND, "link", what)])
 
 
 def streams(number: int) -> Outcome:
