@@ -726,7 +726,7 @@ CANARIES = (
         name="lets-each-instance-accept-the-shared-rate",
         breaks="A rate limit for all instances together is not divided by their number.",
         module="microos.service.protection",
-        text="        interval = self._count / limit.rate\n",
+        text="        interval = count / limit.rate\n",
         replacement="        interval = 1 / limit.rate\n",
         world="features",
         dies=("safety service.rate",),
