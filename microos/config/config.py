@@ -63,6 +63,7 @@ from microos.hlc import HybridClock, seconds
 from microos.node.broadcast import call_all
 from microos.node.calls import Incoming
 from microos.node.combiner import Combiner
+from microos.node.handover import Backlog
 from microos.node.kernel import Kernel
 from microos.node.statistics import QueueStatistics
 from microos.node.watch import Watch, Watches
@@ -195,6 +196,7 @@ class Config(Handle):
         self._declared: deque[Value[Any]] = deque(maxlen=limits.CONFIG_VALUES)
         """The handles that this program has made, to check new values."""
         kernel.serve(FAULTS, self._answer_faults)
+        kernel.add_handover("config", self._unclaimed)
         self._below: list[Source] = []
         """Layers below the cluster, lowest first."""
         self._above: list[Source] = []
@@ -205,6 +207,13 @@ class Config(Handle):
             self._add_readers(settings)
         if settings.values:
             self._above.append(self._environment())
+
+    def _unclaimed(self) -> Backlog | None:
+        """Return the documents if they disappear with the last nodes."""
+        kernel, count = self._kernel, self._machine.count
+        if not (count and kernel.has_log) or kernel.is_log_durable() or kernel.staying():
+            return None
+        return Backlog(remaining=count, description=f"{count} documents", has_recipient=False)
 
     def _environment(self, path: str = "", codec: Codec[Any] = UNTYPED) -> Source:
         """Return the environment's layer, with the values at `path` parsed by their type."""

@@ -220,6 +220,11 @@ class ConfigMachine:
 
     # Local reads of the state that this member has applied.
 
+    @property
+    def count(self) -> int:
+        """The number of documents."""
+        return len(self._documents)
+
     def get(self, namespace: str, name: str) -> Document | None:
         """Return a document, or None if it does not exist."""
         return self._documents.get((namespace, name))

@@ -335,6 +335,7 @@ class Lifecycle(Kernel):
             configuration=self._configuration,
             barrier=lambda timeout: self.barrier(timeout=timeout),
             progress=self.log_progress,
+            counts_on=self._counts_on,
         )
         self.on_start(self._presence.run)
         self._leaving = Leaving(
@@ -694,6 +695,16 @@ class Lifecycle(Kernel):
         self._ready.set()
         self.health.enter("ready")
         self.note("node", Ready())
+
+    def _counts_on(self, node: NodeId) -> bool:
+        """Return whether this node leads, and has given `node` a vote or might still do so."""
+        if not (isinstance(self._group, Group) and self.leads()):
+            return False
+        latest = self._group.consensus.raft.configuration
+        if node not in latest.learners:
+            return node in latest.members()
+        view = self._ring_membership.group().get(node)
+        return view is not None and view.state in ("alive", "suspect")
 
     def _configuration(self) -> Configuration:
         """Return the members of the Raft group, as applied here; none before there is one."""

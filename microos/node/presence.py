@@ -53,6 +53,8 @@ class Pong(msgspec.Struct, frozen=True, array_like=True):
     """Whether its shutdown has reached the point where it gives up its part in the Raft group."""
     progress: tuple[int, int]
     """See `Kernel.log_progress`."""
+    counts_on_sender: bool
+    """Whether it leads, and has given the sender a vote or might still do so."""
 
 
 _decode_pong: Decoder[Pong] = Decoder(Pong)
@@ -64,7 +66,7 @@ class Presence:
     Args:
         configuration: Returns the Raft configuration as applied on this node.
         barrier: Runs a read barrier with a timeout in seconds.
-        progress: See `Kernel.log_progress`.
+        progress, counts_on: Return the fields of a `Pong`.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class Presence:
         configuration: Callable[[], Configuration],
         barrier: Callable[[float], Awaitable[None]],
         progress: Callable[[], tuple[int, int]],
+        counts_on: Callable[[NodeId], bool],
     ) -> None:
         self._clock = clock
         self._calls = calls
@@ -83,6 +86,7 @@ class Presence:
         self._configuration = configuration
         self._barrier = barrier
         self.progress = progress
+        self._counts_on = counts_on
         self._waits: dict[trio.CancelScope, None] = {}
         self._needed = trio.lowlevel.ParkingLot()
         self.is_cluster_gone = False
@@ -91,7 +95,9 @@ class Presence:
         calls.serve_inline(PING, self._pong)
 
     def _pong(self, body: bytes, sender: NodeId, later: Later) -> bytes:
-        return encode(Pong(self._calls.draining, self.is_departing, self.progress()))
+        return encode(
+            Pong(self._calls.draining, self.is_departing, self.progress(), self._counts_on(sender))
+        )
 
     @contextmanager
     def until_cluster_gone(self) -> Iterator[trio.CancelScope]:

@@ -8,7 +8,8 @@ removed it. The leader makes these changes (`raft/autopilot.py`); this module on
 Gossip is too slow to tell voters that stop at the same moment about each other, so each would rely
 on the others and the majority would be gone. A node therefore marks itself as departing first, and
 then asks the others directly (`presence.py`). As in Dekker's algorithm, at least one of any two
-nodes sees the other's mark.
+nodes sees the other's mark. For the same reason a learner waits until the leader knows of its
+departure, because it could otherwise be promoted just as it exits.
 """
 
 from __future__ import annotations
@@ -85,10 +86,12 @@ class VoteHandover:
 
     async def poll(self) -> bool:
         """Ask the rest of the group whether it stays; return whether this node may go."""
-        if not self._is_needed():
+        if self._node not in self._configuration().members() and not self._leads():
             return True
         members = self._configuration().members()
-        self._pongs = await self._presence.ping([n for n in self._staying() if n in members])
+        staying, leader = self._staying(), self._leader()
+        asked = [n for n in members if n == leader or (n in staying and self._is_needed())]
+        self._pongs = await self._presence.ping([node for node in asked if node != self._node])
         for node, pong in self._pongs.items():
             progress = min(pong.progress, (self._applied, 0))
             if pong.is_departing:
@@ -117,23 +120,27 @@ class VoteHandover:
 
     def _is_replaceable(self) -> bool:
         """Return whether the group depends on this vote, and has a leader that could move it."""
-        return self._leader() is not None and bool(self._staying()) and not self._has_majority()
+        is_led = self._leader() is not None and self._is_needed()
+        return is_led and bool(self._staying()) and not self._has_majority()
 
     def _is_complete(self) -> bool:
         """Return whether the group works without this node, or waiting can't help."""
         if not self._is_needed():
-            return True
+            return not any(pong.counts_on_sender for pong in self._pongs.values())
         configuration, staying = self._configuration(), self._staying()
         if not staying:
             # A dead member may only be cut off. Without this vote it could never elect a leader.
             return not (self._is_permanent and self._may_any_return())
         if self._has_majority():
             return not (self._is_permanent or self._leads())
+        if self._is_permanent or configuration.outgoing:
+            return False
         # Only a node with a data directory may replace a voter that returns with its own.
-        return not self._is_permanent and not any(
+        spares = sum(
             member.durable is not False and not is_voter(configuration, node)
             for node, member in staying.items()
         )
+        return not spares or tolerated(configuration, staying) + spares < 0
 
     def backlog(self) -> Backlog | None:
         """Return the vote as a backlog if it could have moved and hasn't."""

@@ -116,8 +116,10 @@ def test_a_node_without_a_data_directory_takes_the_newest_events(
         await cluster[1].wait_ready(1.0)
         assert await events(cluster, 1) == retained
         assert not notes(cluster, InMemoryDataDropped)
+        await cluster[1].config.set("limit", 1)
         await cluster.stop(1)
-        assert [note.feature for note in notes(cluster, InMemoryDataDropped)] == ["events"]
+        dropped = [note.feature for note in notes(cluster, InMemoryDataDropped)]
+        assert dropped == ["config", "events"]
 
     cluster = run_cluster(scenario, 2, seeds=1, first=0, settings=SETTINGS)
     assert not notes(cluster, EventsUnavailable) + notes(cluster, HandoverIncomplete)

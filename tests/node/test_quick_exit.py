@@ -45,10 +45,10 @@ async def clean_up() -> None:
     await trio.sleep_forever()
 
 
-async def start(cluster: Cluster, kinds: str) -> None:
-    for number, kind in enumerate(kinds):
+async def start(cluster: Cluster, kinds: str, first: int = 0) -> None:
+    for number, kind in enumerate(kinds, first):
         cluster.start(number, **KINDS[kind])
-    for number in range(len(kinds)):
+    for number in range(first, first + len(kinds)):
         await cluster.machines[number].opened.wait()
         await cluster[number].wait_ready(30.0)
 
@@ -176,3 +176,25 @@ def test_scaling_in_keeps_config_available_or_names_the_remedy(
         assert not notes(cluster, HandoverIncomplete)
 
     run_cluster(scenario, 3, seed=seed, first=0, settings=LAN.replace(ring={"participate": ring}))
+
+
+@pytest.mark.parametrize("old", ["dd", "mm", "ddd", "mmm"])
+@pytest.mark.parametrize("overlap", [0.0, 4.0], ids=["learners", "voters"])
+@pytest.mark.seeds(2)
+def test_votes_move_to_new_nodes_when_all_old_ones_stop_at_the_same_moment(
+    old: str, overlap: float, seed: int
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster, old)
+        await cluster[0].config.set("limit", 1)
+        await start(cluster, old[0] * 3, first=len(old))
+        await cluster.sleep(overlap)
+
+        await stop_together(cluster, range(len(old)))
+
+        assert await cluster[len(old)].config.set("limit", 2) == 2
+        assert not notes(cluster, HandoverIncomplete) + notes(cluster, MajorityStopped)
+
+    # Without a ring to hand over, the nodes depart before gossip has told them about each other.
+    settings = LAN.replace(ring={"participate": False}, raft={"dead_after": 10.0})
+    run_cluster(scenario, len(old) + 3, seed=seed, seeds=len(old), first=0, settings=settings)
