@@ -38,7 +38,9 @@ from microos.event.record import Event
 from microos.gossip.members import Member
 from microos.handle import Handle, any_thread, in_caller, in_node
 from microos.kv.driver import StoreDriver
+from microos.kv.durable import DurableStore
 from microos.kv.kv import Kv
+from microos.kv.losses import LossReporter
 from microos.node.calls import CallerStreams, Handler, Incoming
 from microos.node.durations import Durations
 from microos.node.items import ItemReceiver
@@ -139,7 +141,8 @@ class Node(Handle):
         )
         LeaderTasks(lifecycle, self.sync, tasks)
         driver = StoreDriver(lifecycle, settings.kv, participates=settings.ring.participate)
-        self.kv = Kv(lifecycle, driver, settings.kv.timeout)
+        losses = LossReporter(lifecycle, driver).machine
+        self.kv = Kv(lifecycle, driver, DurableStore(lifecycle), losses, settings.kv.timeout)
         self.routes = Routes(lifecycle, self.router, self.config)
         self.metrics = Metrics(lifecycle, self.statistics)
         self.trace = Traces(lifecycle, self.kv, settings.trace, lifecycle.name, "".join(names[:1]))
@@ -542,7 +545,7 @@ class Node(Handle):
     async def backup(
         self, *, events: bool = False, stale: bool = False, timeout: float = 10.0
     ) -> bytes:
-        """Return config with history, accounts and rules as the contents of a file.
+        """Return config with history, accounts, rules and durable buckets as a file's contents.
 
         All of it belongs to one position of the log. With a cluster secret, the file is encrypted.
 
@@ -560,13 +563,16 @@ class Node(Handle):
 
         require_seconds("timeout", timeout)
         log = self._event_log()
-        return await backup(self._lifecycle, log if events else None, stale=stale, timeout=timeout)
+        buckets = self.kv._durable.declared
+        return await backup(
+            self._lifecycle, log if events else None, buckets, stale=stale, timeout=timeout
+        )
 
     async def restore(self, data: bytes, *, timeout: float = 30.0) -> None:
         """Replace the data of the cluster by those that `backup` returned, here or elsewhere.
 
-        Locks and the store stay as they are. Fencing tokens are above all earlier ones. Changes
-        that other nodes make meanwhile are lost.
+        Locks and in-memory buckets stay as they are. Fencing tokens are above all earlier ones.
+        Changes that other nodes make meanwhile are lost.
 
         Raises:
             NoQuorumError: No majority of the voters answered in time. Nothing was changed.

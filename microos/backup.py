@@ -3,10 +3,10 @@
     state of the machines at one log index ─▶ chunks ─▶ snapshot file ─▶ sealed with the secret
     file ─▶ next epoch of a running cluster, with these data
 
-A backup contains the config with its history and audit, accounts, rules, and on request events and
-the positions of their groups. Sessions, locks and the ring belong to running processes. So a backup
-lacks them, and a cluster that is restored keeps its own. The new epoch is above that of the backup,
-so fencing tokens are above those of the cluster that was lost.
+A backup contains the config with its history and audit, accounts, rules, durable buckets, and on
+request events and the positions of their groups. Sessions, locks and the ring belong to running
+processes. So a backup lacks them, and a cluster that is restored keeps its own. The new epoch is
+above that of the backup, so fencing tokens are above those of the cluster that was lost.
 
 The format is that of snapshots (`storage/snapshot.py`), which have checksums. The first chunk is a
 `Head`. Chunks of replicated machines and `EventFile`s follow.
@@ -23,16 +23,25 @@ from microos import limits
 from microos.auth import machine as accounts
 from microos.codec import Decoder, encode
 from microos.config import machine as config
-from microos.errors import LimitError, RejectedError, RemoteProtocolError, StorageError
+from microos.errors import (
+    LimitError,
+    RejectedError,
+    RemoteProtocolError,
+    StorageError,
+    UnavailableError,
+)
 from microos.event import group_machine, machine
 from microos.event.log import EventLog
 from microos.keyring import SealError
+from microos.kv import durable_machine
 from microos.node.lifecycle import Lifecycle
+from microos.raft.composite import Machines
 from microos.raft.entry import SnapshotMark
 from microos.storage.files import DamagedError
 from microos.storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 
 MACHINES = (config.NUMBER, accounts.NUMBER)
+BUCKET_MACHINES = (durable_machine.KEYS, durable_machine.NAMES)
 EVENT_MACHINES = (machine.NUMBER, group_machine.NUMBER)
 
 
@@ -52,24 +61,52 @@ class EventFile(msgspec.Struct, frozen=True, array_like=True):
     data: bytes
 
 
+class BackupIncomplete(msgspec.Struct, frozen=True):
+    """A stale backup of an observer lacks the durable buckets, which observers don't hold."""
+
+    missing_buckets: tuple[str, ...]
+
+
 _decode_head: Decoder[Head] = Decoder(Head)
 _decode_file: Decoder[EventFile] = Decoder(EventFile)
 
 
-async def backup(node: Lifecycle, events: EventLog | None, *, stale: bool, timeout: float) -> bytes:
+async def backup(
+    node: Lifecycle,
+    events: EventLog | None,
+    buckets: durable_machine.DurableNames,
+    *,
+    stale: bool,
+    timeout: float,
+) -> bytes:
     """Return a backup as the contents of a file.
 
     Args:
         events: Include these events. None: include none.
+        buckets: The names of the durable buckets.
         stale: Copy what this node knows, without asking a majority.
         timeout: Longest wait for a majority [s].
 
     Raises:
         NoQuorumError: No majority confirmed the state in time.
+        UnavailableError: This node is an observer, and lacks part of the data.
         LimitError: There are too many events for a backup.
     """
-    numbers = MACHINES if events is None else (*MACHINES, *EVENT_MACHINES)
+    numbers: tuple[int, ...] = MACHINES if events is None else (*MACHINES, *EVENT_MACHINES)
+    has_log = node.has_log
+    if has_log:
+        numbers += BUCKET_MACHINES
     epoch, mark, state = await node.epochs.copy_state(numbers, stale=stale, timeout=timeout)
+    if not has_log and not buckets.names:
+        empty = Machines(epoch, (durable_machine.DurableMachine(), buckets))
+        state += empty.freeze_only(BUCKET_MACHINES)
+    elif not has_log and stale:  # The last resort after all nodes with a log were lost.
+        node.note("node", BackupIncomplete(tuple(sorted(buckets.names))))
+    elif not has_log:
+        raise UnavailableError(
+            f"node {node.name!r} is an observer and doesn't hold the durable buckets; back up a "
+            "voter, which `microos status` names"
+        )
     chunks = [encode(Head(epoch, len(state))), *state]
     size = sum(map(len, chunks))
     if events is not None:

@@ -31,7 +31,9 @@ from microos.event.messages import Message
 from microos.event.record import Event
 from microos.gossip.members import Member
 from microos.kv.bucket import Item, Level
+from microos.kv.durable import DurableUsage
 from microos.kv.kv import KvStatistics
+from microos.kv.losses import DataLoss
 from microos.metrics.registry import Family
 from microos.node.statistics import NodeStatistics
 from microos.observe.logs import FoundLines
@@ -384,6 +386,7 @@ class Kv:
         ttl: float | None = ...,
         consistency: Level = ...,
         evict: bool = ...,
+        durable: bool = ...,
     ) -> Bucket[T]: ...
     @overload
     def bucket(
@@ -394,7 +397,12 @@ class Kv:
         ttl: float | None = ...,
         consistency: Level = ...,
         evict: bool = ...,
+        durable: bool = ...,
     ) -> Bucket[Any]: ...
+    def existing_bucket(self, name: str, type: Any = ...) -> Bucket[Any]: ...
+    def is_durable(self, name: str) -> bool: ...
+    def durable_usage(self, *, timeout: float | None = ...) -> DurableUsage: ...
+    def last_loss(self) -> DataLoss | None: ...
     def ring(self) -> Ring: ...
     def buckets(self, *, timeout: float | None = ...) -> list[str]: ...
     def declare_gone(self, node: str, *, timeout: float | None = ...) -> int: ...

@@ -117,6 +117,8 @@ class UncertainError(MicroosError):
 class RejectedError(MicroosError):
     """The request was rejected. `bad_request`, `unknown_endpoint`, `cluster`, `version`.
 
+    Durable buckets add `no_data_dir` and `bucket_kind`.
+
     Raise it, or a subclass of your own, from a handler to reject a call. A subclass arrives with
     its attributes if the caller has imported it, and otherwise as its nearest imported base class.
     """

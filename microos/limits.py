@@ -360,6 +360,19 @@ KV_PROMISES_MAX = 65_536
 """Unresolved ballot promises per node. When there are more, the oldest one becomes a lower bound
 that applies to all keys."""
 
+KV_DURABLE_QUOTA = 64 * MIB
+KV_DURABLE_QUOTA_MAX = 128 * MIB
+"""The default and the largest quota of all durable buckets. They are part of every snapshot."""
+
+KV_DURABLE_BUCKETS_MAX = 10_000
+"""Names of durable buckets, which every node holds."""
+
+KV_DURABLE_BATCH_BYTES = 512 * KIB
+"""A command of `put_many` or a response to `get_many` ends with the key that reaches this size."""
+
+KV_DURABLE_CHANGES = 8192
+"""Recent changes that a member remembers for watches. A node that lags more rereads its keys."""
+
 # Updates: replacing a value by the result of a function of it.
 UPDATES_MAX = 8192
 """Store updates in progress per node, and the same number for config. Further callers wait."""
@@ -466,6 +479,8 @@ assert BRIEF_MAX + USER_STATE_MAX < 1200
 assert COMMAND_MAX < FRAME_MAX
 assert DOCUMENT_MAX < COMMAND_MAX
 assert DOCUMENTS_BYTES_MAX + HISTORY_BYTES_MAX < SNAPSHOT_MAX
+assert DOCUMENTS_BYTES_MAX + HISTORY_BYTES_MAX + KV_DURABLE_QUOTA_MAX < SNAPSHOT_MAX
+assert KV_DURABLE_BATCH_BYTES + KV_VALUE_MAX + 32 * KIB < COMMAND_MAX
 assert COMMAND_MAX < WAL_BATCH_MAX <= SEGMENT_BYTES // 2
 assert SNAPSHOT_CHUNK <= FRAME_SMALL
 assert FRAME_MAX <= LINK_OUTBOX_BYTES

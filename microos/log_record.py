@@ -62,6 +62,7 @@ LEVELS = {
     "MajorityStopped": "warning",
     "MessageFailed": "warning",
     "NameConflict": "warning",
+    "BackupIncomplete": "warning",
     "NoToken": "warning",
     "NotReady": "warning",
     "OtherCluster": "warning",

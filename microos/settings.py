@@ -73,6 +73,7 @@ _DatagramSize = Annotated[int, Meta(ge=1200, le=1400)]
 _AppendSize = Annotated[int, Meta(ge=64 * limits.KIB, le=limits.FRAME_MAX // 2)]
 _Rate = Annotated[int, Meta(ge=64 * limits.KIB, le=1 << 40)]
 _Memory = Annotated[int, Meta(ge=limits.MIB, le=1 << 40)]
+_Quota = Annotated[int, Meta(ge=limits.KIB, le=limits.KV_DURABLE_QUOTA_MAX)]
 _Weight = Annotated[int, Meta(ge=1, le=limits.RING_WEIGHT_MAX)]
 _EntrySize = Annotated[int, Meta(ge=limits.COMMAND_MAX, le=1024 * limits.MIB)]
 _Url = Annotated[str, Meta(pattern="^(https?://.+)?$")]
@@ -345,6 +346,15 @@ class KvSettings(Section, frozen=True, kw_only=True):
     memory: _Memory = 256 * 1024 * 1024
     """Memory for the keys and tombstones stored on this node [bytes]. A put that needs more is
     refused. A delete is refused only if the key has no value."""
+
+    durable_quota: _Quota = limits.KV_DURABLE_QUOTA
+    """Bytes that all durable buckets may use together, up to 128 MiB. Each key counts about 220
+    bytes in addition to its name and value. The Raft leader's value applies to the whole cluster,
+    so set it on every node that can vote. Lowering it never removes data."""
+
+    require_data_dir: bool = True
+    """Whether durable buckets reject writes unless the voters have data directories. Turn it off
+    only in tests, as `microos.testing` does."""
 
     compare_interval: _Seconds = 5.0
     """Time between two comparisons with another owner of the same keys [s] (anti-entropy). Lower

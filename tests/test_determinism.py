@@ -61,6 +61,7 @@ EXEMPT = {
     "config/typed.py": ("*", "converts durations"),
     "identity.py": ("identity", "names of the process, for its log and exported metrics alone"),
     "cli/": ("*", "a program: arguments, terminal, signals"),
+    "control/doctor.py": ("_utc", "formats a given time"),
     "control/sealed.py": ("*", "the control client's socket within TLS"),
     "control/client.py": ("*", "the client side of the control connection"),
     "sim/": ("*", "the simulator, which seeds everything it provides"),

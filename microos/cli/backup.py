@@ -24,10 +24,10 @@ RESTORE_TIMEOUT = 30.0
 )
 @node_options
 def backup(target: Target, file: Path, events: bool, stale: bool) -> None:
-    """Write the config with its history, the accounts and the rules to FILE.
+    """Write the config with its history, accounts, rules and durable buckets to FILE.
 
     All of it belongs to one moment. If the cluster has a secret, FILE is encrypted with it. Locks
-    and the values of the store are not included.
+    and in-memory buckets are not included.
 
     \b
     Example:
@@ -62,10 +62,10 @@ def _private(path: str, flags: int) -> int:
 @click.option("--yes", is_flag=True, help="Confirm that the present data are replaced.")
 @node_options
 def restore(target: Target, file: Path, yes: bool) -> None:
-    """Replace config, accounts and rules of the cluster by those in FILE.
+    """Replace the cluster's config, accounts, rules and durable buckets by those in FILE.
 
     The cluster may be a new one: if all machines are lost, start new nodes as usual first, with the
-    same secret and label. Locks and the values of the store stay as they are. Fencing tokens are
+    same secret and label. Locks and in-memory buckets stay as they are. Fencing tokens are
     above all earlier ones. Changes that are made during the command are lost.
 
     \b

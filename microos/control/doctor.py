@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Literal
 
 import msgspec
@@ -21,6 +22,8 @@ from microos.event.events import GroupInfo
 from microos.event.log import SPACE_KEPT, SPACE_KEPT_SHARE
 from microos.gossip.members import State, listed_members
 from microos.hlc import AHEAD_MAX
+from microos.kv.durable import DurableUsage
+from microos.kv.losses import DataLoss
 from microos.log.recent import Line
 from microos.log_record import LogRecord
 from microos.node.ring_membership import RingAdvert, advert_of
@@ -43,6 +46,9 @@ MEMORY_SHARE = 0.9
 
 RECENT = 600.0
 """How long logged problems and restarts of services are reported [s]."""
+
+LOSS_SHOWN = 24 * 3600.0
+"""Seconds for which a loss of in-memory data is reported."""
 
 RESTARTS = 5
 """A service that has started so often in this time, and twice as often as it has instances,
@@ -102,6 +108,9 @@ class Picture(msgspec.Struct, frozen=True):
     """The newest line of each node about each of `LOGGED`."""
     starts: dict[str, int] = {}
     """How often instances of a service have started lately."""
+    durable: DurableUsage = DurableUsage()
+    loss: DataLoss | None = None
+    """The last loss of in-memory data, if it was recent."""
 
     @property
     def start(self) -> str:
@@ -134,6 +143,10 @@ async def look(node: NodeView, clock: Clock, timeout: float) -> Picture:
         groups = tuple(await node.event.groups())
     except MicroosError as error:
         fault = str(error)
+    durable, loss = DurableUsage(), node.kv.last_loss()
+    if node.statistics().leader:
+        with suppress(MicroosError):  # Other rules report why no majority responds.
+            durable = await node.kv.durable_usage(timeout=timeout)
     nodes = []
     for member in listed_members(node.members()):
         if member.state is not State.LEFT:
@@ -172,6 +185,8 @@ async def look(node: NodeView, clock: Clock, timeout: float) -> Picture:
         memory,
         tuple(line for (_, event), line in logged.items() if event in LOGGED),
         dict(starts),
+        durable,
+        loss if loss is not None and began - loss.time < LOSS_SHOWN else None,
     )
 
 
@@ -257,6 +272,28 @@ def _memory(seen: Picture) -> Found:
             "warning",
             f"the store is nearly full: {seen.own.name} uses {seen.memory:.0%} of its memory",
             "delete keys, raise `kv.memory` on all nodes, or start more nodes",
+        )
+
+
+def _durable_quota(seen: Picture) -> Found:
+    used, quota = seen.durable.size, seen.durable.quota
+    if used > MEMORY_SHARE * quota > 0:
+        yield (
+            "warning",
+            f"the durable buckets use {used / quota:.0%} of their quota of "
+            f"{quota / limits.MIB:.3g} MiB",
+            "delete keys, or raise `kv.durable_quota` on the voters",
+        )
+
+
+def _data_loss(seen: Picture) -> Found:
+    if seen.loss is not None:
+        yield (
+            "warning",
+            f"in-memory data was lost, detected at {_utc(seen.loss.time)}: all replicas of "
+            f"{seen.loss.slots} of the {SLOTS} slots had stopped",
+            "write the missing keys again; keep data that must survive in a bucket with "
+            "`durable=True`, and restart nodes one at a time, waiting until each is ready",
         )
 
 
@@ -467,6 +504,7 @@ def _events(seen: Picture) -> Found:
 
 RULES: tuple[Callable[[Picture], Found], ...] = (
     *(_leader, _dead, _store, _silent, _disks, _memory, _services, _restarts),
+    *(_data_loss, _durable_quota),
     *(_voters, _other_clusters, _clocks, _links, _versions, _files, _logged, _events),
 )
 
@@ -476,6 +514,12 @@ def _list(names: Iterable[str]) -> str:
     found = list(names)
     more = [f"{len(found) - NAMES} others"] if len(found) > NAMES else []
     return ", ".join([*found[:NAMES], *more])
+
+
+def _utc(unix_time: float) -> str:
+    from datetime import UTC, datetime
+
+    return f"{datetime.fromtimestamp(unix_time, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _count(number: int, what: str) -> str:

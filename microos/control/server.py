@@ -327,11 +327,11 @@ class Connection:
             await self._send(Item(request.id, data[begin : begin + limits.MIB]))
 
     async def _kv_scan(self, ask: KvScan, request: Request) -> None:
-        async for key, value in self._node.kv.bucket(ask.bucket).scan(ask.prefix):
+        async for key, value in self._node.kv.existing_bucket(ask.bucket).scan(ask.prefix):
             await self._send(Item(request.id, {"key": key, "value": plain(value)}))
 
     async def _kv_watch(self, ask: OfKey, request: Request) -> None:
-        async for state in self._node.kv.bucket(ask.bucket).watch(ask.key):
+        async for state in self._node.kv.existing_bucket(ask.bucket).watch(ask.key):
             await self._send(Item(request.id, value_of(ask, state)))
 
     async def _db_search(self, ask: DbSearch, request: Request) -> None:

@@ -358,12 +358,12 @@ class Verbs:
         return await self._node.kv.buckets(timeout=timeout)
 
     async def _kv_get(self, ask: KvGet, timeout: float) -> Any:
-        bucket = self._node.kv.bucket(ask.bucket)
+        bucket = self._node.kv.existing_bucket(ask.bucket)
         level: Level = "one" if ask.one else "quorum"
         return value_of(ask, await bucket.read(ask.key, consistency=level, timeout=timeout))
 
     async def _kv_put(self, ask: KvPut, timeout: float) -> Any:
-        version = await self._node.kv.bucket(ask.bucket).put(
+        version = await self._node.kv.existing_bucket(ask.bucket).put(
             ask.key,
             ask.value,
             ttl=ask.ttl,
@@ -374,12 +374,12 @@ class Verbs:
         return {"bucket": ask.bucket, "key": ask.key, "version": str(version)}
 
     async def _kv_incr(self, ask: KvIncr, timeout: float) -> Any:
-        bucket = self._node.kv.bucket(ask.bucket, int)
+        bucket = self._node.kv.existing_bucket(ask.bucket, int)
         value = await bucket.incr(ask.key, ask.amount, ttl=ask.ttl, timeout=timeout)
         return {"bucket": ask.bucket, "key": ask.key, "value": value}
 
     async def _kv_delete(self, ask: KvDelete, timeout: float) -> Any:
-        version = await self._node.kv.bucket(ask.bucket).delete(
+        version = await self._node.kv.existing_bucket(ask.bucket).delete(
             ask.key,
             if_version=_condition(ask),
             consistency="one" if ask.one else None,

@@ -208,7 +208,7 @@ class Written(msgspec.Struct):
 
 def put(request: Request, bucket: str, key: str) -> Written:
     """Write a value. `If-Match` and `If-None-Match: *` do the same as `if_version`."""
-    asked, handle = request.body, request.node.kv.bucket(bucket)
+    asked, handle = request.body, request.node.kv.existing_bucket(bucket)
     wanted = None if asked.if_version is None else int(asked.if_version)
     condition = _condition(request, lambda: _version_of(handle, key), wanted)
     try:
@@ -219,7 +219,7 @@ def put(request: Request, bucket: str, key: str) -> Written:
 
 def delete(request: Request, bucket: str, key: str) -> Written:
     """Delete a key, whether or not it exists. `If-Match` names the version to delete."""
-    handle = request.node.kv.bucket(bucket)
+    handle = request.node.kv.existing_bucket(bucket)
     condition = _condition(request, lambda: _version_of(handle, key))
     return Written(str(handle.delete(key, if_version=condition)))
 

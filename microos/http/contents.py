@@ -159,14 +159,17 @@ def store(view: View) -> Any:
         "memory_bytes": found.bytes_kept,
         "memory_limit_bytes": found.bytes_max,
         **figures_of(calls),
-        "buckets": [{"name": name} for name in node.kv.buckets(timeout=WAIT)],
+        "buckets": [
+            {"name": name, "durable": node.kv.is_durable(name)}
+            for name in node.kv.buckets(timeout=WAIT)
+        ],
     }
 
 
 def bucket(view: View, bucket: str) -> Any:
     view.asked_owners()
     prefix, after = view.query.get("prefix", ""), view.query.get("after")
-    found = view.node.kv.bucket(bucket).scan(prefix, after=after)
+    found = view.node.kv.existing_bucket(bucket).scan(prefix, after=after)
     keys = [key for key, _ in islice(found, ROWS + 1)]
     return {
         "name": bucket,
@@ -177,7 +180,7 @@ def bucket(view: View, bucket: str) -> Any:
 
 def entry(view: View, bucket: str, key: str) -> Any:
     view.asked_owners()
-    item = view.node.kv.bucket(bucket).read(key, timeout=WAIT)
+    item = view.node.kv.existing_bucket(bucket).read(key, timeout=WAIT)
     if item is None:
         raise _unknown(f"bucket {bucket!r}: the key", key, "a search for its beginning")
     return {
@@ -296,10 +299,20 @@ def _unknown(kind: str, name: str, way: str) -> RejectedError:
 
 
 def _place(view: View, bucket: str, key: str) -> Mapping[str, Any]:
-    """Return the slot of a key and its owners, the primary one first."""
+    """Return the slot of a key and its owners, the primary one first.
+
+    A durable key has no slot, and its replicas are the voters.
+    """
+    if view.node.kv.is_durable(bucket):
+        found, states = view.statistics, {m.name: m.state.name.lower() for m in view.members}
+        voters = sorted(found.voters, key=lambda name: name != found.leader)
+        return {
+            "slot": None,
+            "replicas": [{"node": name, "state": states.get(name, "dead")} for name in voters],
+        }
     slot = slot_of(seed_of(bucket), key.encode())
-    states = {member.node: member for member in view.node.members()}
-    owners = (states.get(owner.node) for owner in view.node.kv.ring().current(slot))
+    members = {member.node: member for member in view.node.members()}
+    owners = (members.get(owner.node) for owner in view.node.kv.ring().current(slot))
     return {
         "slot": slot,
         "replicas": [

@@ -12,12 +12,13 @@
 Writes with `if_absent` or `if_version` are linearizable, whichever node they come from.
 
 `Bucket` checks, encodes and decodes. Its subclasses read and write the entries (`ring/entry.py`):
-`RingBucket` in the cluster, `ServerBucket` on a server such as Redis.
+`RingBucket` in the cluster's memory, `DurableBucket` on the replicated log, and `ServerBucket` on a
+server such as Redis.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
 from math import inf
 from typing import Any, Generic, Literal, TypeVar, overload
@@ -313,7 +314,7 @@ class Bucket(Handle, Generic[T]):
             if_absent: Write only if the key has no value.
             if_version: Write only if the key has this version. 0 is the same as `if_absent`.
             version: The `version` of an `UncertainError`, to repeat that write safely. It never
-                replaces a newer value.
+                replaces a newer value. Only buckets in the cluster's memory support it.
             consistency: Default: the bucket's level. A write with a condition always uses `quorum`.
             timeout: Default: the node's `kv.timeout` [s].
 
@@ -321,8 +322,8 @@ class Bucket(Handle, Generic[T]):
             ConflictError: The condition does not hold (`exists`, `version`, `absent`).
             NoQuorumError: Too few owners of the key are available; nothing happened.
             UncertainError: Too few owners acknowledged the write, so it may have happened. Its
-                fact `version` is the version of the write.
-            LimitError: The key or value is too long, or the owners have no memory left.
+                fact `version` is the version of the write, unless the bucket is durable.
+            LimitError: The key or value is too long (`size`), or the bucket is full (`quota`).
             OverloadedError: Earlier operations left no room until the deadline.
             TypeError: The value is not of the bucket's type, or an argument has the wrong type.
         """
@@ -352,7 +353,9 @@ class Bucket(Handle, Generic[T]):
         Raises:
             UncertainError: Some values were not written, or it is unknown. Their keys are the fact
                 `keys`. All others were written. It is safe to write all of them again.
-            TypeError, LimitError, NoQuorumError, OverloadedError: As `put`; nothing was written.
+            LimitError: With the reason `quota`, the bucket is full. The keys in the fact `keys`
+                were not written, and all others were. Otherwise as for `put`.
+            TypeError, NoQuorumError, OverloadedError: As `put`; nothing was written.
         """
         entries = {key: (_key(key), self._encoded(key, value)) for key, value in values.items()}
         left = milliseconds(_checked_ttl(ttl) or self._ttl)
@@ -367,8 +370,17 @@ class Bucket(Handle, Generic[T]):
                 written[key] = result
         if not failed:
             return written
-        first, error = next(iter(failed.items()))
-        if not written and not any(isinstance(each, UncertainError) for each in failed.values()):
+        # A full bucket is the cause worth naming, because writing again won't help.
+        first, error = min(failed.items(), key=lambda each: not isinstance(each[1], LimitError))
+        is_certain = not any(isinstance(each, UncertainError) for each in failed.values())
+        if is_certain and isinstance(error, LimitError):
+            raise LimitError(
+                f"bucket {self.name!r}: {len(failed)} of {len(entries)} values were not written, "
+                f"the first with key {first!r}: {error}",
+                reason=error.reason,
+                keys=tuple(failed),
+            ) from error
+        if is_certain and not written:
             raise error
         raise UncertainError(
             f"bucket {self.name!r}: {len(failed)} of {len(entries)} values may not have been "
@@ -581,6 +593,18 @@ class Bucket(Handle, Generic[T]):
 
     def __repr__(self) -> str:
         return f"<Bucket {self.name} {self._level}>"
+
+
+def batches(
+    values: Sequence[tuple[bytes, bytes]], size_max: int
+) -> Iterator[tuple[Sequence[tuple[bytes, bytes]], int]]:
+    """Split keys and values into batches that are written together; yield each with its size."""
+    start = size = 0
+    for end, (key, value) in enumerate(values, 1):
+        size += len(key) + len(value)
+        if end - start == limits.KV_TOGETHER_MAX or size >= size_max or end == len(values):
+            yield values[start:end], size
+            start, size = end, 0
 
 
 def _key(key: str | bytes) -> bytes:

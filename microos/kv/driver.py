@@ -150,7 +150,7 @@ class StoreDriver:
             kernel.on_start(self._run)
             kernel.add_readiness(lambda: missing_replicas(kernel, self.core))
             kernel.add_handover("kv", self._handover_backlog)
-        self._durations = Durations(
+        self.durations = Durations(
             kernel.metrics,
             "microos_kv_duration_seconds",
             "Duration of reads and writes of the store.",
@@ -270,7 +270,7 @@ class StoreDriver:
             MicroosError: The operation has failed.
         """
         waiting, units = self._waiting, 1 + size // limits.KV_OPERATION_BYTES
-        with self._kernel.recorder.span("store", name, durations=self._durations):
+        with self._kernel.recorder.span("store", name, durations=self.durations):
             await self._capacity.acquire(deadline, units)
             try:
                 core = self._running_core()
@@ -316,7 +316,7 @@ class StoreDriver:
         """
         waiting, units = self._waiting, len(begin) + size // limits.KV_OPERATION_BYTES
         begun: list[int | MicroosError] = []
-        with self._kernel.recorder.span("store", name, durations=self._durations):
+        with self._kernel.recorder.span("store", name, durations=self.durations):
             try:
                 await self._capacity.acquire(deadline, units)
             except OverloadedError as error:

@@ -13,6 +13,9 @@ from microos.handle import Handle, any_thread
 from microos.kv.bucket import Bucket, Level
 from microos.kv.cache import Cache
 from microos.kv.driver import StoreDriver
+from microos.kv.durable import DurableStore, DurableUsage
+from microos.kv.durable_bucket import DurableBucket
+from microos.kv.losses import DataLoss, LossMachine
 from microos.kv.ring_bucket import RingBucket
 from microos.node.kernel import Kernel
 from microos.node.ownership import NUMBER as RING
@@ -60,10 +63,19 @@ class KvStatistics(msgspec.Struct, frozen=True):
 class Kv(Handle):
     """`node.kv`."""
 
-    def __init__(self, kernel: Kernel, driver: StoreDriver, timeout: float) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        driver: StoreDriver,
+        durable: DurableStore,
+        losses: LossMachine,
+        timeout: float,
+    ) -> None:
         self._kernel = kernel
         self._driver = driver
         self._timeout = timeout
+        self._durable = durable
+        self._losses = losses
 
     @overload
     def bucket(
@@ -74,6 +86,7 @@ class Kv(Handle):
         ttl: float | None = None,
         consistency: Level = "quorum",
         evict: bool = False,
+        durable: bool = False,
     ) -> Bucket[T]: ...
     @overload
     def bucket(
@@ -84,6 +97,7 @@ class Kv(Handle):
         ttl: float | None = None,
         consistency: Level = "quorum",
         evict: bool = False,
+        durable: bool = False,
     ) -> Bucket[Any]: ...
     @any_thread
     def bucket(
@@ -94,6 +108,7 @@ class Kv(Handle):
         ttl: float | None = None,
         consistency: Level = "quorum",
         evict: bool = False,
+        durable: bool = False,
     ) -> Bucket[Any]:
         """Return a handle to a bucket. No I/O.
 
@@ -104,10 +119,39 @@ class Kv(Handle):
             consistency: Default level, `quorum` or `one` (see `kv/bucket.py`).
             evict: The bucket is a cache: if the memory of an owner is full, its least recently used
                 values are removed. Without it, writes fail with `LimitError`.
+            durable: Keep the bucket in the replicated log, so that it survives a stop or a power
+                loss of all nodes and is part of backups. Every operation is then linearizable,
+                whatever its `consistency`, and needs a majority of the voters. All durable buckets
+                share the quota `kv.durable_quota`.
+
+        The first durable write reserves the name permanently. Operations raise `RejectedError` with
+        the reason `bucket_kind` if a reserved name is used without `durable=True`, or a name that
+        has keys in memory with it. They raise it with the reason `no_data_dir` if the bucket is
+        durable and the voters have no data directory.
+
+        Raises:
+            ValueError: Both `durable` and `evict` are set, or an argument is out of range.
         """
+        if durable and evict:
+            raise ValueError(
+                f"bucket {name!r}: a durable bucket never drops values, so it can't have "
+                "evict=True; remove one of the two options"
+            )
+        if durable:
+            return DurableBucket(
+                self._kernel,
+                self._driver,
+                self._durable,
+                name,
+                type,
+                ttl=ttl,
+                consistency=consistency,
+                timeout=self._timeout,
+            )
         return RingBucket(
             self._driver,
             self._kernel.access,
+            self._durable.declared,
             name,
             type,
             ttl=ttl,
@@ -115,6 +159,34 @@ class Kv(Handle):
             timeout=self._timeout,
             evict=evict,
         )
+
+    @any_thread
+    def existing_bucket(self, name: str, type: Any = Any) -> Bucket[Any]:
+        """Return a handle to a bucket of either kind, for tools that only know its name. No I/O."""
+        return self.bucket(name, type, durable=self.is_durable(name))
+
+    @any_thread
+    def is_durable(self, name: str) -> bool:
+        """Return whether a bucket name is reserved for durable use, as far as this node knows."""
+        return name in self._durable.declared.names
+
+    async def durable_usage(self, *, timeout: float | None = None) -> DurableUsage:
+        """Return how many keys and bytes all durable buckets have, and their quota.
+
+        Args:
+            timeout: In seconds. Default: the node's `kv.timeout`.
+
+        Raises:
+            NoQuorumError: No majority of the voters responded in time.
+        """
+        if timeout is not None:
+            require_seconds("timeout", timeout)
+        wait = self._timeout if timeout is None else timeout
+        return await self._durable.usage(self._driver.deadline_after(wait))
+
+    def last_loss(self) -> DataLoss | None:
+        """Return when in-memory data of applications was last lost, or None if never. No I/O."""
+        return self._losses.last
 
     def _cache(self, name: str, ttl: float, timeout: float) -> Cache:
         """Return the cache of a function (`microos.cached`). Thread-safe."""
@@ -135,8 +207,9 @@ class Kv(Handle):
         return self._kernel.ring()[0]
 
     async def buckets(self, *, timeout: float | None = None) -> list[str]:
-        """Return the names of the buckets that have keys, sorted. Buckets that the rules of access
-        forbid to this program are left out.
+        """Return the names of the buckets that have keys, durable or in memory, sorted.
+
+        Buckets that the access rules don't let this application read are left out.
 
         Args:
             timeout: Default: the node's `kv.timeout` [s].
@@ -161,7 +234,9 @@ class Kv(Handle):
             # No name of the last bucket is after this.
             after = found[-1].encode() + b"\1" if names else after
         access = self._kernel.access
-        found = found[:BUCKETS_MAX]  # A page may have had more.
+        if self._durable.declared.names:
+            found += (await self._durable.usage(deadline)).buckets
+        found = sorted({*found})[:BUCKETS_MAX]
         return [name for name in found if not access.guards_data or access.allows("kv.read", name)]
 
     async def declare_gone(self, node: str, *, timeout: float | None = None) -> int:

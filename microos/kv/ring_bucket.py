@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
 from microos import limits
 from microos.access import Access
-from microos.errors import MicroosError
-from microos.kv.bucket import Bucket, Level, Run
+from microos.errors import MicroosError, RejectedError
+from microos.kv.bucket import Bucket, Level, Run, batches
 from microos.kv.driver import StoreDriver
+from microos.kv.durable_machine import DurableNames
 from microos.kv.update import UpdateTarget
 from microos.ring.core import StoreCore
 from microos.ring.entry import EVICTABLE
@@ -30,6 +31,7 @@ class RingBucket(Bucket[T]):
         self,
         driver: StoreDriver,
         access: Access,
+        durable: DurableNames,
         name: str,
         type: Any,
         *,
@@ -41,13 +43,23 @@ class RingBucket(Bucket[T]):
         super().__init__(name, type, ttl=ttl, consistency=consistency, timeout=timeout)
         self._driver = driver
         self._access = access
+        self._durable = durable
         self._flags = EVICTABLE if evict else 0
         self._seed = seed_of(name)
         self._prefix = name_of(name, b"")
 
-    async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
+    def _check(self, operation: str) -> None:
         if self._access.guards_data:
-            self._access.require("kv.read", self.name)
+            self._access.require(operation, self.name)
+        if self.name in self._durable.names:
+            raise RejectedError(
+                f"bucket {self.name!r} is durable; open it with durable=True, or choose another "
+                "name for the bucket in memory",
+                reason="bucket_kind",
+            )
+
+    async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
+        self._check("kv.read")
         deadline = self._driver.deadline_after(wait)
         entry = await self._driver.run(
             f"get {self.name}", self._reading(key, one, deadline), deadline
@@ -58,8 +70,7 @@ class RingBucket(Bucket[T]):
     async def _read_all(
         self, keys: Sequence[bytes], one: bool, wait: float
     ) -> Sequence[bytes | None]:
-        if self._access.guards_data:
-            self._access.require("kv.read", self.name)
+        self._check("kv.read")
         entries: list[Any] = []
         for start in range(0, len(keys), limits.KV_TOGETHER_MAX):
             some = keys[start : start + limits.KV_TOGETHER_MAX]
@@ -116,8 +127,7 @@ class RingBucket(Bucket[T]):
         one: bool,
         wait: float,
     ) -> Version:
-        if self._access.guards_data:
-            self._access.require("kv.write", self.name)
+        self._check("kv.write")
         deadline = self._driver.deadline_after(wait)
         if condition is None:
             begin = self._writing(key, value, left, version, one, deadline)
@@ -145,10 +155,9 @@ class RingBucket(Bucket[T]):
     async def _write_all(
         self, values: Sequence[tuple[bytes, bytes]], left: int, one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
-        if self._access.guards_data:
-            self._access.require("kv.write", self.name)
+        self._check("kv.write")
         results: list[Any] = []
-        for some, size in _batches(values):
+        for some, size in batches(values, limits.KV_TOGETHER_BYTES):
             deadline = self._driver.deadline_after(wait)
             begin = [self._writing(key, value, left, None, one, deadline) for key, value in some]
             results += await self._driver.run_all(f"put_many {self.name}", begin, deadline, size)
@@ -187,16 +196,14 @@ class RingBucket(Bucket[T]):
         wait: float,
         run: Run[Any],
     ) -> None:
-        if self._access.guards_data:
-            self._access.require("kv.write", self.name)
+        self._check("kv.write")
         slot, name = slot_of(self._seed, key), self._prefix + key
         run_operation = partial(self._driver.run, f"update {self.name}")
         target = UpdateTarget(run_operation, slot, name, self._flags)
         await self._driver.updates.update(name, target, change, wait, run=run)
 
     async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
-        if self._access.guards_data:
-            self._access.require("kv.read", self.name)
+        self._check("kv.read")
         first, last = self._prefix + prefix, self._prefix + after if after else b""
         deadline = self._driver.deadline_after(wait)
 
@@ -209,23 +216,9 @@ class RingBucket(Bucket[T]):
         return Page([name[cut:] for name in page.names], page.is_last)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
-        if self._access.guards_data:  # The rules may have changed since the last read.
-            self._access.require("kv.read", self.name)
+        self._check("kv.read")
         slot, name = slot_of(self._seed, key), self._prefix + key
         return await self._driver.wait_for_newer(slot, name, known)
 
     async def _pause(self, seconds: float) -> None:
         await self._driver.pause(seconds)
-
-
-def _batches(
-    values: Sequence[tuple[bytes, bytes]],
-) -> Iterator[tuple[Sequence[tuple[bytes, bytes]], int]]:
-    """Split keys and values into batches that are written together; yield each with its size."""
-    start = size = 0
-    for end, (_, value) in enumerate(values, 1):
-        size += len(value)
-        is_full = end - start == limits.KV_TOGETHER_MAX or size >= limits.KV_TOGETHER_BYTES
-        if is_full or end == len(values):
-            yield values[start:end], size
-            start, size = end, 0

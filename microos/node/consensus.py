@@ -414,7 +414,8 @@ class Consensus:
                 await done.wait()
         finally:
             self._reads.pop(read.context, None)
-        if not done.is_set() or read.index is None:
+        # `done` is also set when this member ends, perhaps before it has applied the index.
+        if not done.is_set() or read.index is None or read.index > self._machines.applied:
             raise NoQuorumError(f"not confirmed by a majority: {self.reason()}")
         return read.index
 

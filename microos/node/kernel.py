@@ -146,6 +146,8 @@ class Kernel:
         self._nursery: trio.Nursery | None = None
         """None until the node starts."""
         self._has_ended = False
+        self._volatile: tuple[object, object, list[str]] = None, None, []
+        """The members and the configuration for which `volatile_majority` was last computed."""
 
     def reason(self) -> str:
         """Return why this node cannot serve; empty if it can."""
@@ -507,6 +509,29 @@ class Kernel:
         """
         return self._presence.until_cluster_gone()
 
+    @property
+    def leader(self) -> NodeId | None:
+        """The leader of the Raft group, if this node knows one."""
+        return self._group.leader if self._group is not None else None
+
+    def volatile_majority(self) -> list[str]:
+        """Return the names of the voters without a data directory, if every quorum needs one.
+
+        A commit may then be lost when all nodes stop.
+        """
+        members = self.members()
+        configuration = self._group.machines.configuration if self._group is not None else None
+        if self._volatile[0] is not members or self._volatile[1] is not configuration:
+            views, names = self._ring_membership.group(), names_of(members)
+            voters = configuration.voters if configuration is not None else ()
+            lacking = [names[v] for v in voters if v in views and views[v].durable is False]
+            self._volatile = members, configuration, lacking * (2 * len(lacking) >= len(voters))
+        return self._volatile[2]
+
+    def any_member_has_data_dir(self) -> bool:
+        """Return whether a live member has a data directory, and thus will get a vote."""
+        return any(v.durable and v.state == "alive" for v in self._ring_membership.group().values())
+
     def leads(self) -> bool:
         """Return whether this node leads the Raft group."""
         return self._group is not None and self._group.leads()
@@ -518,7 +543,8 @@ class Kernel:
 
         Args:
             on_event: Gets its events on this node, in log order.
-            members_only: Clients do not have it. Register it only on members.
+            members_only: Clients and observers don't hold it, and read it through a `Query`
+                (`node/queries.py`). Its results must not contain the state either.
         """
         if members_only:
             self._members_only[machine.number] = None
@@ -569,6 +595,26 @@ class Kernel:
             except NoQuorumError:
                 if group is self._group:  # Else the node has become an observer, or has ended that.
                     raise
+
+    async def member_barrier(self, deadline: float) -> None:
+        """Like `barrier`, but also for the machines that only nodes with a log hold.
+
+        Raises:
+            NoQuorumError: No majority confirmed it in time, or this node has no log.
+        """
+        group = await self._wait_group(deadline)
+        if isinstance(group, Group):
+            await group.barrier(deadline)
+        if not isinstance(group, Group) or group is not self._group:
+            raise NoQuorumError("no node with a log is available")
+
+    async def wait_joined(self, deadline: float) -> None:
+        """Wait until this node knows its cluster.
+
+        Raises:
+            NoQuorumError: It doesn't by the deadline, or the node has stopped.
+        """
+        await self._wait_group(deadline)
 
     async def session(self, ttl: float, *, timeout: float) -> Session:
         """Return this node's session for leases with that ttl, opening it if there is none.

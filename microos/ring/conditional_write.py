@@ -43,7 +43,7 @@ from microos.ring.entry import (
     written,
 )
 from microos.ring.messages import Accept, Answer, Code, Prepare, Request
-from microos.ring.operation import NO_VOTES, Operation, newest_of
+from microos.ring.operation import NO_ROOM, NO_VOTES, Operation, newest_of, no_room
 from microos.ring.quorum import Votes
 from microos.ring.ring import Owner
 from microos.types import NodeId, Version
@@ -89,6 +89,8 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
     _backoff: float = BACKOFF_MIN
     _restart: tuple[int, float] = (-1, 0.0)
     """The last phase in which an owner rejected the ballot, and when to abandon that phase."""
+    _full: dict[Owner, None] = field(default_factory=dict)
+    """Owners that had no memory for the entry being accepted."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -147,6 +149,8 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
                 at = now + max(REFUSED_WAIT, 2 * self.context.hedge_delay)
                 self._restart = self.generation, at
                 self._wake_by(at)
+            else:
+                self._full[owner] = None
             self._owner_failed(owner, now)
         elif self._accepting is not None:
             self._acks += 1
@@ -177,10 +181,20 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
             return
         if self._acks == 0:
             self._tried_ballots.pop(self._ballot, None)
+        if self._is_out_of_memory():
+            self._fail(now)
+            return
         self._begin_phase()
         self.votes = NO_VOTES
         self._wake_by(now + self.context.random.random() * self._backoff)
         self._backoff = min(2 * self._backoff, BACKOFF_MAX)
+
+    def _is_out_of_memory(self) -> bool:
+        """Return whether the full owners alone prevent a quorum, so that no retry can succeed."""
+        votes = Votes(self.context.ring.chains[self.slot])
+        for owner in self._full:
+            votes.failed(owner)
+        return bool(self._full) and not votes.possible
 
     def _on_wake(self, now: float) -> None:
         generation, at = self._restart
@@ -221,6 +235,7 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
     def _accept(self, entry: bytes, outcome: object, now: float) -> None:
         self._begin_phase()
         self._accepting, self._outcome, self._acks = entry, outcome, 0
+        self._full.clear()
         up = self._start_votes(self.context.ring.chains[self.slot])
         self._ask_all(up)
 
@@ -232,7 +247,13 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
         return conflict(self.condition, found)
 
     def _fail(self, now: float) -> None:
-        self.context.finish(self, uncertain() if self._tried_ballots else self._no_quorum())
+        if self._tried_ballots:
+            error: MicroosError = uncertain(f", because {NO_ROOM}" if self._full else "")
+        elif self._full and self.entry is not None:
+            error = no_room(self.entry)
+        else:
+            error = self._no_quorum()
+        self.context.finish(self, error)
 
     def _on_deadline(self, now: float) -> None:
         if self.revision or not self.context.ring.revision:
@@ -247,10 +268,10 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
             )
 
 
-def uncertain() -> UncertainError:
+def uncertain(cause: str = "") -> UncertainError:
     """Return the error for a write that may or may not have taken effect."""
     return UncertainError(
-        "the conditional write was sent, and its outcome is unknown; read the key"
+        f"the conditional write was sent, and its outcome is unknown{cause}; read the key"
     )
 
 

@@ -13,9 +13,10 @@ from collections.abc import Sequence
 
 from msgspec import field
 
+from microos.errors import NoQuorumError
 from microos.ring.entry import is_conditional, is_newer
 from microos.ring.messages import Answer, Code, Read, Request, Write
-from microos.ring.operation import NO_VOTES, Operation, newest_of
+from microos.ring.operation import NO_ROOM, NO_VOTES, Operation, newest_of
 from microos.ring.quorum import Votes, wanted
 from microos.ring.ring import Chain, Owner
 
@@ -45,6 +46,8 @@ class Get(Operation, eq=False):
     _repairing: bytes | None = None
     """The entry that the read repair writes to a quorum."""
     _yields: int = 0
+    _full: dict[Owner, None] = field(default_factory=dict)
+    """Owners that had no memory for the repair."""
 
     def _begin(self, now: float) -> None:
         self._found.clear()
@@ -55,7 +58,7 @@ class Get(Operation, eq=False):
         if not up or not (self.level_one or self.votes.possible):
             self._give_up(now)
             return
-        first = self._first(up, chain)
+        first = [owner for owner in up if owner in self._full] or self._first(up, chain)
         self._rest = [owner for owner in up if owner not in first]
         self._wake_by(now + self.context.hedge_delay)
         self._ask_all(first)
@@ -196,11 +199,32 @@ class Get(Operation, eq=False):
             # Only a ballot can decide whether the value has been deleted since it was read.
             self.context.finish(self, UNDECIDED)
         elif answer.code & Code.FULL:
-            self._owner_failed(owner, now)
+            self._no_room_at(owner, now)
         else:
             self.votes.add(owner)
             if self.votes.done:
                 self.context.finish(self, entry)
+
+    def _no_room_at(self, owner: Owner, now: float) -> None:
+        """Read again from the full owners once they are a quorum; else continue without this one.
+
+        A write that only a minority had room for must not make the previous value unreadable.
+        """
+        is_new, self._full[owner] = owner not in self._full, None
+        votes = Votes(self._chain)
+        for full in self._full:
+            votes.add(full)
+        if is_new and votes.done:
+            self.begin(now)
+        else:
+            self._owner_failed(owner, now)
+
+    def _fail(self, now: float) -> None:
+        if self._full:
+            message = f"the key's replicas differ and can't be repaired, because {NO_ROOM}"
+            self.context.finish(self, NoQuorumError(message, reason="replicas"))
+        else:
+            super()._fail(now)
 
     def _yield(self, now: float) -> None:
         """Wait for a conditional write in progress, then read again.

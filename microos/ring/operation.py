@@ -18,8 +18,8 @@ from typing import Any, ClassVar, Protocol
 
 import msgspec
 
-from microos.errors import MicroosError, NoQuorumError
-from microos.ring.entry import incoming, is_newer, outgoing
+from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
+from microos.ring.entry import incoming, is_newer, is_tombstone, outgoing
 from microos.ring.messages import Answer, AnyAnswer, Code, Request
 from microos.ring.quorum import Votes
 from microos.ring.ring import Chain, Owner, Ring
@@ -30,6 +30,7 @@ RETRY_MIN = 0.02
 RETRY_MAX = 0.5
 """Pause before an owner is asked again. It doubles between these bounds [s]."""
 
+NO_ROOM = "some owners of the key have no memory left (delete other keys, or raise kv.memory)"
 
 NO_VOTES = Votes(())
 """The votes of an operation that waits for its next try: no owner counts."""
@@ -288,6 +289,20 @@ class Operation(msgspec.Struct, eq=False):
             f"{advice}",
             reason="replicas",
         )
+
+
+def no_room(entry: bytes) -> MicroosError:
+    """Return the error for an entry that no owner has stored, because they are full."""
+    if is_tombstone(entry):
+        return OverloadedError(
+            "the owners of the key have no memory for its tombstone (kv.memory); wait until all "
+            "of them are up, or raise kv.memory",
+        )
+    return LimitError(
+        "the owners of the key have no memory for the value (kv.memory); delete other keys, or "
+        "raise kv.memory",
+        reason="quota",
+    )
 
 
 def newest_of(entries: Iterable[bytes | None]) -> bytes | None:

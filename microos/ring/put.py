@@ -16,10 +16,10 @@ owner instead of one version per key.
 
 from __future__ import annotations
 
-from microos.errors import LimitError, MicroosError, OverloadedError, UncertainError
-from microos.ring.entry import NO_VERSION, is_tombstone, number_of, version_bytes, version_of
+from microos.errors import UncertainError
+from microos.ring.entry import NO_VERSION, number_of, version_bytes, version_of
 from microos.ring.messages import Answer, AnyAnswer, Code, Read, Request, Write
-from microos.ring.operation import Operation
+from microos.ring.operation import NO_ROOM, Operation, no_room
 from microos.ring.ring import Owner
 
 
@@ -114,29 +114,17 @@ class Put(Operation, eq=False, kw_only=True):
             advice = "repeat the put with version="
             if self._is_late:
                 advice = "repeat the put without version= if the value is missing"
+            cause = f", because {NO_ROOM}" if self._full else ""
             self.context.finish(
                 self,
                 UncertainError(
-                    f"the write has {self.acks} acknowledgements, too few for success; it may "
-                    f"still take effect; read the key, or {advice}",
+                    f"the write has {self.acks} acknowledgements, too few for success{cause}; it "
+                    f"may still take effect; read the key, or {advice}",
                     acks=self.acks,
                     version=number_of(version_of(self.entry)),
                 ),
             )
         elif self._full:
-            self.context.finish(self, _no_room(self.entry))
+            self.context.finish(self, no_room(self.entry))
         else:
             self.context.finish(self, self._no_quorum())
-
-
-def _no_room(entry: bytes) -> MicroosError:
-    if is_tombstone(entry):
-        return OverloadedError(
-            "the owners of the key have no memory for its tombstone (kv.memory); wait until all "
-            "of them are up, or raise kv.memory",
-        )
-    return LimitError(
-        "the owners of the key have no memory for the value (kv.memory); delete other keys, or "
-        "raise kv.memory",
-        reason="quota",
-    )

@@ -111,6 +111,12 @@ class Store:
     def __len__(self) -> int:
         return sum(len(slot) for slot in self._slots.values())
 
+    @property
+    def has_application_data(self) -> bool:
+        """Whether any value is neither evictable nor in a bucket of microos itself."""
+        own = self._names.bisect_left(b"microos/") - self._names.bisect_left(b"microos.")
+        return bool(len(self._names) > len(self._evictable) + own)
+
     # Reading.
 
     def get(self, slot: int, name: bytes, now: int) -> bytes | None:

@@ -33,6 +33,7 @@ from microos.sim.machine import PORT, Machine, NodeMachine
 from microos.sim.network import BREAKAGES
 from microos.sim.node_auth_workload import AuthUsers
 from microos.sim.node_config_workload import Holding, Users
+from microos.sim.node_durable_workload import DurableHistory
 from microos.sim.node_event_workload import EventUsers
 from microos.sim.node_feature_workload import FeatureChecker, FeatureUsers
 from microos.sim.node_link_workload import LinkChecker, LinkUsers
@@ -88,6 +89,7 @@ class NodesWorld(Layer):
         self.machines = [Member(self, number) for number in range(config.nodes)]
         self._checker.kv = self.kv
         self._link_checker = LinkChecker(self.world)
+        self._durable = DurableHistory(self.world)
         self._abandoned: dict[FencingToken, str] = {}
         """Locks that had an owner but no running `async with` block at that time."""
         self._access_tokens: list[str] = []
@@ -100,6 +102,7 @@ class NodesWorld(Layer):
         simulate(self.world, self._main)
         if self.world.failure is None:
             self._checker.final(self.history)
+            self._durable.check()
 
     def _store_cores(self) -> dict[Owner, StoreCore]:
         found = {}
@@ -273,6 +276,8 @@ class NodesWorld(Layer):
                     nursery.start_soon(events.run, node)
                 if features is not None:
                     nursery.start_soon(features.run, node)
+                    chance = process.random("durable")
+                    nursery.start_soon(self._durable.run, node, chance, self.stop_ns)
                 if self.config.logins_ns:
                     users = AuthUsers(self, node, process, self._checker.auth, self._access_tokens)
                     nursery.start_soon(users.run)

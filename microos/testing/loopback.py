@@ -24,7 +24,7 @@ class nodes:
             assert await a.call(price, "book", node=b.name) == 12
 
     `with` returns nodes of `microos.blocking`, `async with` those of `microos.aio`. The nodes are
-    named n0, n1, and so on.
+    named n0, n1, and so on. Durable buckets work on them without a data directory.
 
     Args:
         services: Offered by every node.
@@ -33,7 +33,7 @@ class nodes:
 
     def __init__(self, size: int, *services: Service, settings: Settings | None = None) -> None:
         self._services = services
-        settings = settings or Settings.local()
+        settings = (settings or Settings.local()).replace(kv={"require_data_dir": False})
         self._settings = [
             settings.replace(name=f"n{number}", bind="127.0.0.1:0") for number in range(size)
         ]

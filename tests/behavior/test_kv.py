@@ -10,21 +10,24 @@ from typing import Any, cast
 import pytest
 from pydantic import BaseModel
 
-from microos import ConflictError, LimitError, NoQuorumError, limits
+from microos import ConflictError, LimitError, NoQuorumError, RejectedError, limits
 from microos.kv.bucket import Item
 from tests.behavior.app import App
+
+either_kind = pytest.mark.parametrize("durable", [False, True], ids=["in memory", "durable"])
 
 
 class Cart(BaseModel):
     books: list[str] = []
 
 
-async def test_every_node_reads_a_value_until_it_is_deleted(app: App) -> None:
+@either_kind
+async def test_every_node_reads_a_value_until_it_is_deleted(app: App, durable: bool) -> None:
     writer, reader = await app.open(), await app.open()
-    carts, cart = reader.kv.bucket("carts", Cart), Cart(books=["Dune"])
+    carts, cart = reader.kv.bucket("carts", Cart, durable=durable), Cart(books=["Dune"])
 
-    version = await writer.kv.bucket("carts", Cart).put("ann", cart)
-    await writer.kv.bucket("wishes", Cart).put("ann", Cart())
+    version = await writer.kv.bucket("carts", Cart, durable=durable).put("ann", cart)
+    await writer.kv.bucket("wishes", Cart, durable=durable).put("ann", Cart())
 
     assert await carts.get("ann") == await carts.get(b"ann") == cart
     assert await carts.read("ann") == Item(cart, version, None)
@@ -32,14 +35,15 @@ async def test_every_node_reads_a_value_until_it_is_deleted(app: App) -> None:
     assert await carts.get("bob") is None
     assert not await carts.exists("bob")
     assert await reader.kv.buckets() == ["carts", "wishes"]
-    await writer.kv.bucket("carts", Cart).delete("ann")
+    await writer.kv.bucket("carts", Cart, durable=durable).delete("ann")
     assert await carts.get("ann") is None
-    assert await reader.kv.bucket("wishes", Cart).get("ann") == Cart()
+    assert await reader.kv.bucket("wishes", Cart, durable=durable).get("ann") == Cart()
     assert repr(reader.kv.bucket("carts", consistency="one")) == "<Bucket carts one>"
 
 
-async def test_many_keys_are_written_read_and_scanned(app: App) -> None:
-    carts = (await app.open()).kv.bucket("carts", Cart)
+@either_kind
+async def test_many_keys_are_written_read_and_scanned(app: App, durable: bool) -> None:
+    carts = (await app.open()).kv.bucket("carts", Cart, durable=durable)
     values = {f"user:{number:03}": Cart(books=[str(number)]) for number in range(300)}
 
     assert (await carts.put_many({**values, "other": Cart()})).keys() == {*values, "other"}
@@ -50,8 +54,9 @@ async def test_many_keys_are_written_read_and_scanned(app: App) -> None:
     assert [key async for key, _ in carts.scan("user:", after="user:298")] == ["user:299"]
 
 
-async def test_conditional_writes_apply_only_to_the_given_version(app: App) -> None:
-    counts = (await app.open()).kv.bucket("counts", int)
+@either_kind
+async def test_conditional_writes_apply_only_to_the_given_version(app: App, durable: bool) -> None:
+    counts = (await app.open()).kv.bucket("counts", int, durable=durable)
     first = await counts.put("k", 1)
     second = await counts.put("k", 2, if_version=first)
 
@@ -66,26 +71,28 @@ async def test_conditional_writes_apply_only_to_the_given_version(app: App) -> N
     assert await counts.get("k") is None
 
 
-async def test_concurrent_updates_and_increments_are_not_lost(app: App) -> None:
+@either_kind
+async def test_concurrent_updates_and_increments_are_not_lost(app: App, durable: bool) -> None:
     nodes = [await app.open(), await app.open()]
 
     async def add(number: int) -> int:
         kv = nodes[number % 2].kv
-        await kv.bucket("carts", Cart).update(
+        await kv.bucket("carts", Cart, durable=durable).update(
             "ann", lambda cart: Cart(books=[*cart.books, f"{number:02}"]), initial=Cart()
         )
-        return await kv.bucket("counts", int).incr("ann")
+        return await kv.bucket("counts", int, durable=durable).incr("ann")
 
     counts = await app.gather(*(partial(add, number) for number in range(20)))
 
     assert sorted(counts) == list(range(1, 21))
-    cart = await nodes[0].kv.bucket("carts", Cart).get("ann")
+    cart = await nodes[0].kv.bucket("carts", Cart, durable=durable).get("ann")
     assert cart is not None
     assert sorted(cart.books) == [f"{number:02}" for number in range(20)]
 
 
-async def test_a_key_watch_follows_writes_and_expiry(app: App) -> None:
-    carts = (await app.open()).kv.bucket("carts", Cart)
+@either_kind
+async def test_a_key_watch_follows_writes_and_expiry(app: App, durable: bool) -> None:
+    carts = (await app.open()).kv.bucket("carts", Cart, durable=durable)
     states = carts.watch("ann")
 
     assert await anext(states) is None
@@ -97,9 +104,10 @@ async def test_a_key_watch_follows_writes_and_expiry(app: App) -> None:
     assert not await carts.exists("ann")
 
 
-async def test_a_stopped_node_rejects_operations(app: App) -> None:
+@either_kind
+async def test_a_stopped_node_rejects_operations(app: App, durable: bool) -> None:
     async with app.running() as node:
-        counts = node.kv.bucket("counts", int)
+        counts = node.kv.bucket("counts", int, durable=durable)
         await counts.put("book", 1)
         assert await node.config.set("limits", 5) == 1
 
@@ -171,3 +179,26 @@ async def test_invalid_options_are_rejected(app: App) -> None:
             await things.delete("k", if_version=version)
     with pytest.raises(ValueError, match="is not a version"):
         await things.put("k", 1, version=0)
+
+
+async def test_a_name_is_either_durable_or_in_memory(app: App) -> None:
+    first, second = (await app.open()).kv, (await app.open()).kv
+    await first.bucket("stock", int, durable=True).put("book", 10)
+    await first.bucket("carts", int).put("ann", 1)
+    await app.eventually(lambda: second.is_durable("stock"))
+
+    for name, durable, message in (
+        ("stock", False, "bucket 'stock' is durable; open it with durable=True"),
+        ("carts", True, "bucket 'carts' has keys in memory"),
+    ):
+        other = second.bucket(name, int, durable=durable)
+        for use in (other.get, other.incr, other.delete):
+            with pytest.raises(RejectedError, match=message):
+                await use("k")
+    assert await second.buckets() == ["carts", "stock"]
+    assert await second.existing_bucket("stock").get("book") == 10
+    with pytest.raises(ValueError, match="can't have evict=True"):
+        first.bucket("stock", durable=True, evict=True)
+
+    await first.bucket("carts", int).delete("ann")
+    assert await second.bucket("carts", int, durable=True).incr("ann") == 1

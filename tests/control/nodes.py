@@ -199,7 +199,7 @@ class FakeKv:
         self.buckets: dict[str, FakeBucket] = {}
         self.gone: list[str] = []
 
-    def bucket(self, name: str) -> FakeBucket:
+    def existing_bucket(self, name: str) -> FakeBucket:
         if not name:
             raise ValueError("a bucket has a name")
         return self.buckets.setdefault(name, FakeBucket())

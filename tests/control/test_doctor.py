@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
 import pytest
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -16,6 +18,7 @@ from microos.log.recent import Line, recent
 from microos.node.ring_membership import RingAdvert
 from microos.observe.monitor import ServiceHealth, Usage
 from microos.sim.cluster import Cluster, run_cluster
+from tests.acceptance.test_kv import ready
 from tests.control.nodes import FakeNode
 
 GIB = float(1 << 30)
@@ -228,3 +231,58 @@ def test_problems_of_a_cluster_are_found_until_they_are_solved() -> None:
         assert f"n{four} is dead and has copies of keys" in await problems()
 
     run_cluster(scenario, 5, seed=18)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(
+    ("size", "ending", "data", "is_lost"),
+    [
+        (1, "stop", "kept", True),
+        (3, "stop", "kept", True),
+        (3, "power loss", "kept", True),
+        (2, "rolling restart", "kept", False),
+        (1, "stop", "deleted", False),
+    ],
+)
+def test_doctor_reports_a_loss_of_application_data_in_memory(
+    size: int, ending: str, data: str, is_lost: bool
+) -> None:
+    async def losses(cluster: Cluster) -> list[Finding]:
+        seen = await look(cluster[size - 1], cluster[size - 1]._lifecycle.runtime.clock, 1.0)
+        return [finding for finding in findings(seen) if "data was lost" in finding.problem]
+
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        kv = cluster[0].kv
+        await kv.bucket("cache", int, evict=True).put("k", 1)
+        await kv.bucket("microos.own", int).put("k", 1)
+        await kv.bucket("stock", int, durable=True).put("k", 1)
+        await kv.bucket("carts", int).put("ann", 1)
+        if ending == "power loss" or data == "deleted":
+            await cluster.sleep(1.5)
+        if data == "deleted":
+            await kv.bucket("carts", int).delete("ann")
+        assert not await losses(cluster)
+
+        groups = [[n] for n in range(size)] if ending == "rolling restart" else [[*range(size)]]
+        for group in groups:
+            async with trio.open_nursery() as nursery:
+                for number in group:
+                    if ending == "power loss":
+                        cluster.crash(number)
+                    else:
+                        nursery.start_soon(cluster.stop, number)
+            for number in group:
+                cluster.restart(number)
+            await cluster.ready()
+            for node in cluster.nodes:
+                await node.wait_ready()
+        await cluster.sleep(0.1)
+
+        found = await losses(cluster)
+        assert len(found) == is_lost
+        for finding in found:
+            assert re.search(r"at \d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC", finding.problem)
+            assert "durable=True" in finding.advice
+
+    run_cluster(scenario, size)

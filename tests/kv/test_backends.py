@@ -9,6 +9,7 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import pytest
@@ -108,6 +109,16 @@ def test_buckets_in_the_cluster_conform() -> None:
         await conform(cluster[0].kv.bucket)
 
     run_cluster(scenario, 1)
+
+
+@pytest.mark.parametrize("client", [False, True])
+def test_durable_buckets_conform(client: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        cluster.start(1, client=client)
+        await cluster.ready()
+        await conform(partial(cluster[1].kv.bucket, durable=True))
+
+    run_cluster(scenario, 2, first=1, seeds=1)
 
 
 @pytest.mark.criterion("KV-17", "GEN-10")

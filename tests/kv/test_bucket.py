@@ -30,11 +30,12 @@ from microos.errors import (
     MicroosError,
     NoQuorumError,
     RejectedError,
-    UncertainError,
 )
 from microos.kv.bucket import Bucket
 from microos.kv.driver import StoreDriver
+from microos.kv.durable_machine import DurableNames
 from microos.kv.kv import Kv
+from microos.kv.losses import LossMachine
 from microos.node.combiner import Combiner
 from microos.node.kernel import Kernel
 from microos.ring.core import RingChanged, StoreCore
@@ -106,7 +107,8 @@ class Local:
     def kv(self) -> Kv:
         runtime = SimpleNamespace(clock=SimpleNamespace(now=lambda: self.now))
         kernel = SimpleNamespace(access=Access("", lambda refused: None), runtime=runtime)
-        return Kv(cast(Kernel, kernel), cast(StoreDriver, self), 5.0)
+        durable = cast(Any, SimpleNamespace(declared=DurableNames()))
+        return Kv(cast(Kernel, kernel), cast(StoreDriver, self), durable, LossMachine(), 5.0)
 
     def bucket(self, type: Any = Any, name: str = "things", **options: Any) -> Bucket[Any]:
         return self.kv().bucket(name, type, **options)
@@ -398,7 +400,7 @@ async def test_put_many_names_the_values_that_were_not_written() -> None:
     local.core.replica.store.size_max = 3000
     things = local.bucket(bytes)
 
-    with pytest.raises(UncertainError, match="1 of 3 values may not have been written") as failed:
+    with pytest.raises(LimitError, match=r"1 of 3 values were not written.*kv\.memory") as failed:
         await things.put_many({"a": bytes(1000), "b": bytes(1000), "c": bytes(1000)})
     assert failed.value.facts["keys"] == ("c",)
     with pytest.raises(LimitError):

@@ -66,7 +66,8 @@ def member(node: NodeId, boot: int) -> Member:
 
 
 def kv_on(kernel: FakeKernel) -> Kv:
-    return Kv(cast(Any, kernel), cast(Any, None), 5.0)
+    unused = cast(Any, None)
+    return Kv(cast(Any, kernel), unused, unused, unused, 5.0)
 
 
 @pytest.mark.parametrize("name", ["c", C])

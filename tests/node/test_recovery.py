@@ -16,6 +16,8 @@ from microos.config.machine import ConfigMachine
 from microos.errors import MicroosError, StorageError
 from microos.event.group_machine import GroupMachine
 from microos.event.machine import EventMachine
+from microos.kv.durable_machine import DurableMachine, DurableNames
+from microos.kv.losses import LossMachine
 from microos.limits import KIB
 from microos.node import recovery
 from microos.node.files import Files
@@ -57,6 +59,7 @@ async def recover_files(cluster: Cluster, *, confirmed: bool) -> Recovery:
     machines = (
         *(LockMachine(), ConfigMachine(), EventMachine()),
         *(GroupMachine(), OwnershipMachine(), AuthMachine()),
+        *(DurableMachine(), DurableNames(), LossMachine()),
     )
     try:
         files = await Files.load(runtime, cluster.settings.cluster)

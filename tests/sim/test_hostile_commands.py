@@ -19,6 +19,8 @@ from microos.event import machine as events
 from microos.event.group_machine import GroupMachine
 from microos.event.machine import EventMachine
 from microos.event.record import Record
+from microos.kv import durable_machine as durable
+from microos.kv import losses
 from microos.node import registry
 from microos.node.ownership import OwnershipMachine
 from microos.raft.composite import Machines
@@ -41,6 +43,9 @@ COMMANDS: dict[int, Any] = {
     5: epochs.Command,
     6: accounts.Command,
     7: registry.Command,
+    8: durable.Command,
+    9: durable.Declare,
+    10: losses.Command,
 }
 """The commands of each machine, by its number."""
 
@@ -56,6 +61,9 @@ def new_machines() -> Machines:
             OwnershipMachine(),
             AuthMachine(),
             registry.Registry(),
+            durable.DurableMachine(),
+            durable.DurableNames(),
+            losses.LossMachine(),
         ),
     )
 
@@ -118,6 +126,8 @@ def generator(rng: random.Random, machines: Machines) -> Nonsense:
             "Forget.nodes": one_of(("a",), ("b", "b"), ("x",)),
             "Rotate.number": lambda: known.key_number + 1,
             "copies": lambda: dict.fromkeys(known.remaining(rng.choice(["", "a"])), b"key"),
+            "Write.items": one_of(((b"b\0k", b"1"),), ((b"b\0k", None), (b"", b"2"))),
+            "Write.condition": one_of(None, None, bytes(16)),
             "excluded": one_of("", "a"),
         },
     )
@@ -130,8 +140,8 @@ def test_no_command_stops_the_machines(seed: int) -> None:
     rng = random.Random(seed)
     machines = new_machines()
     nonsense = generator(rng, machines)
-    for index in range(1, 200):
-        number, session = rng.choice([0, 1, 1, 2, 2, 3, 3, 4, 4, 5, 5, 6, 6, 7, 7, 8]), 0
+    for index in range(1, 250):
+        number, session = rng.choice([0, *range(1, 9), *range(1, 12)]), 0
         body = encode(nonsense.of(COMMANDS.get(number, int)))
         if len(machines.sessions()) < 3:
             number, body = 0, encode(Open(10.0, NodeId("a"), BootId(index)))

@@ -19,6 +19,8 @@ from microos.config.messages import Changed
 from microos.errors import StorageError
 from microos.event.group_machine import GroupMachine
 from microos.event.machine import EventMachine
+from microos.kv.durable_machine import DurableMachine, DurableNames
+from microos.kv.losses import LossMachine
 from microos.node.group import Group
 from microos.node.ownership import OwnershipMachine
 from microos.raft.composite import Machines
@@ -76,6 +78,9 @@ class NodesChecker(LogChecker):
             groups,
             self.ring,
             AuthMachine(),
+            DurableMachine(),
+            DurableNames(),
+            LossMachine(),
         )
         super().__init__(world, Machines(EPOCH, machines))
         self.events = EventChecker(world, groups)

@@ -1,0 +1,260 @@
+"""Durable buckets under crashes, power loss, contention and a full quota, on virtual time."""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+
+import pytest
+import trio
+
+import microos
+from microos import ConflictError, LimitError, RejectedError, Settings, limits
+from microos.kv.bucket import Bucket
+from microos.sim.cluster import Cluster, run_cluster
+from microos.sim.node_durable_workload import KEYS, DurableHistory
+from tests.acceptance.test_client import start_client
+
+pytestmark = pytest.mark.sim
+
+
+def stock(node: microos.Node) -> Bucket[int]:
+    return node.kv.bucket("stock", int, durable=True)
+
+
+async def lose_power(cluster: Cluster, members: int = 3) -> None:
+    for number in range(members):
+        cluster.crash(number, silent=True)
+    await cluster.sleep(1.0)
+    for number in range(members):
+        cluster.restart(number)
+    await cluster.ready(60.0)
+
+
+@pytest.mark.seeds(2)
+def test_the_history_is_linearizable_across_crashes_partitions_and_power_loss(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos.sim.node_durable_workload.THINK", 0.1)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        clients = [await start_client(cluster, number) for number in (3, 4)]
+        history, chance = DurableHistory(cluster.world), cluster.world.random("test")
+        async with trio.open_nursery() as nursery:
+            for client in clients * 2:
+                nursery.start_soon(history.run, client, chance)
+            await cluster.sleep(1.0)
+            leader = cluster.leader()
+            cluster.crash(leader, silent=True)
+            await cluster.sleep(2.0)
+            cluster.restart(leader)
+            await cluster.ready(60.0)
+            leader = cluster.leader()
+            cluster.partition([leader, 3], [n for n in (0, 1, 2, 4) if n != leader])
+            await cluster.sleep(3.0)
+            cluster.heal()
+            await cluster.sleep(1.0)
+            await lose_power(cluster)
+            restarted = cluster.world.now
+            await cluster.wait_until(lambda: history.succeeded_ns > restarted, 30.0)
+            nursery.cancel_scope.cancel()
+        for key in KEYS:
+            await history.read(cluster[0].kv.bucket("durable", int, durable=True), key)
+        history.check()
+
+    settings = Settings.local(raft={"snapshot_after_entries": 30, "trailing_bytes": 0})
+    run_cluster(scenario, 5, seed=seed, first=3, settings=settings)
+
+
+def test_nodes_without_a_log_never_receive_the_data_and_fail_over() -> None:
+    secret = "a value that only members hold"
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        notes = cluster[0].kv.bucket("notes", str, durable=True)
+        await notes.put("early", secret)
+        packets = cluster.capture()
+        cluster.start(5)
+        await start_client(cluster, 4)
+        await cluster.wait_until(lambda: cluster[5].statistics().role == "observer", 30.0)
+        await notes.put("late", secret)
+        await cluster.sleep(3.0)
+
+        assert {p.receiver for p in packets if secret.encode() in p.data} <= {
+            "n0",
+            "n1",
+            "n2",
+            "n3",
+        }
+        for node in (cluster[5], cluster[4]):
+            assert len(node.kv._durable.machine) == 0
+            assert await node.kv.buckets() == ["notes"]
+        with pytest.raises(microos.UnavailableError, match="doesn't hold the durable buckets"):
+            await cluster[5].backup()
+
+        states = stock(cluster[4]).watch("book")
+        assert await anext(states) is None
+        followed = next(n for n in range(4) if cluster[n].id == cluster[4]._lifecycle.followed)
+        cluster.crash(followed, silent=True)
+        for node in (cluster[5], cluster[4]):
+            assert await node.kv.bucket("notes", str, durable=True).get("late") == secret
+        version = await stock(cluster[5]).put("book", 1, timeout=30.0)
+        assert (state := await anext(states)) is not None
+        assert state.version == version
+
+    settings = Settings.local(raft={"voters": 3, "learners": 1})
+    run_cluster(scenario, 6, first=4, settings=settings)
+
+
+def test_a_watch_reads_only_when_its_own_key_changes() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await stock(cluster[0]).put("book", 0)
+        client, seen = await start_client(cluster, 1), []
+
+        async def follow(key: str) -> None:
+            async for state in stock(client).watch(key):
+                seen.append((key, state and state.value))
+
+        async with trio.open_nursery() as nursery:
+            for number in range(100):
+                nursery.start_soon(follow, str(number))
+            await cluster.sleep(1.0)
+            seen.clear()
+            packets = cluster.capture()
+            await stock(cluster[0]).put("7", 1, ttl=1.0)
+            await cluster.wait_until(lambda: seen == [("7", 1)], 0.1)
+            await cluster.wait_until(lambda: seen == [("7", 1), ("7", None)], 1.1)
+            assert sum(packet.data.count(b"stock\0") for packet in packets) < 10
+            nursery.cancel_scope.cancel()
+
+    run_cluster(scenario, 2, first=1, seeds=1)
+
+
+def test_contended_increments_count_once_and_starve_no_node() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for number in (3, 4, 5):
+            await start_client(cluster, number)
+        await stock(cluster[0]).put("sold", 0)
+        counts: list[int] = []
+
+        async def count(node: microos.Node) -> None:
+            for _ in range(15):
+                counts.append(await stock(node).incr("sold", timeout=0.3))
+
+        first = cluster[0].statistics().raft_applied_index
+        async with trio.open_nursery() as nursery:
+            for node in cluster.nodes * 4:
+                nursery.start_soon(count, node)
+
+        assert sorted(counts) == list(range(1, 361))
+        # The updates of a node share commands, and none of these conflicts with another node's.
+        assert cluster[0].statistics().raft_applied_index - first < 120
+
+    run_cluster(scenario, 6, first=3)
+
+
+def test_a_ttl_runs_while_the_cluster_is_idle_and_pauses_while_it_is_down() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await stock(cluster[0]).put("offer", 1, ttl=30.0)
+        await cluster.sleep(18.0)
+        await stock(cluster[0]).incr("offer")
+        item = await stock(cluster[0]).read("offer")
+        assert item is not None
+        assert item.expires == pytest.approx(12.0, abs=0.1)
+
+        await cluster.sleep(6.0)
+        cluster.crash(0)
+        await cluster.sleep(100.0)
+        cluster.restart(0)
+        await cluster.ready()
+
+        await cluster.sleep(4.0)
+        assert await stock(cluster[0]).get("offer") == 2
+        await cluster.sleep(4.0)
+        assert (await cluster[0].kv.durable_usage()).size == 0
+
+    run_cluster(scenario, 1)
+
+
+def test_the_leaders_quota_rejects_growth_and_keeps_acknowledged_data() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.machines[3].changes["kv"] = Settings.local().kv  # A client's quota has no effect.
+        blobs = (await start_client(cluster, 3)).kv.bucket("blobs", bytes, durable=True)
+        values = {f"{number:02}": bytes(100_000) for number in range(18)}
+
+        with pytest.raises(LimitError, match=r"12 of 18 values .* `kv.durable_quota`") as full:
+            await blobs.put_many(values)
+        assert (full.value.reason, full.value.facts["keys"]) == ("quota", (*values,)[6:])
+        large = bytes(600_000)
+        for write in (
+            partial(blobs.put, "00", large),
+            partial(blobs.put, "new", large, if_absent=True),
+            partial(blobs.update, "00", lambda _: large, initial=b""),
+        ):
+            with pytest.raises(LimitError, match="the durable buckets are full"):
+                await write()
+
+        for machine in cluster.machines[:3]:
+            machine.changes["kv"] = Settings.local(kv={"durable_quota": limits.KIB}).kv
+        await lose_power(cluster)
+        assert await blobs.get_many(values, timeout=30.0) == dict([*values.items()][:6])
+        assert (await cluster[1].kv.durable_usage()).quota == limits.KIB
+        await blobs.put("00", b"smaller", timeout=30.0)
+        await blobs.delete("01")
+
+    run_cluster(scenario, 4, first=3, settings=Settings.local(kv={"durable_quota": limits.MIB}))
+
+
+def test_a_restore_brings_back_keys_and_ttls_but_never_a_version() -> None:
+    backups: list[bytes] = []
+    versions: list[int] = []
+
+    async def original(cluster: Cluster) -> None:
+        await cluster.ready()
+        backups.append(await cluster[0].backup())
+        await stock(cluster[0]).put("offer", 1, ttl=20.0)
+        versions.append(await stock(cluster[0]).put("book", 10))
+        backups.append(await cluster[0].backup())
+        for left in range(9, 0, -1):
+            versions.append(await stock(cluster[0]).put("book", left))
+
+    async def replacement(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(30.0)  # Its log time is now beyond the offer's expiry.
+        shelf = stock(cluster[0])
+        await shelf.put("pen", 1, ttl=inf)
+        await cluster[0].restore(backups[1])
+
+        assert [item async for item in shelf.scan()] == [("book", 10), ("offer", 1)]
+        assert await shelf.put("book", 5, if_version=versions[0]) > max(versions)
+        with pytest.raises(ConflictError):
+            await shelf.put("book", 4, if_version=versions[0])
+        assert await shelf.exists("offer")
+        await cluster[0].restore(backups[0])
+        assert await cluster[0].kv.buckets() == []
+
+    run_cluster(original, 1)
+    run_cluster(replacement, 1, seed=1)
+
+
+def test_writes_need_voters_with_a_data_directory() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        cluster.start(0, data_dir=None)
+        await cluster.ready()
+        client = await start_client(cluster, 2)
+        for node in (cluster[0], client):
+            for use in (partial(stock(node).incr, "book"), partial(stock(node).get, "book")):
+                with pytest.raises(RejectedError, match=r"no data directory.*n0; .*data_dir="):
+                    await use()
+
+        cluster.start(1)
+        await cluster.ready()
+        assert await stock(client).incr("book", timeout=60.0) == 1
+        assert cluster[0].statistics().voters == ("n1",)
+
+    run_cluster(scenario, 3, first=0, seeds=1)
