@@ -346,8 +346,10 @@ async def open_in_runtime(  # det: closed by its own `async with`
                     await _wait_stopped(lifecycle, stopped)
     except BaseExceptionGroup as group:
         error = _unwrapped(group)
-        if stop and lifecycle.shutdown_error is not None:
-            report_shutdown(lifecycle.shutdown_error, error)
+        if stop:
+            lifecycle.conclude_shutdown()
+            if lifecycle.shutdown_error is not None:
+                report_shutdown(lifecycle.shutdown_error, error)
         raise error from group.__cause__
     finally:
         lifecycle.close()

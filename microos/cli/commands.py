@@ -140,7 +140,8 @@ def leave(target: Target) -> None:
 
     The node first hands over its data and gives up its vote. Use this to make a cluster smaller,
     one node at a time. To restart a node, send SIGTERM instead: it then keeps its vote until
-    `raft.dead_after`.
+    `raft.dead_after`. The command waits for as long as the handover takes, and fails if it was
+    incomplete.
 
     The command is refused while the cluster needs the node for a majority of the voters, or
     because keys of the store lack a copy.

@@ -194,7 +194,10 @@ class Kv(Handle):
         return Cache(self._kernel, name, values, claims, ttl, timeout)
 
     async def wait_ready(self) -> None:
-        """Wait until this node is in the ring and no slot lacks a copy."""
+        """Wait until this node is in the ring and every slot of the store is fully replicated.
+
+        Unlike `Node.wait_ready`, this describes the whole cluster and doesn't latch.
+        """
         await self._driver.wait_ready()
 
     @property

@@ -108,6 +108,14 @@ class Leaving:
         self._aborted_at = min(self._aborted_at, self._clock.now())
         self._drain_scope.cancel()
 
+    def conclude_interrupted(self) -> None:
+        """Report the data at risk if the node's tasks ended in the middle of the handover."""
+        if self.began < inf and not self.has_handed_over:
+            now = self._clock.now()
+            handovers = Handovers(self._backlogs, self._settings.shutdown, self._note, now)
+            handovers.poll(now)
+            self.error = handovers.conclude(self._name, "aborted")
+
     async def run(self, *, for_good: bool) -> None:
         """Hand over and leave; if another task does so already, wait until it is done.
 

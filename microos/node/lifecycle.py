@@ -994,6 +994,10 @@ class Lifecycle(Kernel):
         """Make `stop` and `leave` give up waiting for application code and for handovers."""
         self._leaving.abort()
 
+    def conclude_shutdown(self) -> None:
+        """Set `shutdown_error` if an exception, such as Ctrl-C, has ended the node's tasks."""
+        self._leaving.conclude_interrupted()
+
     @property
     def shutdown_error(self) -> ShutdownError | None:
         """The error to report if `stop` or `leave` gave up a handover that was possible."""

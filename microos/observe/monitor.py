@@ -270,7 +270,10 @@ class Monitor(Handle):
         return FoundRefusals(refusals, missing)
 
     def readiness(self) -> Readiness:
-        """Return whether this node should get requests, with the results of its checks. No I/O."""
+        """Return whether this node should get requests, with the results of its checks. No I/O.
+
+        It should once it holds its data (`Node.wait_ready`), unless a check fails or it is stopping.
+        """
         phase, checks = self._kernel.health.phase, self._checks.results()
         failed = (
             f"the check {result.service}.{result.name} fails: {result.note}"

@@ -44,7 +44,7 @@ class Layer:
         self.history: list[Any] = []
         """The operations of the users of config and locks; each layer has its own type."""
         self._plan = plan
-        self.is_operated = any(fault.kind == "operator" for fault in plan)
+        self.is_operated = any(fault.kind in ("operator", "rollout") for fault in plan)
         """An operator stops and starts the nodes, and no process ends otherwise."""
         self._trigger_chance = self.world.random("triggers")
         self._nonsense_chance = self.world.random("nonsense")
@@ -151,6 +151,13 @@ class Layer:
 
         Args:
             number: Determines what the operator does.
+        """
+
+    def roll_out(self, number: int) -> None:
+        """Replace every node, gated only by readiness. Only layer `node` can do that.
+
+        Args:
+            number: Determines the order and the manner of the replacements.
         """
 
     def change(self, node: int, number: int) -> None:
@@ -266,6 +273,8 @@ class Layer:
                 self.transfer(fault.number("to"))
             case "operator":
                 self.operate(fault.number("number"))
+            case "rollout":
+                self.roll_out(fault.number("number"))
             case "change":
                 self.change(node, fault.number("number"))
             case _:

@@ -18,7 +18,7 @@ from microos.errors import StorageError
 from microos.gossip.members import State
 from microos.net.memory import MemoryNetwork
 from microos.node.group import Group
-from microos.node.notes import InternalError
+from microos.node.notes import HandoverIncomplete, InternalError
 from microos.raft.election import Role
 from microos.ring.core import StoreCore
 from microos.ring.ring import Owner
@@ -38,7 +38,7 @@ from microos.sim.node_event_workload import EventUsers
 from microos.sim.node_feature_workload import FeatureChecker, FeatureUsers
 from microos.sim.node_link_workload import LinkChecker, LinkUsers
 from microos.sim.node_store_workload import StoreWorkload, service_of
-from microos.sim.operator import Operator
+from microos.sim.operator import Operator, Rollout
 from microos.sim.process import Process
 from microos.sim.store_history import place_of
 from microos.sim.swarm import FOLLOWED, Config, Fault
@@ -151,7 +151,7 @@ class NodesWorld(Layer):
                 if core is not None:
                     core.check()
                 machine.node._lifecycle.calls.check()
-        self.world.after(CHECK_EVERY, self._check)
+        self.world.after(CHECK_EVERY * (16 if self.config.ballast else 1), self._check)
 
     def _final(self) -> None:
         """Check that the cluster has recovered: one leader, equal state, and successful clients."""
@@ -337,6 +337,8 @@ class NodesWorld(Layer):
         super().note(machine, source, what)
         if isinstance(what, InternalError):
             self.world.fail("exception", machine.name, what.traceback)
+        if isinstance(what, HandoverIncomplete) and self.config.ballast:
+            self.world.fail("safety", "rollout.handover", f"{machine.name}: {what}")
 
     # Faults.
 
@@ -409,6 +411,11 @@ class NodesWorld(Layer):
         chance = self.world.random(f"operator {number}")
         operator = Operator(self, self.machines, chance, self.network.horizon)
         self._nursery.start_soon(operator.run)
+
+    def roll_out(self, number: int) -> None:
+        chance = self.world.random(f"rollout {number}")
+        rollout = Rollout(self, self.machines, chance, self.network.horizon, self.config.ballast)
+        self._nursery.start_soon(rollout.run)
 
     def stop(self, node: int) -> None:
         self.machines[node].end_requested.set()

@@ -27,13 +27,23 @@ KINDS = (
     *("stall", "full", "sync_error"),
     *("transfer", "change"),
 )
-"""All kinds of fault except `stop`, `leave`, `link`, `nonsense` and `operator`, which are drawn
-separately."""
+"""All kinds of fault except `stop`, `leave`, `link`, `nonsense`, `operator` and `rollout`, which
+are drawn separately."""
 
 SYNC_RARE_FACTOR = 50
 
 OPERATED = 0.2
 """Share of the worlds of layer `node` in which nothing happens but the steps of an operator."""
+
+ROLLOUTS = 0.4
+"""Share of the operated worlds in which a rollout replaces every node."""
+
+BALLAST_VALUE_BYTES = 32 * 1024
+ROLLOUT_TRANSFER_RATE = 64 * 1024
+"""Bytes per second. The lowest rate makes a store of a few megabytes take minutes to move."""
+
+ROLLOUT_TAIL = 30
+"""Seconds of quiet tail after a rollout."""
 
 ONE_LINK = 0.3
 """Share of the remaining runs with clients in which one link breaks between healthy nodes."""
@@ -160,6 +170,9 @@ class Config(msgspec.Struct, kw_only=True):
     distance_ns: int = 0
     """Added to the latency between two regions."""
 
+    ballast: int = 0
+    """The number of large values that a rollout must preserve; 0 if the world has no rollout."""
+
     def zone(self, node: int) -> str:
         return self.zones[node] if self.zones else ""
 
@@ -170,6 +183,8 @@ class Config(msgspec.Struct, kw_only=True):
     @property
     def tail_ns(self) -> int:
         """Begin of the quiet tail [ns]."""
+        if self.ballast:
+            return self.end_ns - ROLLOUT_TAIL * SECOND
         return self.end_ns - max(self.end_ns // 3, min(TAIL_MIN, self.end_ns))
 
     def sync_time(self, bits: int, now: int) -> int:
@@ -221,6 +236,9 @@ def draw(
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/operator")
     if layer == "node" and chance.random() < OPERATED:
         fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})
+        if chance.random() < ROLLOUTS:
+            move_ns = _log_uniform(chance, 3 * SECOND, 190 * SECOND)
+            return with_rollout(config, move_ns // SECOND), [Fault(SECOND, "rollout", fault.what)]
         return _operated(config), [fault]
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/client faults")
     if layer == "node" and client_faults and nodes > 3 and config.tail_ns > 4 * SECOND:
@@ -265,6 +283,49 @@ def _operated(config: Config) -> Config:
     )
     config.weather.loss_ppm = 10_000
     return config
+
+
+def with_rollout(config: Config, move_seconds: int) -> Config:
+    """Return the configuration of a rollout in which the whole store takes this long to move.
+
+    The world lasts as long as the rollout may need, whatever duration was asked for. It uses slow
+    timers and few operations, because minutes of heartbeats would take most of the processor time.
+    """
+    pause = 4 * SECOND
+    store = config.store or Store(
+        keys=1,
+        clients=1,
+        think_ns=0,
+        call_ns=0,
+        ring=RingSettings(),
+        kv=KvSettings(),
+        dead_after_ns=0,
+        wrong_ppm=0,
+    )
+    # Replacing a node moves its share of the replicas twice: to the other nodes, and back.
+    seconds = 20 + 5 * move_seconds + 12 * config.nodes + ROLLOUT_TAIL
+    return msgspec.structs.replace(
+        calmed(config, SECOND),
+        seconds=seconds,
+        ballast=move_seconds * ROLLOUT_TRANSFER_RATE // BALLAST_VALUE_BYTES,
+        weather=tail_weather(SECOND),
+        triggers_ppm=0,
+        raft=msgspec.structs.replace(
+            config.raft, election_timeout_max=2.0, heartbeat_interval=0.25, dead_after=24.0
+        ),
+        gossip=GossipSettings(),
+        ttl=16.0,
+        think_ns=pause,
+        logins_ns=0,
+        has_features=False,
+        events=config.events and msgspec.structs.replace(config.events, think_ns=pause),
+        store=msgspec.structs.replace(
+            store,
+            think_ns=pause,
+            call_ns=store.call_ns and pause,
+            kv=KvSettings(transfer_rate=ROLLOUT_TRANSFER_RATE),
+        ),
+    )
 
 
 def has_fault(kind: str, seed: int, nodes: int, seconds: int, layer: str) -> bool:

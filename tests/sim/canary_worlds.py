@@ -89,6 +89,13 @@ def nodes(number: int) -> Outcome:
     return _nodes(*draw(number, 3, 16, "node"))
 
 
+def rollout(number: int) -> Outcome:
+    """Replace four members in a random order, with a store that takes 80 s to move."""
+    config, _ = draw(number, 4, 16, "node")
+    config.client_nodes, config.events = 0, None
+    return _nodes(swarms.with_rollout(config, 80), [Fault(SECOND, "rollout", {"number": number})])
+
+
 def shared_locks(number: int) -> Outcome:
     """Run nodes whose users compete for one lock, exclusively, as readers and as a semaphore."""
     config, _ = draw(number, 3, 16, "node")

@@ -21,7 +21,7 @@ FIXED = {
     "weight": "covered by the placement tests",
     "zone": "drawn by `draw`, for all nodes together",
     "memory": "covered by the tests of a full store",
-    "transfer_rate": "no world transfers enough data to reach it",
+    "transfer_rate": "lowered by `draw`, for rollouts only",
     "pre_vote": "turning it off gives up a guarantee",
     "check_quorum": "turning it off gives up a guarantee",
     "inflight_bytes_max": "must hold the largest entry",

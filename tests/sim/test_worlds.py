@@ -82,6 +82,19 @@ def test_an_operator_who_changes_one_node_at_a_time_loses_nothing(seed: int) -> 
 
 @pytest.mark.sim
 @pytest.mark.slow
+@pytest.mark.system
+@pytest.mark.seeds(1)
+def test_a_rollout_gated_only_by_readiness_loses_nothing(seed: int) -> None:
+    while not has_fault("rollout", seed, 4, SECONDS, "node"):
+        seed += 1000
+    verdict = run_seed(seed, 4, SECONDS, "node")
+
+    assert verdict.failure is None, verdict
+    assert verdict.counts["rollout.done"] == 1
+
+
+@pytest.mark.sim
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "nodes"), [(1000, 3)])
 def test_streams_and_messages_pass_the_world_of_seed(seed: int, nodes: int) -> None:
     verdict = run_seed(seed, nodes, SECONDS, "streams")

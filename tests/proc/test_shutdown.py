@@ -1,0 +1,164 @@
+"""How real processes end when their handover can't finish, in every front end."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+
+from microos import blocking
+from microos.settings import Settings
+from tests.proc.processes import TIMEOUT, Processes, eventually, free_port
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+SETTINGS = Settings.local(
+    cluster=Processes.cluster,
+    kv={"transfer_rate": 64 * 1024},
+    # Nothing fails in these tests, so a slow machine must not look like a failure.
+    gossip={"suspicion_factor": 100.0},
+    shutdown={"stall_timeout": 600.0},
+)
+
+APPLICATION = """
+import asyncio, logging, signal, sys, time
+import trio, microos
+from microos import aio, blocking
+
+front_end, ending = sys.argv[1:]
+logging.basicConfig(level=logging.INFO, stream=sys.stdout)
+signal.signal(signal.SIGINT, signal.default_int_handler)
+
+def enter(node):
+    signal.signal(signal.SIGUSR1, lambda *_: node.abort_shutdown())
+    print("opened", node.address, flush=True)
+
+def end():
+    if ending == "fails":
+        raise ValueError("the block failed")
+
+if front_end == "threads":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    with blocking.open() as node:
+        try:
+            enter(node)
+            while True:
+                time.sleep(0.05)
+        finally:
+            end()
+elif front_end == "asyncio":
+    async def main():
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
+        async with aio.open() as node:
+            try:
+                enter(node)
+                await asyncio.Event().wait()
+            finally:
+                end()
+    asyncio.run(main())
+else:
+    async def main():
+        with trio.open_signal_receiver(signal.SIGTERM) as signals, trio.CancelScope() as scope:
+            async with microos.open() as node:
+                enter(node)
+                await anext(signals)
+                end()
+                scope.cancel()
+                await trio.sleep_forever()
+    trio.run(main)
+"""
+
+
+@contextmanager
+def slow_successor(address: str) -> Iterator[None]:
+    """Fill the node at `address`, and run a second member that needs minutes to take that over."""
+    with blocking.open(seeds=[address], settings=SETTINGS, client=True) as client:
+        values = {str(number): bytes(512 * 1024) for number in range(40)}
+        eventually(
+            lambda: client.kv.bucket("things", bytes).put_many(values), "the keys are written"
+        )
+    with blocking.open(seeds=[address], settings=SETTINGS.replace(bootstrap="join")) as successor:
+        eventually(lambda: len(successor.kv.ring().members) == 2, "the successor is in the ring")
+        yield
+
+
+def environment(**more: str) -> dict[str, str]:
+    return {
+        "MICROOS_CLUSTER": Processes.cluster,
+        "MICROOS_GOSSIP__SUSPICION_FACTOR": "100",
+        "MICROOS_SHUTDOWN__STALL_TIMEOUT": "600",
+        **more,
+    }
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("front_end", "ending", "second_signal"),
+    [
+        ("asyncio", "stops", signal.SIGTERM),
+        ("threads", "stops", signal.SIGTERM),
+        ("trio", "stops", signal.SIGINT),
+        ("asyncio", "fails", signal.SIGUSR1),
+        ("threads", "fails", signal.SIGUSR1),
+        ("trio", "fails", signal.SIGUSR1),
+    ],
+)
+def test_open_reports_an_aborted_handover_without_masking_an_error(
+    front_end: str, ending: str, second_signal: signal.Signals, tmp_path: Path
+) -> None:
+    log, address = tmp_path / "log", f"127.0.0.1:{free_port()}"
+    with log.open("wb") as output:
+        process = subprocess.Popen(
+            [sys.executable, "-u", "-c", APPLICATION, front_end, ending],
+            env={**os.environ, **environment(MICROOS_BIND=address)},
+            stdout=output,
+            stderr=output,
+        )
+    try:
+        eventually(lambda: "opened 127" in log.read_text(), "the node is open")
+        with slow_successor(address):
+            process.terminate()
+            eventually(lambda: "node.draining" in log.read_text(), "it logs its progress")
+            process.send_signal(second_signal)
+
+            assert process.wait(TIMEOUT) == 1
+    finally:
+        process.kill()
+        process.wait()
+
+    text = log.read_text()
+    assert "node.handover_incomplete feature=kv" in text
+    raised = "ValueError: the block failed\nthe shutdown was also incomplete: node"
+    assert (raised if ending == "fails" else "microos.errors.ShutdownError: node") in text
+    assert "because the shutdown was aborted" in text.splitlines()[-1]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("has_limit", [False, True])
+def test_the_daemon_exits_with_1_if_its_handover_is_cut_short(
+    has_limit: bool, tmp_path: Path
+) -> None:
+    limit = {"MICROOS_SHUTDOWN__DRAIN_TIMEOUT": "1"} if has_limit else {}
+    http = f"127.0.0.1:{free_port()}"
+    with Processes(tmp_path, **environment(**limit)) as nodes:
+        (node,) = nodes.form(1, "--http", http)
+        with slow_successor(node.address):
+            os.kill(node.pid, signal.SIGTERM)
+            if not has_limit:
+                eventually(lambda: "node.draining" in node.log_text(), "it logs its progress")
+                with httpx.Client(base_url=f"http://{http}", trust_env=False, timeout=TIMEOUT) as c:
+                    assert c.get("/health/live").status_code == 200
+                    assert c.get("/health/ready").status_code == 503
+                os.kill(node.pid, signal.SIGTERM)
+
+            assert node.wait() == 1
+
+    assert "error node.handover_incomplete feature=kv" in node.log_text()
+    assert ("shutdown.drain_timeout (1 s) ran out" if has_limit else "aborted") in node.log_text()
