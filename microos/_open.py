@@ -16,10 +16,11 @@ import os
 import sys
 from collections.abc import (
     AsyncIterator,
+    Awaitable,
     Callable,
     Sequence,
 )
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, cast
 
@@ -45,12 +46,13 @@ from microos.net.system import LocalListener
 from microos.node.lifecycle import Lifecycle
 from microos.node.notes import NoLocalSocket
 from microos.node.runtime import Runtime, system
+from microos.node.sharing import Sharing
+from microos.node.siblings import Siblings
 from microos.portal.node_thread import check_system
 from microos.service import current
 from microos.service.service import Service
 from microos.service.types import is_async
 from microos.settings import DEFAULT_NODE, Settings
-from microos.storage.disk import Disk
 from microos.storage.memory import MemoryDisk
 from microos.storage.system import SystemDisk
 from microos.trace.recorder import recorders
@@ -58,6 +60,9 @@ from microos.types import Address
 
 CONNECT_TIMEOUT = 2.0
 """Longest wait for the cluster when a node opens [s]."""
+
+SIBLING_TIMEOUT = 10.0
+"""Seconds that a worker without seeds waits for the sibling that holds the directory."""
 
 JOIN_LOOK = 0.01
 """How often a node that opens checks whether it has joined [s]."""
@@ -80,7 +85,8 @@ def open(
     Args:
         services: Services that this process offers while the block runs.
         seeds: HOST:PORT of some nodes of the cluster, the same list on every node. Without seeds
-            the node creates a new cluster.
+            the node creates a new cluster, or joins the other workers of its application: those
+            with the same `data_dir`, or else with the same parent process and service names.
         settings: Default: `Settings.load()`, which reads preset, file and environment.
         middleware: Wraps calls, attempts and handlers; the first one is outermost. Mark a function
             with `microos.middleware` to restrict it to some of these.
@@ -96,9 +102,10 @@ def open(
             seeds, a client starts and keeps trying.
         SettingsError: Lists all wrong settings. No socket has been opened.
         UnavailableError: The port is in use.
-        StorageError: The data directory is in use or belongs to another cluster.
         ShutdownError: On exit, if the node stopped before it had handed over its data. It replaces
             a cancellation, Ctrl-C or `sys.exit(0)`; any other exception gets it as a note.
+        StorageError: The data directory belongs to another cluster, or is in use by a daemon,
+            another application or another node of this process.
         RuntimeError: The block does not run under trio.
         TypeError: One of `services` is not a `Service`.
     """
@@ -113,8 +120,14 @@ def opener(
     middleware: Sequence[Callable[..., Any]],
     observe: Callable[[str, object], None] | None,
     client: bool,
+    *,
+    may_share: bool = True,
 ) -> Callable[[MakeAdapter], AbstractAsyncContextManager[Node]]:
-    """Check the arguments of `open`; return a function that opens the node for a program."""
+    """Check the arguments of `open`; return a function that opens the node for a program.
+
+    Args:
+        may_share: Whether other processes of the application may share the node's directory.
+    """
     for service in services:
         if not isinstance(service, Service):
             raise TypeError(
@@ -135,7 +148,7 @@ def opener(
     chosen.validate()
     check_system()
     report = _reporting(observe)
-    return partial(_open_system, chosen, report, services, middleware, must_connect)
+    return partial(_open_system, chosen, report, services, middleware, must_connect, may_share)
 
 
 def _reporting(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
@@ -168,6 +181,7 @@ async def _open_system(  # det: closed by its own `async with`
     services: Sequence[Service],
     middleware: Sequence[Callable[..., Any]],
     must_connect: bool,
+    may_share: bool,
     program: MakeAdapter,
 ) -> AsyncIterator[Node]:
     if not trio.lowlevel.in_trio_run():
@@ -176,17 +190,28 @@ async def _open_system(  # det: closed by its own `async with`
             "with asyncio, microos.blocking.open in threads, or start the program with "
             "trio.run(main)"
         )
-    disk: Disk
-    if settings.data_dir is None:
-        disk = MemoryDisk().attach()
-    else:
-        disk = await SystemDisk.at(settings.data_dir)
     node = None
-    try:
+
+    def keep_in_use(disk: SystemDisk) -> None:
+        # Otherwise the next process would end sessions that still protect threads of this one.
+        if node is not None and not node._lifecycle.leases.has_code_ended:
+            disk.keep_in_use()
+
+    async with AsyncExitStack() as stack:
+        disk, sharing = await _enter_directory(
+            stack, settings, services, observe, may_share=may_share
+        )
+        if disk is not None:
+            stack.callback(keep_in_use, disk)
+        if sharing is not None:
+            settings = sharing.observer_settings() if disk is None else sharing.member_settings
         clock = SystemClock()
-        runtime = system(clock, disk, observe)
+        is_shared = sharing is not None and disk is not None
+        runtime = system(clock, disk or MemoryDisk().attach(), observe, is_shared=is_shared)
+        # Some commands need the log, so the command line must find the directory's member.
+        has_socket = sharing is None or is_shared
         async with open_in_runtime(
-            runtime, settings, services, middleware, program, stop=True, has_socket=True
+            runtime, settings, services, middleware, program, stop=True, has_socket=has_socket
         ) as node:
             # Not a system task of trio: its exception would end the whole run as an internal error.
             clock.spawn = node._lifecycle.spawn
@@ -200,8 +225,15 @@ async def _open_system(  # det: closed by its own `async with`
                 from microos.portal.blocked_loop import BlockedLoop  # A node alone needs none.
 
                 node._lifecycle.spawn(BlockedLoop(handlers, runtime.observe).run)
+            if sharing is not None:
+                await sharing.start(node._lifecycle)
             if settings.client:
                 await _connect(node, settings, must_connect=must_connect)
+            elif sharing is not None and disk is None:
+                with suppress(NoQuorumError):  # The node logs what it is waiting for.
+                    await node._lifecycle.wait_ready(
+                        CONNECT_TIMEOUT if sharing.member_settings.seeds else SIBLING_TIMEOUT
+                    )
             else:
                 await _join(node)
             if settings.trace.zipkin or settings.trace.otlp:
@@ -227,12 +259,59 @@ async def _open_system(  # det: closed by its own `async with`
                 current.closed(node._for_program)
                 for exporter in node.trace.exporters:
                     exporter.stop()
-    finally:
-        # Otherwise the next process would end sessions that still protect threads of this one.
-        if isinstance(disk, SystemDisk) and node and not node._lifecycle.leases.has_code_ended:
-            disk.keep_in_use()
+                if sharing is not None:
+                    await sharing.prepare_stop(node._lifecycle)
+
+
+async def _enter_directory(
+    stack: AsyncExitStack,
+    settings: Settings,
+    services: Sequence[Service],
+    observe: Callable[[str, object], None],
+    *,
+    may_share: bool,
+) -> tuple[SystemDisk | None, Sharing | None]:
+    """Return the node's directory if this process holds it, and its part among the workers.
+
+    Both are released when `stack` unwinds.
+    """
+    siblings, disk = None, None
+    # Each node needs a join token of its own, so workers can't share one.
+    if may_share and not settings.client and not settings.uses_tokens:
+        siblings, disk = await Siblings.enter(settings, [service.name for service in services])
+    elif settings.data_dir is not None:
+        disk = await SystemDisk.at(settings.data_dir)
+
+    @stack.push_async_callback
+    async def release() -> None:
         with trio.CancelScope(shield=True):
-            await disk.close()
+            if disk is not None:
+                await disk.close()
+            if siblings is not None:
+                await siblings.close()
+
+    if siblings is None:
+        return disk, None
+    return disk, Sharing(siblings, settings, partial(_run_member, observe))
+
+
+async def _run_member(
+    observe: Callable[[str, object], None],
+    settings: Settings,
+    disk: SystemDisk,
+    body: Callable[[Lifecycle], Awaitable[None]],
+) -> None:
+    """Run the member of a shared directory beside this process's own node, while `body` runs."""
+
+    def observe_once(source: str, note: object) -> None:
+        if source not in ("gossip", "ring"):  # The process's own node reports the same.
+            observe(source, note)
+
+    clock = SystemClock()
+    runtime = system(clock, disk, observe_once, is_shared=True)
+    async with open_in_runtime(runtime, settings, stop=True, has_socket=True) as member:
+        clock.spawn = member._lifecycle.spawn
+        await body(member._lifecycle)
 
 
 def _metrics_of(node: Node) -> Sequence[Family]:

@@ -23,6 +23,7 @@ LEVELS = {
     "Admitting": "info",
     "EpochProposed": "info",
     "EventsAccepted": "info",
+    "DirectoryTakenOver": "info",
     "DiskWritable": "info",
     "Draining": "info",
     "Founded": "info",
@@ -87,6 +88,7 @@ LEVELS = {
     "Quarantined": "error",
     "SameIdentity": "error",
     "StorageFailed": "error",
+    "TakeoverFailed": "error",
 }
 """The log level of each logged note, by class name."""
 

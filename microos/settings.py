@@ -226,6 +226,10 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     follows one of them, can do the same, and takes the place of one that is lost. Lower leaves more
     of the leader's time to commands."""
 
+    observer: bool = False
+    """Whether this node always stays an observer, so that it never holds the log or votes. Unlike a
+    client, it owns keys of the store. Workers that share a directory set this automatically."""
+
     dead_after: _Seconds = 30.0
     """A voter that is dead or stopped is replaced after this time [s]. At least 10 E."""
 
@@ -479,12 +483,13 @@ class Settings(Section, frozen=True, kw_only=True):
 
     client: bool = False
     """Whether this node only uses the cluster: it stores no keys, never votes, keeps no log, and
-    members forget it when it stops. For scripts, workers and web servers with several processes.
+    members forget it when it stops. For scripts, and for services that use dedicated nodes.
     `bootstrap`, `data_dir` and the port of `bind` have no effect."""
 
     data_dir: Path | None = None
     """Directory for the node's identity, log and snapshots. Not set: the node keeps them in memory
-    and joins as a new node after each start."""
+    and joins as a new node after each start. The workers of one application can share it; it is
+    then one member with one vote, which has `name` and the port of `bind`."""
 
     leave_on_stop: bool = False
     """Whether this node leaves the cluster for good at every stop, as `microos leave` does. For
@@ -590,7 +595,6 @@ class Settings(Section, frozen=True, kw_only=True):
         Args:
             environment: Without seeds, the client joins the nodes in MICROOS_NODE.
         """
-        host = parse_address(self.bind).host
         seeds = self.seeds
         if not seeds:
             seeds = tuple((environment.get("MICROOS_NODE") or DEFAULT_NODE).split(","))
@@ -599,15 +603,15 @@ class Settings(Section, frozen=True, kw_only=True):
                     parse_address(seed)
             except ValueError as error:
                 raise SettingsError([f"MICROOS_NODE: {error}"]) from error
+        return self.on_any_port().replace(
+            client=True, seeds=seeds, bootstrap="join", data_dir=None, ring={"participate": False}
+        )
+
+    def on_any_port(self) -> "Settings":
+        """Return these settings without a fixed port, so that several processes can use them."""
         return self.replace(
-            client=True,
-            seeds=seeds,
-            bootstrap="join",
-            # Several processes have the same settings, so the port must not be fixed.
-            bind=str(Address(host, 0)),
+            bind=str(Address(parse_address(self.bind).host, 0)),
             advertise=self.advertise and str(Address(parse_address(self.advertise).host, 0)),
-            data_dir=None,
-            ring={"participate": False},
         )
 
     @property
@@ -857,6 +861,8 @@ def _faults_of_node(settings: Settings) -> Iterator[str]:
         yield f"seeds: expected at most {SEEDS_MAX}, found {len(settings.seeds)}; a few are enough"
     if settings.bootstrap == "join" and not (settings.seeds or settings.join_token):
         yield "bootstrap: join needs seeds to find a cluster by, found none; set seeds"
+    if settings.raft.observer and (settings.data_dir or not settings.seeds):
+        yield "raft.observer: an observer follows other nodes; set seeds, and remove data_dir"
     if settings.bootstrap == "tokens" and settings.seeds and settings.secret is None:
         yield "bootstrap: `tokens` creates a new cluster, which has no seeds; remove the seeds"
     if settings.join_token is not None:

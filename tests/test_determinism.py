@@ -21,6 +21,7 @@ EXEMPT = {
     "net/local.py": ("*", "real sockets of the command line"),
     "net/tls.py": ("*", "OpenSSL; its handshakes are random but have a constant size"),
     "storage/system.py": ("*", "real files and the writing thread"),
+    "node/siblings.py": ("*", "real processes and file locks"),
     "node/runtime.py": ("system", "provides the real clock, network, disk and entropy"),
     "settings.py": ("load", "reads files and the environment, once, before a node opens"),
     "service/current.py": ("nodes", "the open nodes of the process, for `current_node()` alone"),

@@ -250,7 +250,8 @@ def _run(
     # settings do not need them.
     import trio
 
-    from microos._open import open
+    from microos._node import in_own_loop
+    from microos._open import opener
     from microos.node.statistics import QueueStatistics
     from microos.service.service import Service
 
@@ -283,7 +284,8 @@ def _run(
     async def run_node() -> None:
         """Run the node until a signal arrives, it leaves, or it fails."""
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-            async with open(*external, settings=settings, observe=printer.note) as node:
+            open_node = opener(external, (), settings, (), printer.note, False, may_share=False)
+            async with open_node(in_own_loop) as node:
                 node._lifecycle.add_queues(queues)
                 for name, release in services:
                     if "://" not in release:

@@ -61,7 +61,7 @@ class EventLog:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self.machine = EventMachine()
-        self.machine.keeps_files = kernel.settings.data_dir is not None
+        self.machine.keeps_files = kernel.settings.data_dir is not None or kernel.runtime.is_shared
         self._changed = trio.Event()
         self._store = ChunkStore(kernel.runtime.disk, self.machine)
         self._replication = ChunkReplication(kernel, self.machine, self._store)

@@ -45,6 +45,10 @@ leap."""
 CLIENT = "client"
 """The label of members that only use the cluster."""
 
+OBSERVER = "observer"
+"""The label of a node that never joins the Raft group (`raft.observer`). Unlike a user state, a
+label arrives with the first news of its member."""
+
 
 class State(IntEnum):
     """The state of a member. The number is its rank among updates of one incarnation."""

@@ -42,7 +42,7 @@ class LocalSocket:
                 self.socket = self._bind(path)
                 self._link(entry, path)
                 return
-        self.socket = self._bind(_own_folder() / entry)
+        self.socket = self._bind(private_folder() / entry)
 
     def _bind(self, path: Path) -> socket.socket:
         path.unlink(missing_ok=True)  # A killed process has left it.
@@ -62,7 +62,7 @@ class LocalSocket:
     def _link(self, entry: str, path: Path) -> None:
         """Let the command line find the socket. Without the link, --node must name its path."""
         with suppress(OSError):
-            link = _own_folder() / entry
+            link = private_folder() / entry
             link.unlink(missing_ok=True)
             link.symlink_to(path)
             self._files.append(link)
@@ -94,7 +94,7 @@ def _entry(cluster: str, address: str) -> str:
     return f"{label_hash(cluster):08x}-{address}"
 
 
-def _own_folder() -> Path:
+def private_folder() -> Path:
     """Return the preferred folder that only this user can enter; create it if necessary."""
     for folder in _candidates():
         with suppress(OSError):

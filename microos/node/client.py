@@ -743,7 +743,7 @@ class ClientGroup:
     def standing(self) -> Standing:
         """Return the figures of this node for its statistics."""
         applied = self.machines.applied
-        role = "client" if self._begin_log is None else "observer"
+        role = "client" if self._settings.client else "observer"
         return Standing(role, 0, applied, applied, applied)
 
     def queues(self) -> Iterator[QueueStatistics]:

@@ -164,11 +164,11 @@ class Join:
         self, acceptors: Sequence[Address]
     ) -> tuple[Mapping[Address, NodeId], Sequence[NodeId]]:
         """Return the live node at each acceptor's address, and the nodes that may become voters."""
+        group = self._group()
         live = {
-            m.address: m.node for m in self._members() if m.state == State.ALIVE and not m.is_client
+            m.address: m.node for m in self._members() if m.state == State.ALIVE and m.node in group
         }
         by_acceptor = {acceptor: live[acceptor] for acceptor in acceptors if acceptor in live}
-        group = self._group()
         durable = [node for node in live.values() if group[node].durable]
         # Only the acceptors learn the first voters, so one of them must be a voter.
         has_durable_acceptor = any(node in durable for node in by_acceptor.values())

@@ -20,7 +20,7 @@ from microos.access import Refused
 from microos.clock import next_second
 from microos.errors import NoQuorumError, ShutdownError, StorageError, UnavailableError
 from microos.gossip.core import Gossip
-from microos.gossip.members import CLIENT, LocalMember, MemberFile, State, listed_members
+from microos.gossip.members import CLIENT, OBSERVER, LocalMember, MemberFile, State, listed_members
 from microos.gossip.notes import Died, Joined, LeaveDone, Refuted, Restarted
 from microos.gossip.reconnect import NO_ANSWER
 from microos.hashing import label_hash
@@ -207,10 +207,14 @@ class Lifecycle(Kernel):
             ),
         )
         self.name = name_of(settings, self.node)
-        if settings.client and settings.name:
+        self._only_follows = settings.client or settings.raft.observer
+        """Whether this node never joins the Raft group."""
+        if self._only_follows and settings.name:
             self.name += f"-{self.node[:4]}"  # Several processes have the same settings.
         self.address = address
         """Where other nodes reach this one."""
+        self.has_successor = False
+        """Whether a sibling worker will restart this node from its files after it has stopped."""
         self._files = files
         self._log = log
         self._began = self._clock.now()
@@ -258,7 +262,7 @@ class Lifecycle(Kernel):
 
         label = label_hash(settings.cluster)
         self.calls.open(self.node, service)
-        if not settings.client:
+        if not self._only_follows:
             self.serve(SUBMIT, self._submit_for_another, while_draining=True)
             self._feeder = Feeder(
                 self._clock,
@@ -292,7 +296,7 @@ class Lifecycle(Kernel):
                     self.boot,
                     self.name,
                     self.address,
-                    {CLIENT: ""} if settings.client else {},
+                    {CLIENT if settings.client else OBSERVER: ""} if self._only_follows else {},
                 ),
                 settings=settings.gossip,
                 random=runtime.random("gossip"),
@@ -397,7 +401,7 @@ class Lifecycle(Kernel):
             wait_ready=self.wait_ready,
         )
         """The epochs of the cluster."""
-        if not settings.client:
+        if not self._only_follows:
             self.serve(CONFIRM, self.epochs.confirm)
             self._place = Place(
                 self, wait_member=self._wait_member, members=self._ring_membership.group
@@ -411,6 +415,8 @@ class Lifecycle(Kernel):
             recovered = (self._log, await replay(self._log, self._machines))
         self.note("node", Opened(self.node, self.name, str(self.address)))
         self._ring_membership.begin()
+        if self.settings.raft.observer:
+            self._ring_membership.set_has_log(False)
         self.health.begin()
         await self._seeds.resolve()
         nursery.start_soon(self.calls.run)
@@ -471,7 +477,7 @@ class Lifecycle(Kernel):
             for member in self.members()
             if member.state > State.SUSPECT
             and member.since < limit
-            and (member.is_client or views[member.node].durable is False)
+            and (member.node not in views or views[member.node].durable is False)
         }
 
     def _keeps_majority(self, nodes: Collection[NodeId]) -> bool:
@@ -499,7 +505,7 @@ class Lifecycle(Kernel):
     def _shut_out(self, node: NodeId) -> None:
         self._links.close(node, "revoked")
         if any(member.node == node for member in self.members()):
-            self._membership.ask(lambda gossip, now: gossip.forget(node, now))
+            self.forget(node)
 
     def _forged(self, name: str) -> None:
         why = "another node has announced something in the name of this one"
@@ -521,7 +527,7 @@ class Lifecycle(Kernel):
 
     async def _live(self, recovered: tuple[OpenLog, Machines] | None) -> None:
         """Join or create a cluster, unless it is known, and take part in its group."""
-        if self.settings.client:
+        if self._only_follows:
             await self._live_as_client()
             return
         if recovered is None:
@@ -679,6 +685,8 @@ class Lifecycle(Kernel):
 
     def _belong_to(self, cluster: bytes) -> None:
         """Let this client accept only members of one cluster; with an empty id, of any."""
+        if not cluster and not self.settings.client:
+            return  # An observer owns keys, which it must not carry into another cluster.
         if cluster and cluster != self._files.identity.cluster:
             self.note("node", Founded(cluster.hex()))
         self._files.identity = msgspec.structs.replace(self._files.identity, cluster=cluster)
@@ -900,6 +908,19 @@ class Lifecycle(Kernel):
         if others or removed:
             self._membership.ask(lambda gossip, now: gossip.join(others, now, removed))
 
+    def meet(self, added: Sequence[Address], removed: Sequence[Address]) -> None:
+        """Change the addresses of the sibling workers, which gossip treats like seeds."""
+        if not self._leaving.has_handed_over:  # Joining would announce this node as alive again.
+            self._join_gossip(added, removed)
+
+    def expect_takeovers(self) -> None:
+        """Keep waiting for a silent cluster, because this process will restart its only voter."""
+        self._presence.restarts_voter = True
+
+    def forget(self, node_id: NodeId) -> None:
+        """Announce that another member has left. If it is still alive, it refutes that."""
+        self._membership.ask(lambda gossip, now: gossip.forget(node_id, now))
+
     def _send_raft(self, node: NodeId, channel: Channel, body: bytes) -> bool:
         # All Raft messages are urgent, so that none overtakes another. Appends are split, so
         # none is long.
@@ -984,7 +1005,8 @@ class Lifecycle(Kernel):
         `leave_on_stop` is set.
         """
         settings = self.settings
-        await self._leaving.run(for_good=settings.leave_on_stop or settings.data_dir is None)
+        is_last_run = settings.leave_on_stop or settings.data_dir is None
+        await self._leaving.run(for_good=is_last_run and not self.has_successor)
 
     async def leave(self) -> None:
         """Stop and give up the vote in the Raft group, because this node will not return."""
@@ -1031,7 +1053,7 @@ class Lifecycle(Kernel):
         problems = self._seed_problems()
         if isinstance(group, ClientGroup) and not is_ready:
             problems += group.problems()
-        if group is None or (self.settings.client and not is_ready):
+        if group is None or (self._only_follows and not is_ready):
             waiting = self._seeds.waiting(self.address, is_well=not problems)
             return f"no cluster yet: {'; '.join([*problems, waiting])}"
         if not is_ready and self._files.quarantined:

@@ -96,6 +96,20 @@ class StorageFailed(msgspec.Struct, frozen=True):
     why: str
 
 
+class DirectoryTakenOver(msgspec.Struct, frozen=True):
+    """This worker now also runs the member of the directory that it shares with its siblings."""
+
+    directory: str
+    name: str
+
+
+class TakeoverFailed(msgspec.Struct, frozen=True):
+    """This worker couldn't start the member of its shared directory, and keeps trying."""
+
+    directory: str
+    why: str
+
+
 class NoLocalSocket(msgspec.Struct, frozen=True):
     """This node has no Unix socket, so its own user needs the cluster secret for commands."""
 

@@ -92,6 +92,8 @@ class Presence:
         self.is_cluster_gone = False
         """The latest verdict. Probing continues for as long as it is true."""
         self.is_departing = False
+        self.restarts_voter = False
+        """Whether this process restarts the only voter itself, so that an outage is brief."""
         calls.serve_inline(PING, self._pong)
 
     def _pong(self, body: bytes, sender: NodeId, later: Later) -> bytes:
@@ -120,7 +122,7 @@ class Presence:
             oldest = next(iter(self._waits), None)
             await self._clock.sleep_until(self._clock.now() + PROBE_INTERVAL)
             if oldest in self._waits or self.is_cluster_gone:
-                self.is_cluster_gone = not await self._may_have_quorum()
+                self.is_cluster_gone = not (self.restarts_voter or await self._may_have_quorum())
                 if self.is_cluster_gone:
                     for scope in self._waits:
                         scope.cancel()

@@ -19,7 +19,7 @@ import msgspec
 from microos import limits
 from microos.codec import Decoder, encode
 from microos.errors import RemoteProtocolError
-from microos.gossip.members import Member, State
+from microos.gossip.members import OBSERVER, Member, State
 from microos.node.autopilot_driver import STATES
 from microos.node.health import health_of
 from microos.node.membership import Membership
@@ -78,6 +78,10 @@ def advert_of(member: Member) -> RingAdvert:
             except RemoteProtocolError:
                 break
     return NO_ADVERT
+
+
+def _may_hold_log(member: Member) -> bool:
+    return not member.is_client and OBSERVER not in member.labels
 
 
 class RingMembership:
@@ -141,7 +145,9 @@ class RingMembership:
         able = [
             member
             for member in self._membership.members
-            if member.state is State.ALIVE and not member.is_client and self._advert(member).has_log
+            if member.state is State.ALIVE
+            and _may_hold_log(member)
+            and self._advert(member).has_log
         ]
         ready = [member.node for member in able if health_of(member).phase == "ready"]
         return ready or [member.node for member in able]
@@ -155,7 +161,7 @@ class RingMembership:
         return {
             member.node: self._group_view(member)
             for member in self._membership.members
-            if not member.is_client
+            if _may_hold_log(member)
         }
 
     def _group_view(self, member: Member) -> MemberView:

@@ -52,8 +52,17 @@ class Runtime(msgspec.Struct, frozen=True):
     loop: LoopMonitor = msgspec.field(default_factory=LoopMonitor)
     """The application's event loop."""
 
+    is_shared: bool = False
+    """Whether a sibling worker continues with `disk` after this node, even without `data_dir`."""
 
-def system(clock: SystemClock, disk: Disk, observe: Callable[[str, object], None]) -> Runtime:
+
+def system(
+    clock: SystemClock,
+    disk: Disk,
+    observe: Callable[[str, object], None],
+    *,
+    is_shared: bool = False,
+) -> Runtime:
     """Return the operating system's clock, randomness and network for one node.
 
     An error of `observe` must not end a task of the node, so it is counted as
@@ -85,4 +94,5 @@ def system(clock: SystemClock, disk: Disk, observe: Callable[[str, object], None
         observe=observed,
         counters=counters,
         work=trio.to_thread.run_sync,
+        is_shared=is_shared,
     )

@@ -173,6 +173,8 @@ class Seeds:
             is_well: No seed has a problem. Then the list of seeds itself may be wrong.
         """
         seeds = ", ".join(self._settings.seeds)
+        if not seeds and self._settings.raft.observer:
+            return "waiting for the worker that holds the shared directory"
         if self._settings.bootstrap == "join" or self._is_only_a_name():
             return f"waiting for a cluster at one of the seeds {seeds}"
         if is_well and me not in self.acceptors():

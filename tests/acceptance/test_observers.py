@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 import microos
 from microos.sim.cluster import Cluster, run_cluster
@@ -219,3 +220,50 @@ def test_an_observer_keeps_its_locks_while_it_gets_a_log_on_a_slow_disk() -> Non
             lease.check()
 
     run_cluster(scenario, 5, seed=55, settings=SETTINGS)
+
+
+@pytest.mark.parametrize("way", ["stop", "crash"])
+def test_permanent_observers_never_vote_and_outlast_a_restart_of_the_only_voter(way: str) -> None:
+    """This is how the workers that share a directory experience its takeover."""
+    handled: list[int] = []
+    mailer = microos.Service("mailer")
+
+    @mailer.on("order.placed", group="mailer", durable=True)
+    async def send(order: int) -> None:
+        handled.append(order)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for number in (1, 2, 3):
+            raft = replace(SETTINGS.raft, observer=True)
+            cluster.start(number, data_dir=None, raft=raft)
+        await cluster.wait_until(lambda: roles(cluster) == {"leader": 1, "observer": 3}, 30.0)
+        await cluster.ready()
+        await cluster[0].kv.bucket("carts", int).put("ann", 1)
+        topic = cluster[1].event.topic("order.placed", int)
+        await topic.publish(1)
+
+        async with cluster[2].sync.lock("ledger") as lease:
+            if way == "stop":
+                await cluster.stop(0)
+            else:
+                cluster.crash(0)
+            cluster.start(0, ring=replace(SETTINGS.ring, participate=False))
+            await topic.publish(2)
+            await cluster.sleep(3 * SETTINGS.raft.dead_after)
+            lease.check()
+
+        own = cluster[0].statistics()
+        assert (own.voters, own.learners) == ((cluster[0].name,), ())
+        assert await cluster[3].kv.bucket("carts", int).get("ann") == 1
+        assert set(handled) == {1, 2}
+
+    run_cluster(
+        scenario,
+        4,
+        seed=60,
+        settings=SETTINGS,
+        seeds=1,
+        first=1,
+        services=lambda number: [mailer] if number else [],
+    )

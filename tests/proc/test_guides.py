@@ -82,7 +82,7 @@ class Folder:
     def __init__(self, path: Path, node: str) -> None:
         self._path = path
         self._port = str(free_port())
-        self._environment = {
+        self.environment = {
             **os.environ,
             "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
             "MICROOS_NODE": node,
@@ -100,7 +100,7 @@ class Folder:
             process = subprocess.Popen(
                 ["bash", "-c", f"exec {command}"],
                 cwd=self._path,
-                env=self._environment,
+                env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -121,7 +121,7 @@ class Folder:
         ended = subprocess.run(
             ["bash", "-c", command.replace(":8000", f":{self._port}")],
             cwd=self._path,
-            env=self._environment,
+            env=self.environment,
             capture_output=True,
             text=True,
             timeout=TIMEOUT,
@@ -188,6 +188,7 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
     if guide:
         folder.write({n: c for n, c in blocks(guide, "python").items() if n.endswith(".py")})
         command, request = commands(guide, program)[0], commands(guide, "curl")[0]
+        folder.environment["MICROOS_CLIENT"] = "true"  # `test_workers.py` covers embedded mode.
     else:
         folder.write({"shop.py": AIOHTTP})
         command, request = program, "curl -X POST localhost:8000/orders/book"

@@ -1,0 +1,485 @@
+"""Several workers of one application form one cluster, and nothing else joins it."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+import microos
+from microos import blocking
+from microos.control.client import Client
+from tests.proc.processes import TIMEOUT, eventually, free_port, run_node
+from tests.proc.test_guides import PROGRAMS, blocks
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+SECRET = "A" * 43 + "="
+
+STATUS = """
+import json, os, pathlib, threading, time
+
+
+def report_status(node):
+    '''Keep a file up to date, because requests can't be directed at one worker.'''
+    own, path = node.statistics(), pathlib.Path(f"{os.getpid()}.status")
+    status = {
+        "cluster": own.cluster,
+        "voters": own.voters,
+        "learners": own.learners,
+        "is_ready": own.ready and bool(own.leader),
+        "serving": len(node.discovery.instances("stock")),
+        "dead": own.members_dead + own.members_suspect,
+        "incomplete": node.kv.statistics().under_replicated,
+    }
+    path.with_suffix(".new").write_text(json.dumps(status))
+    path.with_suffix(".new").rename(path)
+
+
+def keep_reporting():
+    while True:
+        try:
+            report_status(microos.blocking.current_node())
+        except (RuntimeError, microos.MicroosError):
+            pass
+        time.sleep(0.1)
+
+
+def start_reporting():
+    threading.Thread(target=keep_reporting, daemon=True).start()
+"""
+
+# The listings stay in memory here, so that both kinds of bucket are covered.
+README = blocks("../../README.md", "python")["shop.py"].replace("Listing, durable=True", "Listing")
+ASGI = f"{README}\nimport microos.blocking\n{STATUS}\nstart_reporting()\n"
+
+WSGI = f"""
+import microos.blocking
+from flask import Flask, request
+{STATUS}
+stock = microos.Service("stock")
+app = Flask(__name__)
+node = microos.blocking.lazy(stock)
+
+
+@stock.rpc
+def take(item: str) -> int:
+    shelves = node.kv.bucket("shelves", int, durable=bool(os.environ.get("MICROOS_DATA_DIR")))
+    return shelves.update(item, lambda left: left - 1, initial=100)
+
+
+@app.post("/orders/<item>")
+def order(item):
+    with node.sync.lock("orders"):
+        return {{"left": node.call(take, item)}}
+
+
+@app.patch("/listings/<item>")
+def edit(item):
+    patch = request.json
+    return node.kv.bucket("listings", dict).update(item, lambda old: old | patch, initial=patch)
+"""
+
+GUNICORN_CONFIG = """
+def post_worker_init(worker):
+    import shop
+
+    if not hasattr(shop, "lifespan"):
+        shop.node.wait_ready()
+        shop.start_reporting()
+"""
+
+SCRIPT = """
+import multiprocessing, os, sys
+import microos.blocking
+
+
+def work(barrier=None, nodes=1):
+    from contextlib import ExitStack
+
+    if barrier:
+        barrier.wait()
+    with ExitStack() as stack:
+        for _ in range(nodes):
+            node = stack.enter_context(microos.blocking.open(microos.Service(sys.argv[1])))
+            node.wait_ready()
+            os.write(1, f"{node.statistics().cluster}\\n".encode())
+        while os.read(int(os.environ["STOP"]), 1):
+            pass
+
+
+def fork(prepare=lambda number: None, count=3, nodes=1):
+    barrier = multiprocessing.Barrier(count)
+    for number in range(count):
+        if not os.fork():
+            prepare(number)
+            work(barrier, nodes)
+            os._exit(0)
+    for _ in range(count):
+        os.wait()
+
+"""
+
+
+class Machine:
+    """A working directory in which servers and scripts run."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.port = free_port()
+        self._started: list[subprocess.Popen[str]] = []
+        self._stop, self._stop_writer = os.pipe()
+
+    def start(self, command: str, **settings: object) -> subprocess.Popen[str]:
+        variables = {f"MICROOS_{name.upper()}": str(value) for name, value in settings.items()}
+        with (self.path / "log").open("a") as log:
+            process = subprocess.Popen(
+                ["bash", "-c", command],
+                cwd=self.path,
+                env={
+                    **os.environ,
+                    "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
+                    "STOP": str(self._stop),
+                    **variables,
+                },
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
+                pass_fds=[self._stop],
+                start_new_session=True,
+            )
+        self._started.append(process)
+        return process
+
+    def script(self, code: str, command: str = "", **settings: object) -> subprocess.Popen[str]:
+        """Start `SCRIPT` with `code` at its end. Each node prints the id of its cluster."""
+        name = f"script{len(self._started)}.py"
+        (self.path / name).write_text(SCRIPT + code)
+        return self.start((command or "exec python {} stock").replace("{}", name), **settings)
+
+    def stop_scripts(self) -> None:
+        with suppress(OSError):
+            os.close(self._stop_writer)
+        self._stop_writer = -1
+
+    def serve(self, app: str, command: str, **settings: object) -> subprocess.Popen[str]:
+        (self.path / "shop.py").write_text(app)
+        (self.path / "gunicorn.conf.py").write_text(GUNICORN_CONFIG)
+        option = "--bind 127.0.0.1:" if command.startswith("gunicorn") else "--port "
+        return self.start(f"exec {command} shop:app {option}{self.port} >&2", **settings)
+
+    def workers(self) -> dict[int, dict[str, Any]]:
+        """Return the last status of each running worker, by pid."""
+        return {
+            int(path.stem): json.loads(path.read_text())
+            for path in self.path.glob("*.status")
+            if is_running(int(path.stem))
+        }
+
+    def settled(self, count: int, *, without: set[int] | None = None) -> dict[int, dict[str, Any]]:
+        """Wait until exactly `count` workers run, and each knows the others and has its data."""
+
+        def check() -> dict[int, dict[str, Any]]:
+            workers = self.workers()
+            is_settled = all(
+                status["is_ready"]
+                and (status["serving"], status["dead"], status["incomplete"]) == (count, 0, 0)
+                for status in workers.values()
+            )
+            is_new = not workers.keys() & (without or set())
+            return workers if is_settled and is_new and len(workers) == count else {}
+
+        workers = eventually(check, f"{count} workers form a cluster", timeout=2 * TIMEOUT)
+        assert len({status["cluster"] for status in workers.values()}) == 1
+        assert {(len(s["voters"]), len(s["learners"])) for s in workers.values()} == {(1, 0)}
+        eventually(self._is_listening, "the server listens")
+        return workers
+
+    def _is_listening(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self.port)) == 0
+
+    def request(self, method: str, path: str, body: object = None) -> Any:
+        url = f"http://127.0.0.1:{self.port}{path}"
+        response = httpx.request(method, url, json=body, timeout=TIMEOUT, verify=False)
+        assert response.status_code == 200, self.log
+        return response.json()
+
+    def sell(self, count: int) -> list[int]:
+        """Order books concurrently, and return the remaining stock after each sale."""
+        with ThreadPoolExecutor(3) as pool:
+            sales = pool.map(lambda _: self.request("POST", "/orders/book")["left"], range(count))
+            return sorted(sales, reverse=True)
+
+    def holder(self) -> int:
+        return int((self.path / "data" / "lock").read_text().split()[0])
+
+    @property
+    def log(self) -> str:
+        return (self.path / "log").read_text()
+
+    def close(self) -> None:
+        self.stop_scripts()
+        os.close(self._stop)
+        for process in self._started:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.communicate(timeout=TIMEOUT)
+        sys.stdout.write(f"{self.workers()}\n{self.log}" if self._started else "")
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except OSError:
+        return False
+
+
+def clusters(process: subprocess.Popen[str], nodes: int) -> list[str]:
+    assert process.stdout is not None
+    found = [process.stdout.readline().strip() for _ in range(nodes)]
+    assert all(found)
+    return found
+
+
+def cluster_of(workers: dict[int, dict[str, Any]]) -> tuple[str, list[str]]:
+    status = next(iter(workers.values()))
+    return status["cluster"], status["voters"]
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Machine]:
+    machine = Machine(tmp_path)
+    yield machine
+    machine.close()
+
+
+@pytest.mark.parametrize("settings", [{}, {"data_dir": "data"}], ids=["by parent", "by data_dir"])
+def test_workers_that_start_simultaneously_form_one_cluster(
+    machine: Machine, settings: dict[str, str]
+) -> None:
+    bind = f"127.0.0.1:{machine.port}"
+    server = machine.script("fork()", name="shop", bind=bind, **settings)
+
+    assert len(set(clusters(server, 3))) == 1
+    with Client(bind, cluster="local", timeout=TIMEOUT) as client:
+        status = client.call("status")
+    assert (status["name"], status["voters"], status["learners"]) == ("shop", ["shop"], [])
+
+    machine.stop_scripts()
+    assert server.wait(TIMEOUT) == 0
+    assert "Traceback" not in machine.log
+    assert not list(Path(os.environ["XDG_RUNTIME_DIR"]).glob(f"microos/workers-{server.pid}-*"))
+
+
+DAEMONIZE = "os.fork() and os._exit(0)\nwhile os.getppid() == parent: pass\nwork()"
+UNRELATED = {
+    "copies of a script in one shell": ("work()", "python {} stock & python {} stock & wait"),
+    "daemonized copies": (
+        f"parent = os.getpid()\n{DAEMONIZE}",
+        "python {} stock; python {} stock",
+    ),
+    "workers with other services": ("fork(lambda n: sys.argv.insert(1, f's{n}'), count=2)", ""),
+    "two nodes in one worker": ("fork(count=1, nodes=2)", ""),
+    "forked pytest tests": (
+        "fork(lambda n: os.environ.update(PYTEST_CURRENT_TEST=f'test_{n}'), count=2)",
+        "",
+    ),
+    "parallel Django tests": ("import django.test.runner\nfork(count=2)", ""),
+}
+
+
+@pytest.mark.parametrize("case", UNRELATED)
+def test_unrelated_nodes_never_merge(machine: Machine, case: str) -> None:
+    assert len(set(clusters(machine.script(*UNRELATED[case]), 2))) == 2
+
+
+@pytest.mark.system
+def test_xdist_workers_never_merge(machine: Machine) -> None:
+    test = "def test_node(worker_id):\n    os.dup2(os.open(worker_id, os.O_CREAT | 1), 1)\n"
+    test += "    sys.argv[1:] = ['stock']\n    os.environ['PYTEST_CURRENT_TEST'] = ''\n"
+    test += "    os.environ['STOP'] = str(os.open('hold', os.O_RDWR))\n    work()\n"
+    os.mkfifo(machine.path / "hold")
+    machine.script(test, "pytest -s -n 2 --dist each {}")
+
+    def found() -> list[str]:
+        ids = [text for path in machine.path.glob("gw?") if (text := path.read_text())]
+        return ids if len(ids) == 2 else []
+
+    assert len(set(eventually(found, "both tests open a node", timeout=2 * TIMEOUT))) == 2
+
+
+def test_only_the_same_application_can_share_a_directory(machine: Machine) -> None:
+    data = machine.path / "data"
+    holder = machine.script("work()", data_dir=data)
+    [cluster] = clusters(holder, 1)
+    settings, stock = microos.Settings.local(data_dir=data), microos.Service("stock")
+
+    def fails(cause: str, service: microos.Service, **changes: str) -> None:
+        with pytest.raises(microos.StorageError, match=f"in use by process .*{cause}") as caught:
+            blocking.open(service, settings=settings.replace(**changes)).__enter__()
+        assert caught.value.reason == "locked"
+
+    with blocking.open(stock, settings=settings) as node:
+        assert node.statistics().cluster == cluster
+        node.config.set("prices", {"book": 995})
+
+        fails("belongs to cluster 'local', not 'other'", stock, cluster="other")
+        fails("another cluster secret", stock, secret=SECRET)
+        fails(r"another application, with the services \['stock'\]", microos.Service("blog"))
+        fails("already opened a node there", stock)
+        daemon = run_node("--data-dir", str(data), "--bind", "127.0.0.1:0")
+        assert daemon.returncode != 0
+        assert f"is in use by process {holder.pid}" in daemon.stderr
+
+        # The open node continues, and this process takes over the directory.
+        holder.kill()
+        eventually(lambda: node.config.set("stock", 1), "the log accepts writes again")
+        assert machine.holder() == os.getpid()
+
+    with blocking.open(stock, settings=settings) as node:
+        node.wait_ready(TIMEOUT)
+        assert (node.config.get("prices"), node.config.get("stock")) == ({"book": 995}, 1)
+
+
+def test_a_worker_reports_the_daemon_that_holds_its_directory(machine: Machine) -> None:
+    daemon = machine.start("exec microos-node --data-dir data --bind 127.0.0.1:0 >&2")
+    eventually((machine.path / "data" / "identity").exists, "the daemon starts")
+
+    settings = microos.Settings.local(data_dir=machine.path / "data")
+    with pytest.raises(microos.StorageError, match=f"in use by process {daemon.pid}"):
+        blocking.open(settings=settings).__enter__()
+
+
+def scale(server: subprocess.Popen[str], machine: Machine, before: int, after: int) -> None:
+    step, number = (1, signal.SIGTTIN) if after > before else (-1, signal.SIGTTOU)
+    for count in range(before + step, after + step, step):
+        server.send_signal(number)
+        machine.settled(count)
+
+
+SERVERS = {
+    "uvicorn": (ASGI, "uvicorn --timeout-worker-healthcheck 60"),
+    "gunicorn with uvicorn": (ASGI, "gunicorn -k uvicorn.workers.UvicornWorker"),
+    "gunicorn": (WSGI, "gunicorn"),
+    "gunicorn --preload": (WSGI, "gunicorn --preload"),
+}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", SERVERS)
+def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name: str) -> None:
+    app, command = SERVERS[name]
+    stock = iter(range(99, 0, -1))
+
+    def serve(workers: int) -> subprocess.Popen[str]:
+        return machine.serve(app, f"{command} --workers {workers}", data_dir="data")
+
+    def check(workers: int, *, without: set[int] | None = None, title: str = "Dune") -> None:
+        assert cluster_of(machine.settled(workers, without=without)) == cluster
+        assert machine.sell(6) == [next(stock) for _ in range(6)]
+        assert machine.request("PATCH", "/listings/book", {"cents": 5}).get("title") in (
+            (title,) if title else (None, "Untitled")
+        )
+
+    server = serve(3)
+    cluster = cluster_of(machine.settled(3))
+    machine.request("PATCH", "/listings/book", {"title": "Dune"})
+    check(3)
+    scale(server, machine, 3, 1)
+    check(1)
+    scale(server, machine, 1, 4)
+    check(4)
+
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        holder = machine.holder()
+        os.kill(holder, number)
+        check(4, without={holder})
+
+    old = set(machine.workers())
+    server.send_signal(signal.SIGHUP)
+    check(3 if command.startswith("gunicorn") else 4, without=old)  # It rereads `--workers`.
+
+    # In-memory data doesn't survive a full stop, but its bucket must work again.
+    server.terminate()
+    server.wait(TIMEOUT)
+    server = serve(3)
+    check(3, title="")
+    old = set(machine.workers())
+    os.killpg(server.pid, signal.SIGKILL)
+    eventually(lambda: not machine.workers(), "all workers exit")
+    serve(1)
+    check(1, without=old, title="")
+    with Client(str(machine.path / "data"), cluster="local", timeout=TIMEOUT) as client:
+        assert client.call("status")["voters"] == cluster[1]
+    assert "Traceback" not in machine.log
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("settings", [{}, {"data_dir": "data"}], ids=["by parent", "by data_dir"])
+def test_recycled_workers_lose_nothing(machine: Machine, settings: dict[str, str]) -> None:
+    machine.serve(WSGI, "gunicorn --preload --workers 3 --max-requests 5", **settings)
+    first = machine.settled(3)
+
+    assert machine.sell(45) == list(range(99, 54, -1))
+
+    assert cluster_of(machine.settled(3)) == cluster_of(first)
+    assert "Traceback" not in machine.log
+
+
+@pytest.mark.system
+def test_one_worker_outlives_the_crash_of_all_others(machine: Machine) -> None:
+    processes = [machine.script("work()", data_dir="data") for _ in range(3)]
+    assert len({clusters(process, 1)[0] for process in processes}) == 1
+    settings = microos.Settings.local(data_dir=machine.path / "data")
+    with blocking.open(microos.Service("stock"), settings=settings) as node:
+        node.wait_ready(TIMEOUT)
+        node.config.set("prices", 995)
+
+        for process in processes:
+            process.kill()
+
+        carts = node.kv.bucket("carts", int)
+        eventually(lambda: [carts.put(str(key), 1) for key in range(50)], "the store works again")
+        eventually(lambda: node.config.set("open", True), "the log accepts writes again")
+        assert node.config.get("prices") == 995
+
+
+@pytest.mark.system
+def test_each_machine_has_one_vote_however_many_workers_it_runs(machine: Machine) -> None:
+    addresses = [f"127.0.0.{number}:{machine.port}" for number in (1, 2, 3)]
+    servers = [
+        machine.script(
+            "fork(count=2)", name=name, data_dir=name, bind=address, seeds=",".join(addresses)
+        )
+        for name, address in zip("abc", addresses, strict=True)
+    ]
+    assert len({cluster for server in servers for cluster in clusters(server, 2)}) == 1
+
+    def has_three_voters() -> bool:
+        with Client(addresses[0], cluster="local", timeout=TIMEOUT) as client:
+            status = client.call("status")
+        return (sorted(status["voters"]), status["learners"]) == (list("abc"), [])
+
+    eventually(has_three_voters, "the three directories vote", timeout=2 * TIMEOUT)
+    with blocking.open(seeds=addresses, client=True) as node:
+        node.wait_ready(TIMEOUT)
+        holder = int((machine.path / "a" / "lock").read_text().split()[0])
+        os.killpg(servers[2].pid, signal.SIGKILL)
+        os.kill(holder, signal.SIGKILL)
+
+        # The majority needs the vote of `a`, which its other worker takes over.
+        eventually(lambda: node.config.set("open", True), "the log accepts writes again")
+    assert has_three_voters()
