@@ -70,10 +70,8 @@ def measure(cluster: Processes, count: int) -> tuple[dict[str, str], bool]:
     signalled = time.perf_counter()
     for node in old:
         os.kill(node.pid, signal.SIGTERM)
-    while any(node.is_running for node in old):
-        time.sleep(0.05)
+    codes = [node.wait(timeout=3600.0) for node in old]
     ended = time.perf_counter()
-    codes = [node.wait() for node in old]
 
     lost = 0
     with connect(new) as client:
@@ -83,7 +81,7 @@ def measure(cluster: Processes, count: int) -> tuple[dict[str, str], bool]:
         for batch in batches(count):
             found = bucket.get_many(list(batch), timeout=TIMEOUT)
             lost += sum(found.get(key) != value for key, value in batch.items())
-    rate = count / (ended - began)
+    rate = count / (ended - began)  # Slots may begin to move before the signal.
     rows = {
         "keys": f"{count:,} with values of {VALUE_BYTES} bytes, three replicas each",
         "keys lost": f"{lost:,}",

@@ -11,8 +11,9 @@ from collections.abc import Iterable, Sequence
 from microos import limits
 from microos.node.handover import Backlog
 from microos.node.kernel import Kernel
+from microos.node.ring_membership import NO_ADVERT, advert_of
 from microos.ring.core import StoreCore
-from microos.ring.planner import View
+from microos.ring.planner import REMOVALS, View
 from microos.ring.quorum import sources_needed
 from microos.ring.ring import Owner, Ring
 
@@ -28,6 +29,10 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     operator can repair, because that would keep every new process out of service.
     """
     ring, me, anti_entropy = core.ring, core.me, core.anti_entropy
+    if ring.paused == REMOVALS:
+        down = sum(not core.is_up(member.owner) for member in ring.members)
+        if 2 * down >= len(ring.members) and not anti_entropy.has_live_source():
+            return ""  # The ring stays paused until the dead return or are declared gone.
     if all(member.owner != me for member in ring.members):
         # Probation can last for minutes, and a ring with enough members doesn't need this node.
         on_probation = any(view.node == me.node and view.crashes for view in kernel.views())
@@ -62,9 +67,13 @@ def draining_owners(ring: Ring, views: Iterable[View]) -> list[Owner]:
 def handover_backlog(kernel: Kernel, core: StoreCore) -> Backlog | None:
     """Return the slots that a stopping node still owns, or whose entries the owners may lack."""
     ring, views, store = core.ring, kernel.views(), core.replica.store
-    staying = {member.node for member in kernel.staying()}
-    # This includes nodes that have just started, since the ring is about to admit them.
-    recipients = [view for view in views if view.participate and view.node in staying]
+    # Nodes that have just joined count too, even before gossip has delivered their advert.
+    staying = {member.node: advert_of(member) for member in kernel.staying()}
+    recipients = [
+        view
+        for view in views
+        if view.node in staying and (view.participate or staying[view.node] is NO_ADVERT)
+    ]
     keys = store.count_values() - store.count_values(INTERNAL_PREFIX)
     slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
     description = f"{keys} keys in {slots} slots"

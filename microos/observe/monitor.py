@@ -272,7 +272,8 @@ class Monitor(Handle):
     def readiness(self) -> Readiness:
         """Return whether this node should get requests, with the results of its checks. No I/O.
 
-        It should once it holds its data (`Node.wait_ready`), unless a check fails or it is stopping.
+        A node is ready once it holds its data (`Node.wait_ready`), unless a check fails or it is
+        stopping.
         """
         phase, checks = self._kernel.health.phase, self._checks.results()
         failed = (

@@ -158,6 +158,14 @@ class AntiEntropy:
         """How many slots are stored that this node does not own."""
         return len(self._foreign)
 
+    def has_live_source(self) -> bool:
+        """Return whether any fill still lacks the entries of a source that is up."""
+        return any(
+            owner not in fill.merged and self.context.is_up(owner)
+            for slot, fill in self._fills.items()
+            for owner in self._sources(slot)
+        )
+
     def is_beyond_repair(self, slot: int) -> bool:
         """Return whether a slot can't move until dead owners return or are declared gone.
 
@@ -166,7 +174,7 @@ class AntiEntropy:
         ring, fill = self.replica.ring, self._fills.get(slot)
         if len(ring.chains[slot]) == 1:
             return False
-        members = {member.owner for member in ring.members}
+        members = [member.owner for member in ring.members]
         current = ring.current(slot)
         sources = [owner for owner in current if owner not in ring.gone]
         reachable = [owner for owner in sources if owner in members or self.context.is_up(owner)]

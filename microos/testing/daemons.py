@@ -140,10 +140,10 @@ class Process:
         self._signal(signal.SIGKILL)
         self.wait()
 
-    def terminate(self) -> int:
-        """Send SIGTERM and return the exit status."""
+    def terminate(self, timeout: float = TIMEOUT) -> int:
+        """Send SIGTERM and return the exit status, as `wait` does."""
         self._signal(signal.SIGTERM)
-        return self.wait()
+        return self.wait(timeout)
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
@@ -154,10 +154,10 @@ class Process:
         finally:
             self._signal(signal.SIGCONT)
 
-    def wait(self) -> int:
-        """Wait for the end of the process and return its exit status."""
+    def wait(self, timeout: float = TIMEOUT) -> int:
+        """Wait up to `timeout` seconds for the process to exit, and return its exit status."""
         assert self._process is not None
-        return self._process.wait(TIMEOUT)
+        return self._process.wait(timeout)
 
     def end(self) -> None:
         """Kill the process if it is running."""

@@ -128,18 +128,20 @@ def test_probation_does_not_keep_a_restarted_node_out_of_service(
     run_cluster(scenario, nodes, settings=SLOW)
 
 
-def test_slots_that_only_an_operator_can_repair_do_not_block_readiness() -> None:
+@pytest.mark.parametrize("dead", [(3, 4), (1, 2, 3, 4)], ids=["minority", "majority"])
+def test_slots_that_only_an_operator_can_repair_do_not_block_readiness(dead: list[int]) -> None:
     async def scenario(cluster: Cluster) -> None:
+        await start(cluster, 1, 2, 3, 4, data_dir=None)
         await fill(cluster, 4)
-        for number in (3, 4):
+        for number in dead:
             cluster.crash(number)
-        await start(cluster, 5)
+        await start(cluster, 5, data_dir=None)
 
         await cluster[5].wait_ready(60.0)
 
         assert cluster[5].kv.statistics().under_replicated
 
-    run_cluster(scenario, 6, first=5, settings=SLOW.replace(raft={"voters": 3}))
+    run_cluster(scenario, 6, first=1, seeds=1, settings=SLOW)
 
 
 def test_a_node_without_room_for_its_replicas_is_not_ready_and_takes_nothing_over() -> None:
