@@ -173,6 +173,11 @@ class GossipState:
 
     def same_cluster(self, boot: BootId, hash: int) -> bool:
         """Return whether `boot` belongs to this cluster, or either side knows no cluster id."""
+        if self.cluster_from is not None and hash not in (0, self.cluster):
+            source = self.table.entries.get(self.cluster_from)
+            if source is not None and source.boot == boot:
+                # The member that named the cluster had it only from hearsay, and knows better now.
+                self.cluster, self.cluster_from = 0, None
         if not hash or not self.cluster or hash == self.cluster:
             self.foreign.pop(boot, None)
             return True

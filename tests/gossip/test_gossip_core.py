@@ -368,6 +368,15 @@ def test_messages_of_another_cluster_are_not_merged() -> None:
     assert len([n for n in effects.notes if isinstance(n, notes.ClusterMismatch)]) == 2
 
 
+def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_names_another() -> None:
+    node = core_with("a")
+    node.receive(PushPull(5, False, False, [alive("a")]), sender("a", link=True), 0.1)
+
+    node.receive(PushPull(6, False, False, [alive("a"), alive("c")]), sender("a", link=True), 0.2)
+
+    assert [member.node for member in node.members()] == ["a", "c", "me"]
+
+
 def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_refuses_it() -> None:
     node = core_with("a")
     push = PushPull(6, False, False, [alive("c")])
