@@ -520,7 +520,7 @@ class StoreCore:
                 request.slot,
                 request.name,
                 now + request.budget_ms / 1000.0,
-                coordinator=Owner(forward.coordinator, request.boot),
+                coordinator=Owner(forward.coordinator, BootId(request.boot)),
                 request=request,
             )
         )

@@ -133,7 +133,7 @@ def test_a_client_has_a_change_or_knows_that_it_is_stale_within_the_bound(fault:
         client = cluster[await start_node(cluster, "client")]
 
         def has(value: int) -> bool:
-            return client.config.read("limit").value == value
+            return bool(client.config.read("limit").value == value)
 
         for value in range(1, 4):
             await cluster.sleep(6.7)  # Vary the phase relative to the client's probes.

@@ -97,7 +97,7 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
             # Neither can it keep one alive, or say that it has ended.
             answers: list[KeepAliveAnswer] = []
             assert isinstance(faulty._group, Group)
-            faulty._group.sessions._answered = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign, misc]
+            faulty._group.sessions._answered = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
             keep_alive = encode(KeepAlive(1, sessions))
             leader._frame(Channel.SESSION, faulty.node, faulty.boot, keep_alive)
             group.sessions._sent[7] = 0.0, leader.node
