@@ -141,6 +141,8 @@ class Rollout(Operator):
     ) -> None:
         super().__init__(cluster, machines, chance, until)
         keys = [b"%d" % number for number in range(ballast)]
+        self._keeps_no_disk = self._world.random("rollout disks").random() > 0.6
+        """Whether every member gets an empty disk, so that only a handover preserves data."""
         self._values = {key: key.ljust(BALLAST_VALUE_BYTES) for key in keys}
 
     async def run(self) -> None:
@@ -152,7 +154,9 @@ class Rollout(Operator):
             while pending:
                 # At least one member has to stay, or there is nobody to take the data.
                 members = sum(not machine.is_client for machine in self._machines)
-                size = self._chance.choice((1, 1, max(1, members - 1)))
+                size = (
+                    1 if self._keeps_no_disk else self._chance.choice((1, 1, max(1, members - 1)))
+                )
                 batch, pending = pending[:size], pending[size:]
                 await self._replace(batch)
             found = await self._bucket().get_many(list(self._values), timeout=30.0)
@@ -172,7 +176,8 @@ class Rollout(Operator):
         """Stop some nodes together, and wait until their successors are ready."""
         old = [machine.node for machine in batch]
         # Several seeds that start together with empty disks would bootstrap another cluster.
-        if len(batch) == 1 and not batch[0].is_client and self._chance.random() < 0.5:
+        is_one_member = len(batch) == 1 and not batch[0].is_client
+        if is_one_member and (self._keeps_no_disk or self._chance.random() < 0.5):
             (machine,) = batch
             self._world.sometimes("rollout.new_disk")
             self._cluster.leave(machine.number)

@@ -311,14 +311,23 @@ def with_rollout(config: Config, move_seconds: int) -> Config:
         weather=tail_weather(SECOND),
         triggers_ppm=0,
         raft=msgspec.structs.replace(
-            config.raft, election_timeout_max=2.0, heartbeat_interval=0.25, dead_after=24.0
+            config.raft,
+            election_timeout_max=2.0,
+            heartbeat_interval=0.25,
+            dead_after=24.0,
+            snapshot_after_entries=min(64, config.raft.snapshot_after_entries),
+            trailing_bytes=min(1000, config.raft.trailing_bytes),
         ),
         gossip=GossipSettings(),
         ttl=16.0,
         think_ns=pause,
         logins_ns=0,
         has_features=False,
-        events=config.events and msgspec.structs.replace(config.events, think_ns=pause),
+        # Chunks close during the run and outlast it, so new nodes get snapshots that name them.
+        events=config.events
+        and msgspec.structs.replace(
+            config.events, think_ns=pause, keep_seconds=seconds, keep_bytes=1 << 30
+        ),
         store=msgspec.structs.replace(
             store,
             think_ns=pause,

@@ -299,6 +299,16 @@ CANARIES = (
         worlds=first(0, 10),
     ),
     Canary(
+        name="never-fetches-the-events-that-a-snapshot-names",
+        breaks="A new node takes the names of chunks in a snapshot for the events themselves.",
+        module="microos.event.chunk_store",
+        text="return closed.file in self._files or self._machine.is_unsaved(closed.file)",
+        replacement="return True",
+        world="event_rollout",
+        dies=("safety event.missing",),
+        worlds=first(4, 10),
+    ),
+    Canary(
         name="settles-before-copies-are-whole",
         breaks="A slot settles before its new owners have complete copies.",
         module="microos.ring.planner",

@@ -96,6 +96,14 @@ def rollout(number: int) -> Outcome:
     return _nodes(swarms.with_rollout(config, 80), [Fault(SECOND, "rollout", {"number": number})])
 
 
+def event_rollout(number: int) -> Outcome:
+    """Replace four members that publish events, with a store that moves quickly."""
+    config, _ = draw(number, 4, 16, "node")
+    config.client_nodes = 0
+    config.events = Events(keys=4, think_ns=SECOND, attempts=2, keep_seconds=48, keep_bytes=1 << 30)
+    return _nodes(swarms.with_rollout(config, 1), [Fault(SECOND, "rollout", {"number": number})])
+
+
 def shared_locks(number: int) -> Outcome:
     """Run nodes whose users compete for one lock, exclusively, as readers and as a semaphore."""
     config, _ = draw(number, 3, 16, "node")
