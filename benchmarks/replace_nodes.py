@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 from _picture import RESULTS
@@ -44,7 +45,7 @@ def mean_resident_bytes(nodes: Sequence[Process]) -> float:
     return 1024 * sum(map(int, sizes)) / len(nodes)
 
 
-def connect(nodes: Sequence[Process]) -> blocking.Block:
+def connect(nodes: Sequence[Process]) -> AbstractContextManager[blocking.Node]:
     settings = Settings.lan(cluster=Processes.cluster, bind="127.0.0.1:0")
     return blocking.open(seeds=[node.address for node in nodes], settings=settings, client=True)
 

@@ -69,8 +69,8 @@ class Worker(Process):
             raise getattr(errors, answer["error"])(answer["message"], reason=answer["reason"])
         return answer["result"]
 
-    def wait(self) -> int:
-        status = super().wait()
+    def wait(self, timeout: float = TIMEOUT) -> int:
+        status = super().wait(timeout)
         assert self._process is not None
         for pipe in (self._process.stdin, self._process.stdout):
             assert pipe is not None
