@@ -30,6 +30,7 @@ from microos.net.memory import MemoryHost, MemoryNetwork
 from microos.raft.messages import decode_message, unpack_epoch
 from microos.service.service import Service
 from microos.settings import GossipSettings, Settings
+from microos.sim.application import FrontEnd
 from microos.sim.checkers.cluster import ClusterChecks, Note
 from microos.sim.clock import Line
 from microos.sim.loop import simulate
@@ -131,6 +132,8 @@ class Member(NodeMachine):
         """Mean duration of an fsync [ns]."""
         self.opened = trio.Event()
         self.stop = trio.Event()
+        self.front_end: FrontEnd = "trio"
+        """How this machine runs event handlers and leader tasks, from its next start on."""
         self.changes: dict[str, Any] = {}
         """Settings that differ on this machine, from its next start on."""
 
@@ -164,7 +167,10 @@ class Member(NodeMachine):
         runtime = self.runtime(process, partial(self.observe, process.boot))
         cluster = self.cluster
         services = cluster.services(self.number)
-        async with open_in_runtime(runtime, self.settings(), services, cluster.middleware) as node:
+        process.application.front_end = self.front_end
+        async with open_in_runtime(
+            runtime, self.settings(), services, cluster.middleware, process.application.attach
+        ) as node:
             self.node = node
             self.opened.set()
             await self.stop.wait()

@@ -146,6 +146,10 @@ class Layer:
         """Break one link of a node, and return what repairs it. Only layer `node` can do that."""
         return None
 
+    def hang(self, node: int) -> Callable[[], None] | None:
+        """Block an application's event loop; return what resumes it. Only layer `node` has any."""
+        return None
+
     def operate(self, number: int) -> None:
         """Let an operator work on the nodes until the quiet tail. Only layer `node` can do that.
 
@@ -252,6 +256,8 @@ class Layer:
                 self.stop(node)
             case "leave":
                 self.leave(node)
+            case "hang":
+                return self.hang(node)
             case "pause":
                 machine.gate.pause()
                 return lambda: machine.gate.resume()

@@ -27,6 +27,9 @@ from microos.sim.world import SECOND, exponential
 PAUSE = 0.1
 """Before an operation that has failed is repeated [s]."""
 
+SLOW_EVERY = 7
+"""One event in so many has a slow handler, in runs that have any."""
+
 READ_ALL = 100_000
 """More events than a world has."""
 
@@ -44,9 +47,9 @@ class Owner:
         self._session = session
 
     def is_sure(self) -> bool:
-        """Return whether the process runs and the session is valid."""
+        """Return whether the process runs and the cluster can't have expired its session yet."""
         gate = self._process.gate
-        is_valid = self._session is not None and not self._session.why_lost()
+        is_valid = self._session is not None and self._process.clock.now() < self._session.deadline
         return is_valid and not gate.dead and not gate.paused
 
 
@@ -73,6 +76,7 @@ class EventUsers:
         self._stop = layer.stop_ns
         self._tail = 0 if layer.is_operated else layer.config.tail_ns
         """From then on, no handler ends its process."""
+        self._slow_ns = layer.config.slow_ns
         self._chance: Random = process.random("users of events")
 
     def subscribe(self, service: Service) -> None:
@@ -84,7 +88,9 @@ class EventUsers:
             owner, is_handled = Owner(self._process, _session_of(current_node(), key)), False
             self._checker.begins(owner, GROUP, position, key)
             try:
-                await self._sleep(order.lasts_ms / 1000)
+                is_slow = self._world.now < self._stop and position % SLOW_EVERY == 0
+                lasts_ns = order.lasts_ns + is_slow * self._slow_ns
+                await self._process.application.sleep(lasts_ns / SECOND)
                 if order.ends_process and self._world.now < self._tail:
                     self._world.sometimes("event.ended_process")
                     self._end()

@@ -7,6 +7,7 @@ itself. They call an endpoint with a shared rate, and one whose results are cach
 | invariant | meaning |
 |---|---|
 | sync.leader_task | the leader task never runs on two nodes, and at the end on one |
+| sync.hung | a hung event loop renews no lease (checked in `nodes.py`) |
 | service.rate | all instances together accept no more calls than their shared rate allows |
 | kv.watch | at the end, every watch has shown the newest value |
 | kv.cache | only one caller at a time runs a cached function |
@@ -40,6 +41,7 @@ from microos.service.service import Service
 from microos.sim.layer import SERVED_AT_THE_END, Layer
 from microos.sim.process import Process
 from microos.sim.world import MILLISECOND, SECOND, World, exponential
+from microos.sync.lock import Lease
 
 PLAN = "plan"
 """The config document of the leader task."""
@@ -83,7 +85,7 @@ class FeatureChecker:
         self._totals: dict[int, None] = {}
         self._accepted = 0
         self._loading = 0
-        self._leading: dict[Process, None] = {}
+        self._leading: dict[Process, Lease] = {}
         """Those that run the leader task."""
         self.written: dict[str, int] = {}
         """By key: the last value that a leader task has written."""
@@ -96,12 +98,12 @@ class FeatureChecker:
         self._world.fail("safety", invariant, detail)
 
     @contextmanager
-    def leads(self, process: Process) -> Iterator[None]:
+    def leads(self, process: Process, lease: Lease) -> Iterator[None]:
         """Check the leader task of a process while it runs."""
-        others = [p.name for p in self._leading if not (p.gate.dead or p.gate.paused)]
+        others = [p.name for p, held in self._leading.items() if _must_be_alone(p, held)]
         if others:
             self._fail("sync.leader_task", f"it runs on {others} and begins on {process.name}")
-        self._leading[process] = None
+        self._leading[process] = lease
         try:
             yield
         finally:
@@ -170,6 +172,14 @@ class FeatureChecker:
                 self._fail("discovery.changes", detail)
 
 
+def _must_be_alone(process: Process, lease: Lease) -> bool:
+    """Return whether no other instance may start the leader task that this process is running."""
+    if process.gate.dead or process.gate.paused:
+        return False
+    # Only code in the node's own event loop is sure to stop when its lease runs out.
+    return process.application.front_end == "trio" or process.clock.now() < lease._session.deadline
+
+
 class FeatureUsers:
     """The users of one process."""
 
@@ -179,6 +189,7 @@ class FeatureUsers:
         self._checker = checker
         self._nodes = layer.config.nodes
         self._stop = layer.stop_ns
+        self._slow_ns, self._tail = layer.config.slow_ns, layer.config.tail_ns
         self._chance: Random = process.random("features")
 
     def declare(self, service: Service) -> None:
@@ -186,9 +197,9 @@ class FeatureUsers:
         process, checker = self._process, self._checker
 
         @service.leader_task
-        async def lead() -> None:
-            with checker.leads(process):
-                await self._lead(current_node())
+        async def lead(lease: Lease) -> None:
+            with checker.leads(process, lease):
+                await self._lead(current_node(), lease)
 
         @service.rpc(rate=RATE, burst=1, shared=True)
         async def rare() -> None:
@@ -218,9 +229,12 @@ class FeatureUsers:
                         await self._add(node)
                 self._checker.check_history(node)
 
-    async def _lead(self, node: Node) -> None:
+    async def _lead(self, node: Node, lease: Lease) -> None:
         news, keys = node.kv.bucket("news", int), cycle(KEYS)
         while await self._thinks():
+            if self._slow_ns and self._world.now < self._tail and self._chance.random() < 0.5:
+                await self._process.application.sleep(self._slow_ns / SECOND)
+            lease.check()
             key = next(keys)
             with suppress(MicroosError):
                 for _ in range(2):  # The second write may arrive while a watch reads the first.
@@ -229,6 +243,9 @@ class FeatureUsers:
                     self._checker.written[key] = value
             with suppress(MicroosError):
                 await self._change_plan(node)
+        while self._process.application.front_end == "threads":
+            await self._thinks()
+            lease.check()
         await trio.sleep_forever()
 
     async def _change_plan(self, node: Node) -> None:

@@ -23,7 +23,7 @@ from microos.raft.election import Role
 from microos.ring.core import StoreCore
 from microos.ring.ring import Owner
 from microos.service.service import Service
-from microos.settings import EventSettings, Settings, SyncSettings
+from microos.settings import EventSettings, Settings, ShutdownSettings, SyncSettings
 from microos.sim.checkers.nodes import NodesChecker, core_of, raft_of
 from microos.sim.clock import Line
 from microos.sim.faulty_member import FaultyMember
@@ -212,6 +212,8 @@ class NodesWorld(Layer):
         machine.end_requested = trio.Event()
         machine.shall_leave = False
         process = machine.begin(self._hub)
+        if self.config.front_ends:
+            process.application.front_end = self.config.front_ends[node]
         self.note(machine, "process", "Started")
         self._nursery.start_soon(process.run, lambda p: self._live(machine, p))
 
@@ -229,7 +231,9 @@ class NodesWorld(Layer):
         service, workload = self._workload(machine, process)
         try:
             async with (
-                open_in_runtime(runtime, self._settings(machine), (service,)) as node,
+                open_in_runtime(
+                    runtime, self._settings(machine), (service,), program=process.application.attach
+                ) as node,
                 trio.open_nursery() as n,
             ):
                 machine.node = node
@@ -321,6 +325,7 @@ class NodesWorld(Layer):
             raft=config.raft,
             sync=SyncSettings(ttl=config.ttl, command_ttl=2 * config.ttl),
             event=EventSettings(platform=False),
+            shutdown=ShutdownSettings(grace_period=config.grace_period),
         )
         if config.store is not None:
             settings = settings.replace(ring=config.store.ring, kv=config.store.kv)
@@ -416,6 +421,25 @@ class NodesWorld(Layer):
         chance = self.world.random(f"rollout {number}")
         rollout = Rollout(self, self.machines, chance, self.network.horizon, self.config.ballast)
         self._nursery.start_soon(rollout.run)
+
+    def hang(self, node: int) -> Callable[[], None] | None:
+        machine = self.machines[node]
+        if machine.process is None or machine.node is None:
+            return None
+        application, group = machine.process.application, machine.node._lifecycle._group
+        if application.hung_since is not None or group is None:
+            return None
+        application.hang()
+        began, sessions = machine.process.clock.now(), list(group.sessions._own.values())
+
+        def resume() -> None:
+            for session in sessions:
+                if session.has_leases and session.deadline > began + session.ttl:
+                    detail = f"{machine.name} renewed session {session.id} while it was hung"
+                    self.world.fail("liveness", "sync.hung", detail)
+            application.resume()
+
+        return resume
 
     def stop(self, node: int) -> None:
         self.machines[node].end_requested.set()

@@ -9,6 +9,7 @@ from random import Random
 import trio
 
 from microos.net.memory import MemoryHost, MemoryNetwork
+from microos.sim.application import SimulatedApplication
 from microos.sim.clock import Line, NodeClock
 from microos.sim.gate import Gate
 from microos.sim.world import SECOND, World
@@ -34,6 +35,7 @@ class Process:
         self.ended = False
         self.gate = Gate(world)
         self.clock = NodeClock(line, self.gate.timer)
+        self.application = SimulatedApplication(self.clock)
         self.network: MemoryHost = hub.host(name, ip=ip, gate=self.gate)
         self._scope = trio.CancelScope()
         self._streams: dict[str, Random] = {}

@@ -13,6 +13,7 @@ from random import Random
 import msgspec
 
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
+from microos.sim.application import FrontEnd
 from microos.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring
 from microos.sim.network import BREAKAGES, Weather
 from microos.sim.world import MICROSECOND, MILLISECOND, SECOND, exponential, log_uniform
@@ -27,8 +28,8 @@ KINDS = (
     *("stall", "full", "sync_error"),
     *("transfer", "change"),
 )
-"""All kinds of fault except `stop`, `leave`, `link`, `nonsense`, `operator` and `rollout`, which
-are drawn separately."""
+"""All kinds of fault except `stop`, `leave`, `link`, `hang`, `nonsense`, `operator` and `rollout`,
+which are drawn separately."""
 
 SYNC_RARE_FACTOR = 50
 
@@ -165,6 +166,12 @@ class Config(msgspec.Struct, kw_only=True):
     logins_ns: int = 0
     """Mean pause of a user of accounts between two operations; 0: there are none."""
 
+    front_ends: list[FrontEnd] = []
+    """The front end of each node. If empty, all of them use trio."""
+    slow_ns: int = 0
+    """How long a slow event handler, or a slow step of a leader task, takes."""
+    grace_period: float = 25.0
+
     zones: list[str] = []
     """The zone of each node. Empty: all nodes are in one region."""
     distance_ns: int = 0
@@ -233,6 +240,9 @@ def draw(
         config.logins_ns = chance.choice((0, _log_uniform(chance, 50 * MILLISECOND, SECOND)))
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/regions")
     cuts = _regions(chance, config) if nodes > 2 and chance.random() < regional else []
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/applications")
+    if layer == "node" and chance.random() < 0.5:
+        plan += _applications(chance, config)
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/operator")
     if layer == "node" and chance.random() < OPERATED:
         fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})
@@ -479,6 +489,24 @@ def _client_restarts(chance: Random, config: Config) -> list[Fault]:
             silent = chance.randrange(2)
             plan.append(Fault(at, kind, {"node": node, "silent": silent, "for_ns": duration}))
     return plan
+
+
+def _applications(chance: Random, config: Config) -> list[Fault]:
+    """Draw front ends and slow code, and return hangs of the asyncio event loops.
+
+    The slow code may outlast the grace period, and a hang may outlast the TTL.
+    """
+    front_ends: tuple[FrontEnd, ...] = ("trio", "threads", "asyncio")
+    config.front_ends = [chance.choice(front_ends) for _ in range(config.nodes)]
+    config.slow_ns = _log_uniform(chance, 200 * MILLISECOND, 2 * SECOND)
+    config.grace_period = chance.choice((0.0, 0.5, 25.0, 25.0))
+    hangs = []
+    for node, front_end in enumerate(config.front_ends):
+        for _ in range(chance.randrange(3) if front_end == "asyncio" and config.tail_ns else 0):
+            at = chance.randrange(config.tail_ns)
+            duration = min(1 + chance.randrange(int(3 * config.ttl * SECOND)), config.tail_ns - at)
+            hangs.append(Fault(at, "hang", {"node": node, "for_ns": duration}))
+    return hangs
 
 
 def _regions(chance: Random, config: Config) -> list[Fault]:

@@ -51,10 +51,11 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[Fault]]:
-    """Draw a world without regions, events, logins, users of features and faulty members."""
+    """Draw a world without regions, events, logins, features, slow code and faulty members."""
     config, plan = swarms.draw(seed, nodes, seconds, layer, regional=0.0, client_faults=False)
     config.events, config.logins_ns, config.has_features = None, 0, False
-    return config, [fault for fault in plan if fault.kind != "nonsense"]
+    config.front_ends, config.slow_ns, config.grace_period = [], 0, 25.0
+    return config, [fault for fault in plan if fault.kind not in ("nonsense", "hang")]
 
 
 def _cores(config: Config, plan: list[Fault]) -> Outcome:
@@ -842,6 +843,28 @@ def features(number: int) -> Outcome:
         Fault(4 * SECOND, "isolate", {"node": 1, "for_ns": 3 * SECOND}),
         Fault(7 * SECOND, "isolate", {"node": 2, "for_ns": 3 * SECOND}),
         Fault(11 * SECOND, "crash", {"node": 0, "for_ns": SECOND // 2}),
+    ]
+    return _nodes(config, plan)
+
+
+def deployed(number: int) -> Outcome:
+    """Restart each node in turn while threads run slow leader tasks and event handlers."""
+    config, _ = draw(number, 3, 22, "node")
+    config = _eventful(_calm(config, timeout=0.5))
+    config.has_features, config.ttl = True, 2.0
+    config.front_ends, config.slow_ns = ["threads"] * 3, SECOND
+    return _nodes(config, [Fault((3 + 3 * n) * SECOND, "stop", {"node": n}) for n in range(3)])
+
+
+def hung(number: int) -> Outcome:
+    """Block the event loop of each node in turn, for longer than the TTL."""
+    config, _ = draw(number, 3, 22, "node")
+    config = _eventful(_calm(config, timeout=0.5))
+    config.has_features, config.ttl = True, 2.0
+    config.front_ends = ["asyncio"] * 3
+    plan = [
+        Fault((2 + 3 * node) * SECOND, "hang", {"node": node, "for_ns": 3 * SECOND})
+        for node in range(3)
     ]
     return _nodes(config, plan)
 
