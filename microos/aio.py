@@ -4,8 +4,9 @@
         receipt = await node.call(charge, "o-1", "4711", 995)
 
 The node has the same methods as that of `microos.open`. It runs in a thread of its own, so it
-stays alive while the program's event loop is busy. `async def` handlers, middleware and the
-functions given to `update` run in the program's event loop.
+stays alive while the application's event loop is busy, although it renews no leases until the loop
+responds again. `async def` handlers, middleware and the functions given to `update` run in that
+loop.
 """
 
 from __future__ import annotations

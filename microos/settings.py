@@ -402,7 +402,8 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
     """Graceful shutdown."""
 
     grace_period: _Pause = 25.0
-    """Seconds that a stopping node waits for running application code."""
+    """Seconds that a stopping node waits for calls, event handlers, leader tasks and lock blocks,
+    all together. A lease whose code runs longer expires instead of being released."""
 
     drain_timeout: _Pause | None = None
     """Most seconds that a stopping node spends handing its data to other nodes. By default there is

@@ -28,7 +28,7 @@ EXEMPT = {
     "_cached.py": ("_namespace_of", "a random key suffix for closures that must not share results"),
     "kv/fingerprint.py": ("*", "hashes times; it reads no clock"),
     "forks.py": ("*", "real processes"),
-    "portal/": ("*", "real threads; unused in the simulator"),
+    "portal/": ("*", "real threads; the simulator has adapters of its own"),
     "aio.py": ("*", "asyncio programs"),
     "blocking.py": ("*", "programs with threads"),
     "event/redis.py": ("*", "clients of real servers"),

@@ -458,6 +458,8 @@ class Service:
             function: It has no parameters, or takes the `Lease` of its leadership. An `async def`
                 function is cancelled before another instance starts. A `def` function runs in a
                 worker thread and cannot be cancelled: it must call `lease.check()` regularly.
+                A stopping node keeps the leadership until the function has ended, for at most
+                `shutdown.grace_period`.
 
         Raises:
             TypeError: This is no function, or it has more than one parameter.
