@@ -10,6 +10,7 @@ from microos.node.consensus import Consensus
 from microos.node.group import Group
 from microos.raft.messages import Append, Message
 from microos.sim.cluster import Cluster, run_cluster
+from microos.sim.world import SECOND
 from microos.types import NodeId
 
 
@@ -66,5 +67,22 @@ def test_reads_of_a_member_end_when_its_disk_fails() -> None:
             with trio.fail_after(0.1):
                 await read()
         assert len(refusals) == 2
+
+    run_cluster(scenario, 3, seed=1)
+
+
+def test_a_confirmed_read_fails_if_the_disk_fails_before_the_member_has_caught_up() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(5.0)
+        leader, follower = cluster.leader(), (cluster.leader() + 1) % 3
+        cluster.machines[follower].set_disk_fault("stall", True)
+        await cluster[leader].config.set("orders", 1)
+        group = cluster[follower]._lifecycle._group
+        assert isinstance(group, Group)
+        cluster.world.after(SECOND // 10, lambda: group.consensus._end(OSError("disk")))
+
+        with pytest.raises(NoQuorumError):
+            await cluster[follower].config.read_latest("orders", timeout=60.0)
 
     run_cluster(scenario, 3, seed=1)
