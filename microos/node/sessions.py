@@ -564,6 +564,7 @@ class Sessions:
                     self._deadlines_moved.set()
             case SessionChanged(session):
                 self._unsettled.pop(session, None)
+                self._deadlines_moved.set()  # The leader ignored its deadline while unsettled.
             case SessionEnded(session):
                 self._deadlines.pop(session, None)
                 self._unsettled.pop(session, None)

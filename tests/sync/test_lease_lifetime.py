@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import msgspec
 import pytest
 
-from microos import Event, NoQuorumError, Service, Settings
+from microos import Event, LeaseLostError, NoQuorumError, Service, Settings
 from microos.event.record import PARTITIONS, key_hash
 from microos.node.leases import GracePeriodExceeded
 from microos.node.sessions import EventLoopHung
@@ -231,3 +232,20 @@ def test_a_hung_event_loop_loses_its_leases_when_they_expire() -> None:
         assert not any((key, OLD) in shop.runs for key in KEYS)
 
     shop.cluster.run(scenario)
+
+
+def test_a_lease_expires_on_time_in_an_otherwise_idle_cluster() -> None:
+    async def hold(cluster: Cluster) -> None:
+        with suppress(LeaseLostError):
+            async with cluster[OLD].sync.lock("ledger", ttl=TTL):
+                await cluster.sleep(10 * TTL)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start_client(cluster, OLD)
+        cluster.start_soon(partial(hold, cluster))
+        await cluster.sleep(0.1)
+        cluster.crash(OLD, silent=True)
+        await cluster.wait_until(lambda: not cluster[0].sync.owner("ledger"), TTL + PROMPTLY)
+
+    Cluster(2, seeds=1, first=1).run(scenario)
