@@ -35,7 +35,7 @@ PING = "microos.ping"
 PROBE_INTERVAL = 0.05
 """Seconds before each probe. Most waits end sooner and cause no traffic."""
 
-PROBE_TIMEOUT = 0.6
+PROBE_TIMEOUT = 0.7
 """Seconds of silence after which a node counts as absent, unless gossip allows a longer delay."""
 
 SEND_TIME = 0.01
