@@ -383,7 +383,8 @@ class Siblings:
 
 async def _in_thread(function: Callable[[], T]) -> T:
     with trio.CancelScope(shield=True):
-        return await trio.to_thread.run_sync(function)
+        result = await trio.to_thread.run_sync(function)
+    return result
 
 
 def _is_locked(path: Path) -> bool:
