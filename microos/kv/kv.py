@@ -237,8 +237,10 @@ class Kv(Handle):
             # No name of the last bucket is after this.
             after = found[-1].encode() + b"\1" if names else after
         access = self._kernel.access
-        if self._durable.declared.names:
+        if self._durable.declared.names and self._kernel.has_leader:
             found += (await self._durable.usage(deadline)).buckets
+        else:  # Without a leader, it is unknown which of them have keys.
+            found += self._durable.declared.names
         found = sorted({*found})[:BUCKETS_MAX]
         return [name for name in found if not access.guards_data or access.allows("kv.read", name)]
 

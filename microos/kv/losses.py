@@ -33,8 +33,11 @@ EMPTY_AFTER = 10.0
 """Seconds without data after which an owner reports that. Short-lived keys would otherwise cause a
 steady stream of commands."""
 
-TIMEOUT = 0.5
-"""Seconds to wait for a commit. It is short because a stopping node waits as well."""
+TIMEOUT = 5.0
+"""Seconds to wait for a commit."""
+
+STOP_TIMEOUT = 0.5
+"""The same for a stopping node, whose majority may be stopping as well."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -123,7 +126,7 @@ class LossReporter:
             kernel.on_ring(self._ring_changed)
             kernel.follow(CopiesLost, self._copies_lost)
             kernel.on_start(self._run)
-            kernel.on_leave(lambda: self._report(empty_after=0.0))
+            kernel.on_leave(self._report_last)
 
     def _ring_changed(self) -> None:
         self._previous, self._ring = self._ring, self._kernel.ring()[0]
@@ -141,6 +144,10 @@ class LossReporter:
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             await self._report(empty_after=EMPTY_AFTER)
+
+    async def _report_last(self) -> None:
+        with self._clock.timeout_at(self._clock.now() + STOP_TIMEOUT):
+            await self._report(empty_after=0.0)
 
     async def _report(self, *, empty_after: float) -> None:
         await self._record_losses()

@@ -665,7 +665,9 @@ class ClientGroup:
             UncertainError: It was sent and not answered in time; it may still commit.
         """
         data, is_sent = encode(command), False
+        full: list[NodeId | None] = []
         while True:
+            member, following = self.source, self._following
             try:
                 committed = _decode_committed(await self._ask(COMMIT, data, deadline))
                 break
@@ -673,6 +675,12 @@ class ClientGroup:
                 is_sent = True
             except UnavailableError:
                 pass
+            except RejectedError as error:
+                if error.reason == "quota" and member not in full and len(self._with_log()) > 1:
+                    full.append(member)
+                    following.cancel()  # This member's disk is full, so follow another one.
+                elif not is_sent:  # Otherwise the earlier attempt may still commit.
+                    raise
             if self._clock.now() + RETRY >= deadline or self._has_ended:
                 if is_sent:
                     raise UncertainError(f"sent and not answered in time: {self.reason()}")

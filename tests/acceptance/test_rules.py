@@ -47,6 +47,7 @@ def test_running_watches_and_subscriptions_end_when_a_rule_forbids_them() -> Non
             running: list[AsyncIterator[Any]] = [
                 await stack.enter_async_context(billing.config.watch("limits")),
                 billing.kv.bucket("carts").watch("ann"),
+                billing.kv.bucket("stock", durable=True).watch("book"),
             ]
             for states in running:
                 await anext(states)
@@ -67,7 +68,7 @@ def test_running_watches_and_subscriptions_end_when_a_rule_forbids_them() -> Non
                 await orders.auth.set_mode("enforce")
                 await orders.auth.allow("*.read/other", scope="")  # Then the rest needs a rule.
                 changed = cluster.now
-            assert len(ended) == 4
+            assert len(ended) == 5
             assert max(ended) - changed < 1.0
 
     run(scenario, 3)

@@ -130,15 +130,16 @@ async def test_a_service_uses_only_the_documents_that_rules_allow(app: App) -> N
     assert [change.name for change in billing.config.audit()] == ["prices"]
 
 
-async def test_rules_about_buckets_hold_for_all_operations(app: App) -> None:
+@pytest.mark.parametrize("durable", [False, True], ids=["in memory", "durable"])
+async def test_rules_about_buckets_hold_for_all_operations(app: App, durable: bool) -> None:
     orders, billing = await open_orders_and_billing(app)
-    await orders.kv.bucket("carts", int).put("ann", 1)
+    await orders.kv.bucket("carts", int, durable=durable).put("ann", 1)
     await orders.auth.allow("kv.*/carts", scope="", source="orders")
     await orders.auth.allow("kv.read/stock", scope="")
     await enforce(app, orders, billing)
-    carts, stock = (billing.kv.bucket(name, int) for name in ("carts", "stock"))
+    carts, stock = (billing.kv.bucket(name, int, durable=durable) for name in ("carts", "stock"))
 
-    assert await orders.kv.bucket("carts", int).incr("ann") == 2
+    assert await orders.kv.bucket("carts", int, durable=durable).incr("ann") == 2
     assert await is_forbidden(carts.get, "ann")
     assert await is_forbidden(carts.get_many, ["ann"])
     assert await is_forbidden(anext, carts.scan())
@@ -149,7 +150,7 @@ async def test_rules_about_buckets_hold_for_all_operations(app: App) -> None:
     assert await is_forbidden(carts.incr, "ann")
     assert await is_forbidden(stock.incr, "book")
     assert await stock.get("book") is None
-    assert await orders.kv.bucket("carts", int).get("ann") == 2
+    assert await orders.kv.bucket("carts", int, durable=durable).get("ann") == 2
 
 
 async def test_rules_about_tables_hold_at_the_node_that_serves_them(app: App) -> None:

@@ -211,7 +211,19 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
             carts = node.kv.bucket("carts")
             carts.put_many({f"a/{number:02}": number for number in range(60)})
             node.kv.bucket("cart").put("b", 1)
-            assert get("/store")["buckets"][:2] == [{"name": "cart"}, {"name": "carts"}]
+            node.kv.bucket("books", durable=True).put("dune", 3)
+            eventually(lambda: get("/store")["buckets"][0]["name"] == "books", "it is listed")
+            assert get("/store")["buckets"][:3] == [
+                {"name": "books", "durable": True},
+                {"name": "cart", "durable": False},
+                {"name": "carts", "durable": False},
+            ]
+            found = get("/store/books/dune")
+            assert (found["value"], found["slot"], found["replicas"][0]["state"]) == (
+                3,
+                None,
+                "alive",
+            )
             found = get("/store/carts?prefix=a")
             assert (len(found["entries"]), found["next"]) == (50, "a/49")
             assert len(get("/store/carts?prefix=a&after=a/49")["entries"]) == 10
@@ -231,7 +243,7 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
             assert traces == {
                 *("a: change limits", "db.shop: write", "order: placed", "shop: price"),
                 *("shop: change databases", "shop: change shop", "shop: ledger"),
-                *("shop: put cart", "shop: put_many carts"),
+                *("shop: put books", "shop: put cart", "shop: put_many carts"),
             }
 
             for path, status, word in (

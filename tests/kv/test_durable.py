@@ -204,6 +204,8 @@ def test_the_leaders_quota_rejects_growth_and_keeps_acknowledged_data() -> None:
         await lose_power(cluster)
         assert await blobs.get_many(values, timeout=30.0) == dict([*values.items()][:6])
         assert (await cluster[1].kv.durable_usage()).quota == limits.KIB
+        gauges = {family.name: family.samples for family in cluster[1].metrics.collect()}
+        assert gauges["microos_kv_durable_keys"][0].value == 6
         await blobs.put("00", b"smaller", timeout=30.0)
         await blobs.delete("01")
 
@@ -258,3 +260,35 @@ def test_writes_need_voters_with_a_data_directory() -> None:
         assert cluster[0].statistics().voters == ("n1",)
 
     run_cluster(scenario, 3, first=0, seeds=1)
+
+
+def test_a_client_leaves_a_member_whose_disk_is_full() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        client = await start_client(cluster, 3)
+        assert await stock(client).incr("sold") == 1
+        full = next(n for n in range(3) if cluster[n].id == client._lifecycle.followed)
+        cluster.disk(full, full=True)
+        blobs = cluster[(full + 1) % 3].kv.bucket("blobs", bytes, durable=True)
+        while cluster[full].statistics().storage != "full":  # Log segments are preallocated.
+            await blobs.put("filler", bytes(1_000_000))
+
+        assert await stock(client).incr("sold") == 2
+        assert await stock(cluster[full]).get("sold") == 2
+
+    run_cluster(scenario, 4, first=3)
+
+
+def test_an_isolated_leader_serves_no_stale_value() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        old = cluster.leader()
+        await stock(cluster[old]).put("book", 10)
+        others = [number for number in range(3) if number != old]
+        cluster.partition([old], others)
+        await stock(cluster[others[0]]).put("book", 9)
+
+        with pytest.raises(microos.NoQuorumError):
+            await stock(cluster[old]).get("book", consistency="one")
+
+    run_cluster(scenario, 3)

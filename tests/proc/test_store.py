@@ -13,11 +13,14 @@ from typing import Any
 
 import pytest
 
+import microos.blocking
+from microos.testing import processes
 from tests.proc.processes import TIMEOUT, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
 PROGRAM = Path(__file__).with_name("store_node.py")
+COMMAND = str(Path(sys.executable).with_name("microos"))
 
 
 class StoreNode:
@@ -161,3 +164,21 @@ def read(node: StoreNode, keys: list[str]) -> list[object] | None:
     """Return the values of the keys, or None if a read failed."""
     found: list[object] = node.ask("get", keys)
     return None if any(isinstance(value, str) for value in found) else found
+
+
+def test_the_command_line_uses_a_durable_bucket_after_a_kill() -> None:
+    with processes(1) as nodes:
+        (daemon,) = nodes.all
+        with microos.blocking.open(seeds=[daemon.address], client=True) as node:
+            node.wait_ready(TIMEOUT)
+            node.kv.bucket("stock", int, durable=True).put("book", 10, timeout=TIMEOUT)
+
+        def kv(*arguments: str) -> str:
+            command = [COMMAND, "kv", *arguments, "--node", daemon.address, "--timeout", "30"]
+            return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+        assert kv("incr", "stock", "book") == "11\n"
+        daemon.kill()
+        daemon.start()
+        eventually(lambda: kv("scan", "stock") == "book 11\n", "the value is back")
+        eventually(lambda: "stock" in kv("list").split(), "the bucket is listed")

@@ -842,6 +842,16 @@ CANARIES = (
         dies=("safety router.reports",),
         worlds=(0,),
     ),
+    Canary(
+        name="reads-a-durable-bucket-without-a-barrier",
+        breaks="A member that is cut off returns values that have been replaced.",
+        module="microos.node.queries",
+        text="        await self._kernel.member_barrier(deadline)\n",
+        replacement="",
+        world="features",
+        dies=("safety durable.linearizable",),
+        worlds=first(0, 10),
+    ),
 )
 
 BY_NAME = {canary.name: canary for canary in CANARIES}
