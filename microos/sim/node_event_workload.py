@@ -74,7 +74,8 @@ class EventUsers:
         self._end = end
         self._world = process.world
         self._stop = layer.stop_ns
-        self._tail = 0 if layer.is_operated else layer.config.tail_ns
+        is_healthy = layer.is_operated or layer.config.has_one_broken_link
+        self._tail = 0 if is_healthy else layer.config.tail_ns
         """From then on, no handler ends its process."""
         self._slow_ns = layer.config.slow_ns
         self._chance: Random = process.random("users of events")
