@@ -375,7 +375,8 @@ class Sessions:
             body: The command.
             session: A session of this node.
             deadline: On the node's clock [s].
-            at_leader: Get the answer from the leader, so that this node's disk is not needed.
+            at_leader: Get the answer from the leader, so that this node's disk is not needed. If
+                no leader is known, another member is asked.
         """
         while session.in_flight >= limits.SESSION_WINDOW // 2:
             with self._clock.timeout_at(deadline) as scope:

@@ -555,7 +555,7 @@ class Lock(Handle):
         """Submit a command until it is committed or the session has ended, which frees its locks.
 
         A node whose disk is full or hangs does not see that an entry is committed. So the leader
-        answers every attempt after the first.
+        answers every attempt after the first. A member that is cut off from it asks another one.
         """
         self._forget(session)
         pause = 0.0
@@ -566,7 +566,7 @@ class Lock(Handle):
                     self._sync._machine.number,
                     body,
                     timeout=RELEASE_TIMEOUT,
-                    at_leader=pause > 0,
+                    at_leader=pause > 0 or not self._kernel.has_leader,
                 )
                 if not isinstance(decode_answer(answer), Refused):
                     return
