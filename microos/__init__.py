@@ -76,7 +76,7 @@ else:
         return value
 
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "Call",

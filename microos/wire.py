@@ -5,7 +5,7 @@ Datagram, big-endian. The payload is one MessagePack array of gossip messages, s
 | offset | size | field |
 |---|---|---|
 | 0 | 2 | magic `MO` |
-| 2 | 1 | protocol version, 2 |
+| 2 | 1 | protocol version, 3 |
 | 3 | 1 | flags: 1 sealed, 8 contact (`node/replay_guard.py`); receivers ignore others |
 | 4 | 4 | label hash: low 32 bits of xxh64 of the cluster label |
 | 8 | 1 | key id; 0: plain |
@@ -48,7 +48,7 @@ from microos.keyring import Keyring, SealError
 from microos.types import BootId
 
 MAGIC = b"MO"
-VERSION = 2
+VERSION = 3
 PREFACE_SIZE = 8
 TLS = b"\x16\x03"
 """The first bytes of a TLS handshake."""

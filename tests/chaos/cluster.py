@@ -109,7 +109,7 @@ class Machine:
         """Start the node with the data on its disk."""
         cluster = self._cluster
         self._starts += 1
-        settings = {
+        settings: dict[str, object] = {
             **SETTINGS,
             "name": f"n{self.number}",
             "bind": f"{host(self.number)}:7946",
