@@ -75,6 +75,23 @@ def test_a_ready_node_holds_all_events(disk: dict[str, Any]) -> None:
     run_cluster(scenario, 2, seeds=1, first=0, settings=SETTINGS)
 
 
+def test_a_stopping_node_waits_for_every_replica_and_not_only_the_first() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster, [0])
+        await publish(cluster)
+        await start(cluster, [1])
+        await cluster[1].wait_ready(60.0)
+        cluster.weather(latency=0.1)
+        await start(cluster, [2])
+
+        await cluster.stop(0)
+
+        cluster.crash(1)
+        assert await events(cluster, 2) == list(range(COUNT))
+
+    run_cluster(scenario, 3, seeds=1, first=0, settings=SETTINGS)
+
+
 @DIRECTORIES
 @pytest.mark.parametrize("learners", [10, 1], ids=["learners", "observers"])
 @pytest.mark.seeds(1)

@@ -109,6 +109,20 @@ def test_readiness_waits_for_the_replicas_and_then_latches() -> None:
     run_cluster(scenario, 3, first=1, seeds=1, settings=SLOW)
 
 
+def test_a_node_that_starts_after_a_crash_waits_until_the_lost_replicas_are_replaced() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await fill(cluster, 4)
+        crashed = cluster[3]._lifecycle.node
+        cluster.crash(3)
+        await start(cluster, 4)
+
+        await cluster[4].wait_ready(120.0)
+
+        assert all(owner.node != crashed for owner in cluster[4].kv.ring().holdings)
+
+    run_cluster(scenario, 5, first=4, settings=SLOW)
+
+
 @pytest.mark.parametrize(("nodes", "has_replicas"), [(3, True), (4, False)])
 def test_probation_does_not_keep_a_restarted_node_out_of_service(
     nodes: int, has_replicas: bool
