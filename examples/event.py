@@ -20,7 +20,7 @@ async def confirm(total_cents: int, event: microos.Event[Any]) -> None:
 
 async def main() -> None:
     async with microos.aio.open(mailer) as node:
-        await node.wait_ready()  # From now on, the handler gets all events.
+        await node.wait_ready()
         async with node.event.topic("mail.sent", int).subscribe() as sent:
             await node.event.topic("order.placed", int).publish(995, key="o-1")
             print("sent:", (await anext(sent)).value)

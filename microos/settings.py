@@ -406,8 +406,8 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
     all together. A lease whose code runs longer expires instead of being released."""
 
     drain_timeout: _Pause | None = None
-    """Most seconds that a stopping node spends handing its data to other nodes. By default there is
-    no limit: it continues for as long as it makes progress."""
+    """Maximum number of seconds that a stopping node spends handing its data to other nodes. By
+    default there is no limit: it continues for as long as it makes progress."""
 
     stall_timeout: _Seconds = 30.0
     """Seconds without any progress after which a stopping node gives up handing over its data."""

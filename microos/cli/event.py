@@ -222,7 +222,8 @@ def event_retry(target: Target, topic: str) -> None:
 def event_forget(target: Target, group: str) -> None:
     """Delete a GROUP without members, whether or not it exists.
 
-    If subscribers join it again, they begin with new events.
+    A handler that joins it again creates a new group, which by default handles all retained
+    events again.
 
     \b
     Example:

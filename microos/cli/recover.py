@@ -62,8 +62,8 @@ def main(arguments: Sequence[str]) -> int:
         for entry in found.left_out:
             yield f"Left out: entry {entry.index} ({entry.machine}) cannot be applied: {entry.why}"
         yield "These may be missing:"
-        yield "- changes of config, accounts and rules, and events, after that index"
-        yield "- values of the store whose copies were all on lost nodes, or on this one"
+        yield "- changes to config, accounts, rules, events and durable buckets after that index"
+        yield "- in-memory values whose replicas were all on lost nodes, or on this one"
         if not options.yes:
             yield "Nothing was changed. Pass --yes on the survivor with the highest term and index."
             return

@@ -86,7 +86,7 @@ class Holdings(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventsUnavailable(msgspec.Struct, frozen=True):
-    """No reachable node holds some retained events, so this node continues without them."""
+    """Some retained events are on no reachable node, so this node continues without them."""
 
     chunks: int
     size: int

@@ -1,1 +1,1 @@
-"""The store: typed buckets in memory, replicated to several nodes."""
+"""The store: typed buckets, replicated in memory or durably through the Raft log."""

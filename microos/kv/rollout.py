@@ -18,11 +18,11 @@ from microos.ring.quorum import sources_needed
 from microos.ring.ring import Owner, Ring
 
 INTERNAL_PREFIX = b"microos."
-"""Begins the names of the buckets that hold telemetry, whose loss deserves no warning."""
+"""The name prefix of the telemetry buckets, whose loss deserves no warning."""
 
 
 def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
-    """Return what this node lacks of its replicas, or an empty string.
+    """Return why this node's replicas aren't ready, or an empty string if they are.
 
     A node also waits while the replicas of a crashed owner are being replaced, so that a rollout
     doesn't go on to stop a second owner of the same slots. It doesn't wait for slots that only an

@@ -130,7 +130,7 @@ class Kernel:
         self._on_leave: list[Callable[[], Awaitable[None]]] = []
         self._backlogs: dict[str, Callable[[], Backlog | None]] = {}
         self._unmet: list[Callable[[], str]] = []
-        """The readiness conditions that have not held yet."""
+        """The readiness conditions that haven't been met yet."""
         self._queues: list[Callable[[], tuple[QueueStatistics, ...]]] = []
 
         self.access = Access(service, self.report_refusal)
@@ -502,7 +502,7 @@ class Kernel:
         return group.machines.applied, group.snapshots.received
 
     def until_cluster_gone(self) -> AbstractContextManager[trio.CancelScope]:
-        """Cancel the block once no majority of the voters responds, which takes less than a second.
+        """Cancel the block once no majority of the voters responds (under a second on a LAN).
 
         Use it around best-effort cleanup, such as waiting for a lease to be released, and never
         around application code or a data handover (`node/presence.py`).
@@ -525,7 +525,8 @@ class Kernel:
             views, names = self._ring_membership.group(), names_of(members)
             voters = configuration.voters if configuration is not None else ()
             lacking = [names[v] for v in voters if v in views and views[v].durable is False]
-            self._volatile = members, configuration, lacking * (2 * len(lacking) >= len(voters))
+            is_in_every_quorum = 2 * len(lacking) >= len(voters)
+            self._volatile = members, configuration, lacking if is_in_every_quorum else []
         return self._volatile[2]
 
     def any_member_has_data_dir(self) -> bool:

@@ -96,7 +96,7 @@ class Leaving:
         self.error: ShutdownError | None = None
         """Set if the node gave up a handover that was possible."""
         self.has_handed_over = False
-        """Whether the copies are handed over, so that this node must not join again."""
+        """Whether draining has ended, completely or not, so that this node must not join again."""
 
     def departure_spread(self, acknowledgements: int) -> None:
         """Note that gossip has finished announcing the departure."""

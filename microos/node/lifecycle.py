@@ -112,7 +112,7 @@ MEMBERS_PAUSE = 0.0002
 [s]. A reaction costs O(members), and when a large cluster starts, thousands of changes arrive."""
 
 READINESS_POLL_INTERVAL = 0.05
-"""Seconds between two polls of the readiness conditions that have not held yet."""
+"""Seconds between two polls of the readiness conditions that haven't been met yet."""
 
 LOG_WAITING_AFTER = 10.0
 """After this time the reason is logged even if no seed has a problem [s]."""
@@ -965,7 +965,7 @@ class Lifecycle(Kernel):
             raise NoQuorumError(f"not ready after {timeout:g} s: {self.reason()}")
 
     async def wait_data(self) -> None:
-        """Wait until every readiness condition has held once (`add_readiness`)."""
+        """Wait until every readiness condition has been met once (`add_readiness`)."""
         await self._has_data.wait()
 
     def missing_data(self) -> str:

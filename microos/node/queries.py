@@ -45,7 +45,7 @@ class Query(Generic[Q, R]):
     Args:
         respond: Computes the response on a node whose state includes every change that was
             committed before `ask` was called. It may run more than once for one request.
-        wait: The most seconds for which `respond` waits, if it is a long poll.
+        wait: The maximum number of seconds that `respond` waits, if it is a long poll.
     """
 
     def __init__(

@@ -51,7 +51,7 @@ class Sharing:
 
     Args:
         settings: The application's settings, which describe the directory's member.
-        run_member: Runs a node without services on a disk, for as long as a function of it runs.
+        run_member: Runs a node without services on a disk until the given callback returns.
     """
 
     def __init__(self, siblings: Siblings, settings: Settings, run_member: RunMember) -> None:

@@ -1,9 +1,9 @@
 """Keeps a departing node running until the Raft group can do without it.
 
-Stopping is not leaving. A node with a data directory keeps its vote when it stops, because it is
-expected to return. It gives the vote up only if the remaining voters aren't a majority and another
-node with a data directory can take over. A node that leaves permanently waits until the group has
-removed it. The leader makes these changes (`raft/autopilot.py`); this module only waits for them.
+A node with a data directory keeps its vote when it merely stops, because it is expected to return.
+It gives the vote up only if the remaining voters aren't a majority and another node with a data
+directory can take over. A node that leaves permanently waits until the group has removed it. The
+leader makes these changes (`raft/autopilot.py`); this module only waits for them.
 
 Gossip is too slow to tell voters that stop at the same moment about each other, so each would rely
 on the others and the majority would be gone. A node therefore marks itself as departing first, and
@@ -34,8 +34,8 @@ STOP_TIMEOUT = 5.0
 """Seconds that a node which keeps its vote waits while no leader is working on a replacement."""
 
 LEAVE_TIMEOUT = 20.0
-"""The same for a node whose vote is lost with it. The only voter's vote is the whole group, so it
-sits out a short partition."""
+"""Like `STOP_TIMEOUT`, for a node that leaves permanently. It is longer so that a sole voter
+outlasts a short partition, because the others could never elect a leader without it."""
 
 
 class VoteHandover:
