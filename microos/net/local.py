@@ -14,6 +14,7 @@ import os
 import socket
 import stat
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 
 from microos.forks import close_in_children
@@ -79,7 +80,7 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
 
     Args:
         address: Of the node, as `microos members` shows it. Default: all nodes, beginning with
-            that at the default port.
+            that at the default port, then those with a data directory below the working directory.
     """
     if address:
         return [
@@ -87,7 +88,17 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
         ]
     found = [path for folder in _folders() for path in folder.glob(_entry(cluster, "*"))]
     port = DEFAULT_NODE[DEFAULT_NODE.index(":") :]
-    return sorted(found, key=lambda path: (not path.name.endswith(port), path.name))
+    return sorted(found, key=lambda path: (not path.name.endswith(port), _depth(path), path.name))
+
+
+def _depth(path: Path) -> float:
+    """Return how far below the working directory a node's data directory is; infinite if it isn't.
+
+    Embedded nodes listen on random ports, so only this tells one project's node from another's.
+    """
+    with suppress(OSError, ValueError):
+        return len(path.readlink().resolve().relative_to(Path.cwd()).parts)
+    return inf
 
 
 def _entry(cluster: str, address: str) -> str:

@@ -56,6 +56,25 @@ def test_the_socket_lies_in_the_data_directory_and_is_found(folder: Path, runtim
     assert list(runtime.iterdir()) == list(data.iterdir()) == []
 
 
+def test_the_node_of_the_current_project_is_preferred(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directories = [folder / project / "data" for project in ("blog", "shop")]
+    nodes = []
+    for port, data in enumerate(directories, start=40000):
+        data.mkdir(parents=True)
+        nodes.append(LocalSocket("local", f"127.0.0.1:{port}", data))
+
+    for data in directories:
+        monkeypatch.chdir(data.parent)
+        assert sockets("local")[0].resolve() == data.resolve() / NAME
+
+    nodes.append(LocalSocket("local", ADDRESS, None))
+    assert sockets("local")[0].name.endswith(ADDRESS)
+    for node in nodes:
+        node.socket.close()
+
+
 def test_a_long_data_directory_does_not_prevent_the_socket(folder: Path, runtime: Path) -> None:
     data = folder / ("x" * 120)
     data.mkdir()
