@@ -37,7 +37,7 @@ stock = microos.Service("stock")
 
 @stock.rpc
 async def take(item: str, count: int) -> int:
-    shelves = microos.current_node().kv.bucket("shelves", int)
+    shelves = microos.current_node().kv.bucket("shelves", int, durable=True)
     return await shelves.update(item, lambda left: left - count, initial=100)
 
 
@@ -141,9 +141,10 @@ class Folder:
 
 
 @pytest.fixture(scope="module")
-def observer() -> Iterator[blocking.Node]:
+def observer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[blocking.Node]:
     """A node that keeps the data, and that sees the clients come and go."""
-    with blocking.open(settings=microos.Settings.local(name="observer")) as node:
+    settings = microos.Settings.local(name="observer", data_dir=tmp_path_factory.mktemp("data"))
+    with blocking.open(settings=settings) as node:
         node.wait_ready(TIMEOUT)
         yield node
 
@@ -193,7 +194,7 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
         folder.write({"shop.py": AIOHTTP})
         command, request = program, "curl -X POST localhost:8000/orders/book"
     before = clients(observer)
-    observer.kv.bucket("shelves", int).delete("book")
+    observer.kv.bucket("shelves", int, durable=True).delete("book")
 
     server = folder.serve(f"{command} {options}")
     first = eventually(lambda: folder.run(request), f"{command} answers: {folder.log}")
@@ -238,7 +239,7 @@ def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -
     ]
     before = clients(observer)
 
-    shelves = observer.kv.bucket("shelves", int)
+    shelves = observer.kv.bucket("shelves", int, durable=True)
     shelves.delete("book")
 
     process = folder.start(worker)
