@@ -123,7 +123,9 @@ def record_of(source: str, note: object) -> LogRecord | None:
     name = type(note).__name__
     if name not in LEVELS or not isinstance(note, msgspec.Struct):
         return None
-    return record(LEVELS[name], f"{source}.{_snake(name)}", _fields(note))
+    # An application that keeps nothing in memory loses nothing when all its workers restart.
+    level = LEVELS[name] if getattr(note, "application_data", True) else "info"
+    return record(level, f"{source}.{_snake(name)}", _fields(note))
 
 
 class NoteConverter:

@@ -34,4 +34,4 @@ def test_long_lists_are_cut_and_owners_are_written_as_nodes() -> None:
 
     line = str(record_of("ring", note))
 
-    assert line.endswith("slots=0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,+1008 owners=a")
+    assert "slots=0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,+1008 owners=a " in line

@@ -122,6 +122,7 @@ class LossReporter:
         """Every member collects them, because the leader may change before it has recorded them."""
         self._held_at = self._clock.now()
         kernel.register(self.machine, lambda event: None)
+        kernel.has_application_data = self._has_application_data
         if not kernel.settings.client:
             kernel.on_ring(self._ring_changed)
             kernel.follow(CopiesLost, self._copies_lost)
@@ -130,6 +131,11 @@ class LossReporter:
 
     def _ring_changed(self) -> None:
         self._previous, self._ring = self._ring, self._kernel.ring()[0]
+
+    def _has_application_data(self, departed: tuple[Owner, ...]) -> bool:
+        # Any holder counts, because it may have just handed its keys to an owner that is now gone.
+        owners = self._kernel.ring()[0].holdings
+        return any(owner in owners or owner in departed for owner in self.machine.holders)
 
     def _copies_lost(self, lost: CopiesLost) -> None:
         gone, holders = {*lost.owners}, {*self.machine.holders}

@@ -132,6 +132,8 @@ class Kernel:
         self._unmet: list[Callable[[], str]] = []
         """The readiness conditions that haven't been met yet."""
         self._queues: list[Callable[[], tuple[QueueStatistics, ...]]] = []
+        self.has_application_data: Callable[[tuple[Owner, ...]], bool] = lambda departed: True
+        """Returns whether a current owner or one of `departed` has reported application data."""
 
         self.access = Access(service, self.report_refusal)
         """Decides which calls and which uses of data are allowed."""

@@ -80,7 +80,7 @@ from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import Configuration
 from microos.raft.notes import BecameLeader, ConfigurationChanged, LeaderChanged, Note
 from microos.raft.sessions import LEVEL
-from microos.ring.notes import CopiesLost
+from microos.ring.notes import CopiesLost, OwnersGone
 from microos.settings import Settings
 from microos.types import Address, BootId, Index, NodeId, parse_address
 from microos.wire import Channel
@@ -884,6 +884,9 @@ class Lifecycle(Kernel):
         # Each restart of a single node empties its store, which is in memory. That is no fault.
         if isinstance(event, CopiesLost) and len(self.members()) == 1 and not self._former:
             return
+        if isinstance(event, CopiesLost | OwnersGone):
+            has_data = self.has_application_data(event.owners)
+            event = msgspec.structs.replace(event, application_data=has_data)
         # Until the node is ready, it applies old entries. Other nodes have logged their events.
         if self._ready.is_set() and not isinstance(event, Restored):
             self.runtime.observe("ring", event)

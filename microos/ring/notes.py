@@ -35,6 +35,8 @@ class CopiesLost(msgspec.Struct, frozen=True):
     slots: tuple[int, ...]
     owners: tuple[Owner, ...]
     """The former owners that are gone."""
+    application_data: bool = True
+    """False if no owner has reported application data. The observing node fills this in."""
 
 
 class OwnersGone(msgspec.Struct, frozen=True):
@@ -42,6 +44,8 @@ class OwnersGone(msgspec.Struct, frozen=True):
 
     revision: Revision
     owners: tuple[Owner, ...]
+    application_data: bool = True
+    """False if no owner has reported application data. The observing node fills this in."""
 
 
 class RingPaused(msgspec.Struct, frozen=True):

@@ -6,7 +6,8 @@ import pytest
 import trio
 
 from microos.errors import NoQuorumError
-from microos.ring.notes import CopiesLost
+from microos.log_record import record_of
+from microos.ring.notes import CopiesLost, OwnersGone
 from microos.settings import Settings
 from microos.sim.cluster import Cluster, run_cluster
 
@@ -120,3 +121,29 @@ def test_the_ring_accepts_a_node_whose_incarnation_went_backwards(
                 await machine.opened.wait()
 
     run_cluster(scenario, 3)
+
+
+@pytest.mark.parametrize(
+    ("durable", "levels"), [(True, {"info"}), (False, {"warning", "error"})], ids=["disk", "memory"]
+)
+def test_a_full_restart_is_logged_as_a_loss_only_if_data_was_in_memory(
+    durable: bool, levels: set[str]
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].kv.wait_ready()
+        await cluster[0].kv.bucket("stock", int, durable=durable).put("book", 1)
+        await cluster.sleep(2.0)  # Owners report their data once per second.
+        for number in range(3):
+            cluster.crash(number)
+        for number in range(3):
+            cluster.restart(number)
+        await cluster.ready()
+        for node in cluster.nodes:
+            await node.kv.wait_ready()
+
+        notes = [n.what for n in cluster.notes if isinstance(n.what, CopiesLost | OwnersGone)]
+        assert {type(note) for note in notes} == {CopiesLost, OwnersGone}
+        assert {line.level for note in notes if (line := record_of("ring", note))} == levels
+
+    run_cluster(scenario, 3, seed=1)
