@@ -167,6 +167,9 @@ def leave(target: Target) -> None:
 def status(target: Target) -> None:
     """Show the state of the node: readiness, leader, log, calls, store and queues.
 
+    `ready` means that the node has joined and caught up with the log. `readiness_probe` is
+    "passing", or the reason why `/health/ready` fails, such as data that is still on its way.
+
     `voters_may_fail` is the number of voters that can still fail before config and locks stop
     working. `calls` and the table of endpoints count the calls that this node has made.
 

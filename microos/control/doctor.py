@@ -29,6 +29,7 @@ from microos.log_record import LogRecord
 from microos.node.ring_membership import RingAdvert, advert_of
 from microos.node.statistics import NodeStatistics
 from microos.observe.monitor import ServiceHealth, Usage
+from microos.raft.sessions import LEVEL
 from microos.ring.ring import SLOTS
 from microos.types import NodeId, region_of
 
@@ -381,10 +382,12 @@ def _voters(seen: Picture) -> Found:
             f"start nodes until there are three: {seen.start}",
         )
     if names := [node.name for node in voters if not node.advert.durable]:
+        # Durable buckets get here through a restore, or when the nodes with a directory leave.
+        buckets = "durable buckets, " if seen.durable.keys else ""
         yield (
-            "warning",
-            f"these voters have no data directory: {_list(names)}; config, locks and events are "
-            "lost if most voters stop",
+            "critical" if buckets and seen.durable.requires_data_dir else "warning",
+            f"these voters have no data directory: {_list(names)}; {buckets}config, locks and "
+            "events are lost if most voters stop",
             f"start nodes with a data directory, which take over the votes: {seen.start}",
         )
     zones = [node.advert.zone for node in voters]
@@ -449,7 +452,10 @@ def _versions(seen: Picture) -> Found:
     versions = {node.usage.version or "an older one" for node in seen.nodes if node.usage}
     # The version of a node that has not been heard is unknown. `_dead` reports it.
     heard = {node.name for node in seen.nodes if node.state != "dead"}
-    if held_by := [name for name in own.level_held_by if name in heard]:
+    held_by = [name for name in own.level_held_by if name in heard]
+    # A replaced node shares its successor's name, and its version may be unknown, but it can't
+    # hold back a cluster that is already at the latest level.
+    if held_by and own.feature_level < LEVEL:
         yield (
             "warning",
             f"new features are refused, because {_list(held_by)} run an older version of microos",

@@ -201,6 +201,7 @@ class Verbs:
 
     async def _status(self, _: Nothing, timeout: float) -> Any:
         found = msgspec.to_builtins(self._node.statistics())
+        found["readiness_probe"] = self._node.monitor.readiness().reason or "passing"
         endpoints = msgspec.to_builtins(self._node.router.statistics().endpoints)
         found["calls"] = {
             key: sum(endpoint[key] for endpoint in endpoints)

@@ -40,6 +40,7 @@ from microos.kv.durable_machine import (
     decode_result,
 )
 from microos.metrics.registry import Family, Sample
+from microos.node.handover import Backlog
 from microos.node.kernel import Kernel
 from microos.node.queries import Query
 from microos.raft.machine import Refused
@@ -163,6 +164,14 @@ class DurableStore:
         kernel.metrics.add_source(self._metrics)
         if not kernel.settings.client:
             kernel.on_start(self._tick)
+            kernel.add_handover("durable buckets", self._unclaimed)
+
+    def _unclaimed(self) -> Backlog | None:
+        """Return the keys if they disappear with the last nodes, which have no data directory."""
+        kernel, count = self._kernel, len(self.machine)
+        if not (count and kernel.has_log) or kernel.is_log_durable() or kernel.staying():
+            return None
+        return Backlog(remaining=count, description=f"{count} keys", has_recipient=False)
 
     # What buckets use. All deadlines are in seconds on the node's clock.
 

@@ -46,7 +46,7 @@ from microos.node.statistics import NodeStatistics, QueueStatistics
 from microos.node.watch import Watch, Watches
 from microos.observe.checks import CheckResult
 from microos.observe.logs import FoundLines
-from microos.observe.monitor import FoundChecks, ServiceHealth
+from microos.observe.monitor import FoundChecks, Readiness, ServiceHealth
 from microos.ring.epochs import Proof, RingState
 from microos.ring.ring import SLOTS, Member, Owner, Ring
 from microos.router.selection import Selection
@@ -236,6 +236,11 @@ class FakeRouter:
 
 class FakeMonitor:
     """Two services, one with a failing check, and a node that does not answer."""
+
+    unready_reason = ""
+
+    def readiness(self) -> Readiness:
+        return Readiness(self.unready_reason, [])
 
     def services(self) -> tuple[ServiceHealth, ...]:
         return ServiceHealth("orders", "passing", 1, 0, 0), ServiceHealth(

@@ -14,9 +14,11 @@ from msgspec.structs import replace
 
 from microos.control.doctor import Finding, NodePicture, Picture, findings, look
 from microos.event.events import GroupInfo
+from microos.kv.durable import DurableUsage
 from microos.log.recent import Line, recent
 from microos.node.ring_membership import RingAdvert
 from microos.observe.monitor import ServiceHealth, Usage
+from microos.raft.sessions import LEVEL
 from microos.sim.cluster import Cluster, run_cluster
 from tests.acceptance.test_kv import ready
 from tests.control.nodes import FakeNode
@@ -117,6 +119,20 @@ def only_finding(*changes: Damage) -> Finding:
         seen = change(seen)
     [found] = findings(seen)
     return found
+
+
+def test_a_replaced_node_is_not_mistaken_for_an_older_version() -> None:
+    assert not findings(own(level_held_by=("c",), feature_level=LEVEL)(HEALTHY))
+
+
+def test_durable_buckets_on_voters_without_a_data_directory_are_critical() -> None:
+    found = only_finding(
+        changed("b", advert=RingAdvert(participate=True)),
+        lambda seen: replace(seen, durable=DurableUsage(keys=2)),
+    )
+
+    assert found.level == "critical"
+    assert "no data directory: b; durable buckets, config" in found.problem
 
 
 ZONES = (("a", "eu/1"), ("b", "eu/1"), ("c", "us/1"))

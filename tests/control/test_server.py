@@ -29,6 +29,7 @@ from microos.control.messages import (
     decode_reply,
 )
 from microos.control.server import IDLE, REQUESTS_MAX
+from microos.errors import ShutdownError
 from microos.hashing import label_hash
 from microos.net.memory import MemoryNetwork
 from microos.net.network import Stream
@@ -171,6 +172,33 @@ async def test_a_node_finishes_leaving_even_if_the_client_disconnects(
 
     # The process exits after the confirmation, so the answer must be sent before.
     assert setup.node.life == ["left", "confirmed"]
+
+
+async def test_an_incomplete_leave_fails_and_still_ends_the_process(
+    autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def leave() -> None:
+        raise ShutdownError("stopped without handing over 3 keys", reason="stalled")
+
+    monkeypatch.setattr(setup.node, "leave", leave)
+    async with setup.clients() as [client]:
+        await client.send(Request(1, "leave", 2.0, {}))
+        failure = await client.receive()
+        await trio.sleep(0.1)
+
+    assert failure == Failure(1, "ShutdownError", "stalled", "stopped without handing over 3 keys")
+    assert setup.node.life == ["confirmed"]
+
+
+@pytest.mark.parametrize("reason", ["", "29 of its 1024 slots are not in sync yet"])
+async def test_the_status_agrees_with_the_readiness_probe(
+    autojump_clock: MockClock, setup: NodeSetup, reason: str
+) -> None:
+    setup.node.monitor.unready_reason = reason
+    async with setup.clients() as [client]:
+        status = await client.ask("status")
+
+    assert status.result["readiness_probe"] == (reason or "passing")
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,11 @@ import trio
 import microos
 from microos import ConflictError, LimitError, RejectedError, Settings, limits
 from microos.kv.bucket import Bucket
+from microos.node.notes import InMemoryDataDropped
 from microos.sim.cluster import Cluster, run_cluster
 from microos.sim.node_durable_workload import KEYS, DurableHistory
 from tests.acceptance.test_client import start_client
+from tests.kv.test_rollout import noted
 
 pytestmark = pytest.mark.sim
 
@@ -260,6 +262,31 @@ def test_writes_need_voters_with_a_data_directory() -> None:
         assert cluster[0].statistics().voters == ("n1",)
 
     run_cluster(scenario, 3, first=0, seeds=1)
+
+
+@pytest.mark.parametrize("has_data_dir", [False, True])
+def test_the_last_node_warns_if_it_drops_restored_buckets(has_data_dir: bool) -> None:
+    backups: list[bytes] = []
+
+    async def original(cluster: Cluster) -> None:
+        await cluster.ready()
+        await stock(cluster[0]).put("book", 10)
+        backups.append(await cluster[0].backup())
+
+    async def replacement(cluster: Cluster) -> None:
+        if has_data_dir:
+            cluster.start(0)
+        else:
+            cluster.start(0, data_dir=None)
+        await cluster.ready()
+        await cluster[0].restore(backups[0])
+        await cluster.stop(0)
+
+        dropped = [note.feature for note in noted(cluster, InMemoryDataDropped)]
+        assert dropped == ([] if has_data_dir else ["durable buckets"])
+
+    run_cluster(original, 1)
+    run_cluster(replacement, 1, seed=1, first=0)
 
 
 def test_a_client_leaves_a_member_whose_disk_is_full() -> None:
