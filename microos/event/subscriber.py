@@ -593,6 +593,11 @@ class GroupMember:
             if error is not None:
                 # Neither the next attempt nor the next owner may run beside this one.
                 await activity.wait_ended()
+                if activity.was_interrupted:
+                    # The application is probably exiting, in which case this isn't a failure.
+                    until = self._clock.now() + self._kernel.settings.shutdown.grace_period
+                    with self._leases.stopping.cancels():
+                        await self._clock.sleep_until(until)
             return error
         finally:
             self._leases.drop(activity)

@@ -28,6 +28,8 @@ class Activity:
     """
 
     def __init__(self) -> None:
+        self.was_interrupted = False
+        """Whether the application cancelled the code, as `asyncio.run` does when it exits."""
         self._running: dict[object, None] = {}
         self._ended = trio.lowlevel.ParkingLot()
         self._token: Token[Activity | None]

@@ -13,11 +13,10 @@ import selectors
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import Future
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
-from inspect import getclosurevars, isasyncgen, isfunction
+from inspect import isasyncgen
 from types import TracebackType
 from typing import Any
 
@@ -26,6 +25,7 @@ import trio
 from microos import forks
 from microos.handle import Handle, call_with_bridge, runs_in_caller
 from microos.portal.activity import current_activity
+from microos.portal.executor_jobs import ExecutorJobs
 from microos.portal.portal import Portal, Request
 from microos.portal.proxy import (
     ForeignIterator,
@@ -280,10 +280,12 @@ class _Call:
         self._task: asyncio.Task[Any] | None = None
         self.ended = trio.Event()
         self._activity = current_activity.get()
+        self._jobs: ExecutorJobs | None = None
         if self._activity is not None:
             self._activity.submit(self)
-        self._executor_job: Future[Any] | None = None
-        """What the task was waiting for when it was cancelled."""
+            self._jobs = ExecutorJobs(self._activity)
+        self._is_cancelled_by_node = False
+        self._is_cancelled_by_application = False
 
     # In the program's event loop.
 
@@ -296,24 +298,28 @@ class _Call:
 
     async def _run(self) -> Any:
         try:
-            return await forks.exit_if_forked(self._function)
+            running = forks.exit_if_forked(self._function)
+            return await (running if self._jobs is None else self._jobs.watch(running))
         except SystemExit as error:  # It would end the event loop.
             raise RuntimeError(f"a function of the program raised {error!r}") from error
 
     def _end(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
             task.exception()  # Else asyncio logs it if the node no longer waits.
-        if self._executor_job is None:
-            self._portal.post(self._finish)
+        elif task.cancelling() and not self._is_cancelled_by_node:
+            self._is_cancelled_by_application = True
+        if self._jobs is not None and (task.cancelled() or self._is_cancelled_by_node):
+            self._jobs.after_abandoned(partial(self._portal.post, self._finish))
         else:
-            self._executor_job.add_done_callback(lambda _: self._portal.post(self._finish))
+            self._portal.post(self._finish)
 
     def cancel(self) -> None:
         if self._loop.is_closed():
             self._portal.post(self._finish)
         elif self._task is not None:
-            if self._activity is not None:
-                self._executor_job = _awaited_executor_job(self._task)
+            self._is_cancelled_by_node = True
+            if self._jobs is not None:
+                self._jobs.add_those_of_child_tasks(self._loop)
             self._task.cancel()
 
     # In the node's thread.
@@ -321,6 +327,7 @@ class _Call:
     def _finish(self) -> None:
         self.ended.set()
         if self._activity is not None:
+            self._activity.was_interrupted |= self._is_cancelled_by_application
             self._activity.end(self)
 
     def result(self) -> Any:
@@ -331,21 +338,6 @@ class _Call:
         if error is not None and not isinstance(error, Exception):  # It would end the node.
             raise RuntimeError(f"a function of the program raised {error!r}") from error
         return self._task.result()
-
-
-def _awaited_executor_job(task: asyncio.Task[Any]) -> Future[Any] | None:
-    """Return the job of the `asyncio.to_thread` or `run_in_executor` call that a task is awaiting.
-
-    Cancelling the task leaves that thread running. asyncio has no public way to reach the job, but
-    the callback that forwards the cancellation to it refers to it.
-    """
-    waiter = getattr(task, "_fut_waiter", None)
-    for callback, _ in getattr(waiter, "_callbacks", None) or ():
-        if isfunction(callback) and callback.__module__ == "asyncio.futures":
-            for value in getclosurevars(callback).nonlocals.values():
-                if isinstance(value, Future):
-                    return value
-    return None
 
 
 def _set(future: asyncio.Future[None]) -> None:

@@ -92,6 +92,81 @@ async def test_a_leader_resigns_once_its_thread_has_returned(app: App) -> None:
     await app.gather(run_node, campaign)
 
 
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+@pytest.mark.parametrize("how", ["gather", "wait_for", "task_group", "cancelled_by_application"])
+def test_an_asyncio_leader_resigns_once_its_threads_have_returned(how: str, new_loop: Any) -> None:
+    billing, tasks, leases = Service("billing"), list[Any](), list[Lease]()
+    has_begun, may_return = threading.Event(), threading.Event()
+
+    def step() -> None:
+        has_begun.set()
+        may_return.wait(PATIENCE)
+
+    @billing.leader_task
+    async def charge(lease: Lease) -> None:
+        tasks.append(asyncio.current_task())
+        leases.append(lease)
+        if how == "gather":
+            await asyncio.gather(asyncio.to_thread(step), asyncio.to_thread(step))
+        elif how == "wait_for":
+            await asyncio.wait_for(asyncio.to_thread(step), PATIENCE)
+        elif how == "task_group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(asyncio.to_thread(step))
+        else:
+            await asyncio.to_thread(step)
+
+    def campaign() -> None:
+        try:
+            eventually(tasks[0].done, "the task is cancelled", timeout=PATIENCE)
+            with pytest.raises(UnavailableError):
+                hub.sync.leader(leases[0].name, wait=0.3).__enter__()
+        finally:
+            may_return.set()
+        with hub.sync.leader(leases[0].name, wait=PATIENCE):
+            pass
+
+    async def main() -> None:
+        settings = SETTINGS.replace(**NO_EXPIRY)
+        async with aio.open(billing, settings=settings, seeds=[hub.address], client=True):
+            await asyncio.to_thread(has_begun.wait, PATIENCE)
+            if how == "cancelled_by_application":
+                tasks[0].cancel()
+            campaigning = asyncio.create_task(asyncio.to_thread(campaign))
+        await campaigning
+
+    with blocking.open(settings=SETTINGS) as hub, asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())
+
+
+def test_a_handler_that_an_exiting_application_cancels_uses_no_attempt() -> None:
+    mailer, attempts, tasks = Service("mailer"), list[int](), asyncio.Queue[Any]()
+
+    @mailer.on("mail", group="mailer", durable=True, attempts=1, timeout=PATIENCE)
+    async def send(number: int, event: Event[Any]) -> None:
+        attempts.append(event.attempt)
+        tasks.put_nowait(asyncio.current_task())
+        if len(attempts) == 1:
+            await asyncio.sleep(PATIENCE)
+
+    async def main() -> None:
+        settings = SETTINGS.replace(client=True, seeds=[hub.address], **NO_EXPIRY)
+        async with aio.open(mailer, settings=settings) as node:
+            task = await asyncio.wait_for(tasks.get(), PATIENCE)
+            task.cancel()
+            await asyncio.wait([task])
+            await node.event.topic("other", int).publish(0)  # The node has seen the task end.
+        async with aio.open(mailer, settings=settings):
+            await asyncio.wait_for(tasks.get(), PATIENCE)
+
+    with blocking.open(settings=SETTINGS) as hub:
+        hub.wait_ready(PATIENCE)
+        hub.event.topic("mail", int).publish(1)
+        asyncio.run(main())
+
+    assert attempts == [1, 1]
+
+
 @contextmanager
 def in_thread(function: Callable[[], object]) -> Iterator[None]:
     thread = threading.Thread(target=function, daemon=True)
