@@ -149,7 +149,7 @@ class Leaving:
         limit = (
             inf if drain_timeout is None else max(self.began + drain_timeout, clock.now() + least)
         )
-        vote.begin(is_permanent=for_good)
+        vote.begin(self.began, is_permanent=for_good)
         reason = ""
         while not await vote.poll():
             if clock.now() > self._aborted_at + least:

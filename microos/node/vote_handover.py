@@ -74,10 +74,11 @@ class VoteHandover:
         self._departed: set[NodeId] = set()
         self._caught_up: dict[NodeId, tuple[int, int]] = {}
         """The furthest `Pong.progress` of each node, capped at `_applied`."""
-        self._advanced_at = self._led_at = 0.0
+        self._shutdown_began = self._advanced_at = self._led_at = 0.0
 
-    def begin(self, *, is_permanent: bool) -> None:
-        """Announce the departure."""
+    def begin(self, shutdown_began: float, *, is_permanent: bool) -> None:
+        """Announce the departure. `shutdown_began` is a time on the node's clock."""
+        self._shutdown_began = shutdown_began
         self._is_permanent = is_permanent
         self._applied, _ = self._presence.progress()
         self._advanced_at = self._led_at = self._clock.now()
@@ -164,10 +165,20 @@ class VoteHandover:
 
     def _staying(self) -> Mapping[NodeId, MemberView]:
         # A suspected node is probably alive: under packet loss, all others may be suspected.
+        # One that falls silent during the shutdown may be stalled or cut off, and need this vote.
+        ended = {m.node for m in self._membership.members if m.is_refused}
         return {
             node: member
             for node, member in self._ring_membership.group().items()
-            if member.state in ("alive", "suspect") and node not in (self._node, *self._departed)
+            if node not in (self._node, *self._departed)
+            and (
+                member.state in ("alive", "suspect")
+                or (
+                    member.state == "dead"
+                    and member.since > self._shutdown_began
+                    and node not in ended
+                )
+            )
         }
 
     def _has_majority(self) -> bool:

@@ -198,3 +198,25 @@ def test_votes_move_to_new_nodes_when_all_old_ones_stop_at_the_same_moment(
     # Without a ring to hand over, the nodes depart before gossip has told them about each other.
     settings = LAN.replace(ring={"participate": False}, raft={"dead_after": 10.0})
     run_cluster(scenario, len(old) + 3, seed=seed, seeds=len(old), first=0, settings=settings)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.seeds(1)
+def test_old_voters_wait_for_successors_that_fall_silent(returns: bool, seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster, "ddd")
+        await cluster[0].config.set("limit", 1)
+        await start(cluster, "ddd", first=3)
+        for number in range(3, 6):
+            cluster.pause(number, 20.0 if returns else 200.0)
+
+        await stop_together(cluster, range(3))
+
+        if returns:
+            await cluster.sleep(20.0)
+            assert await cluster[3].config.set("limit", 2) == 2
+        assert bool(notes(cluster, HandoverIncomplete)) != returns
+
+    settings = LAN.replace(ring={"participate": False})
+    run_cluster(scenario, 6, seed=seed, seeds=3, first=0, settings=settings)
