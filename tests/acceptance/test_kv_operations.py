@@ -249,6 +249,7 @@ def test_an_evicted_value_is_not_replaced_by_an_older_one() -> None:
 def test_operations_on_many_keys_share_their_requests() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
+        await cluster.sleep(0.5)  # The last requests of the initial transfer would be counted too.
         things = bucket(cluster, 0)
         values = {f"key {n}": n for n in range(100)}
         frames = cluster.count_frames()
