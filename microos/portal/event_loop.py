@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+import signal
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
@@ -17,6 +18,7 @@ from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
 from inspect import isasyncgen
+from traceback import walk_tb
 from types import TracebackType
 from typing import Any
 
@@ -300,7 +302,11 @@ class _Call:
         try:
             running = forks.exit_if_forked(self._function)
             return await (running if self._jobs is None else self._jobs.watch(running))
-        except SystemExit as error:  # It would end the event loop.
+        except SystemExit as error:
+            # A handler must not end the event loop, but a signal that interrupts one has to.
+            if _came_from_signal_handler(error):
+                self._is_cancelled_by_application = True
+                self._loop.call_soon(sys.exit, error.code)
             raise RuntimeError(f"a function of the program raised {error!r}") from error
 
     def _end(self, task: asyncio.Task[Any]) -> None:
@@ -338,6 +344,13 @@ class _Call:
         if error is not None and not isinstance(error, Exception):  # It would end the node.
             raise RuntimeError(f"a function of the program raised {error!r}") from error
         return self._task.result()
+
+
+def _came_from_signal_handler(error: BaseException) -> bool:
+    """Return whether an exception was raised inside the handler of SIGTERM or SIGINT."""
+    handlers = map(signal.getsignal, (signal.SIGTERM, signal.SIGINT))
+    codes = [getattr(handler, "__code__", None) for handler in handlers]
+    return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
 
 
 def _set(future: asyncio.Future[None]) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import signal
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -162,6 +164,29 @@ def test_no_exception_of_a_handler_in_a_thread_ends_the_node(error: type[BaseExc
         with pytest.raises(microos.RemoteError, match=error.__name__):
             node.call(fail, error.__name__)
         assert node.call(price, "book") == 4
+
+
+def test_a_signal_handler_exits_even_if_it_interrupts_an_async_handler() -> None:
+    service = microos.Service("busy")
+
+    @service.rpc
+    async def work(by_signal: bool) -> None:
+        if by_signal:
+            signal.raise_signal(signal.SIGTERM)
+        sys.exit(1)
+
+    async def main() -> None:
+        async with aio.open(service, settings=LOCAL) as node:
+            for by_signal in (False, True):
+                with pytest.raises(microos.RemoteError):
+                    await node.call(work, by_signal)
+
+    previous = signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+    try:
+        with pytest.raises(SystemExit, match="7"):
+            asyncio.run(main())
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 def test_an_interrupted_reader_misses_no_item() -> None:
