@@ -76,7 +76,7 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> Backlog | None:
     ]
     keys = store.count_values() - store.count_values(INTERNAL_PREFIX)
     slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
-    description = f"{keys} keys in {slots} slots"
+    description = f"{keys} {'key' if keys == 1 else 'keys'} in {slots} slots"
     if not slots and not kernel.staying_voters_have_quorum():
         # Slots settle through the log, so nodes that stop together need each other's votes.
         slots = sum(len(ring.slots_of(owner)) for owner in draining_owners(ring, views))
@@ -97,7 +97,7 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> Backlog | None:
         # Detecting and replacing a dead owner are steps forward, even though no data moves.
         marker=(ring.number, len(down), [view.entries_filled for view in recipients]),
         obstacle=_obstacle(kernel, core, recipients, down),
-        is_at_risk=keys > 0,
+        is_at_risk=store.has_application_data,  # A cache can be refilled.
     )
 
 

@@ -59,6 +59,7 @@ def test_a_node_tells_whether_it_is_alive_and_ready(node: tuple[Process, str]) -
 
     healthy = {"status": "pass", "node": process.name, "reason": ""}
     assert get(f"{url}/health/live") == (200, healthy)
+    eventually(lambda: get(f"{url}/health/ready")[0] == 200, "the node holds its replicas")
     assert get(f"{url}/health/ready") == (200, healthy | {"checks": []})
     assert process.terminate() == 0
     with pytest.raises(urllib.error.URLError):
