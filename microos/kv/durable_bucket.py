@@ -78,6 +78,9 @@ class DurableBucket(Bucket[T]):
                     raise NoQuorumError(f"nothing was written: {error}") from error
         return deadline
 
+    def _time_left(self, deadline: float) -> float:
+        return max(0.0, deadline - self._clock.now())
+
     async def _reject_keys_in_memory(self, deadline: float) -> None:
         def find(core: StoreCore, now: float) -> int:
             return core.find(self._prefix, b"", deadline=deadline, now=now)
@@ -100,8 +103,9 @@ class DurableBucket(Bucket[T]):
         self, keys: Sequence[bytes], one: bool, wait: float
     ) -> Sequence[bytes | None]:
         with self._span("get" if len(keys) == 1 else "get_many"):
-            await self._begin(wait, writes=False)
-            return await self._store.get([self._prefix + key for key in keys], wait)
+            deadline = await self._begin(wait, writes=False)
+            names = [self._prefix + key for key in keys]
+            return await self._store.get(names, self._time_left(deadline))
 
     async def _write(
         self,
@@ -130,23 +134,23 @@ class DurableBucket(Bucket[T]):
     ) -> Sequence[Version | MicroosError]:
         results: list[Version | MicroosError] = []
         with self._span("put_many"):
-            await self._begin(wait, writes=True)
+            deadline = await self._begin(wait, writes=True)
             items = [(self._prefix + key, value) for key, value in values]
             for some, _ in batches(items, limits.KV_DURABLE_BATCH_BYTES):
                 try:
-                    deadline = self._clock.now() + wait
                     results += await _commit(self._store, Write(tuple(some), left), deadline)
                 except MicroosError as error:
                     results += [error] * len(some)
+                deadline = self._clock.now() + wait
         return results
 
     async def _change(
         self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Run[Any]
     ) -> None:
         with self._span("update"):
-            await self._begin(wait, writes=True)
+            time_left = self._time_left(await self._begin(wait, writes=True))
             target = _UpdateTarget(self._store, self._prefix + key)
-            await self._driver.updates.update(target, target, change, wait, run=run)
+            await self._driver.updates.update(target, target, change, time_left, run=run)
 
     async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
         with self._span("scan"):

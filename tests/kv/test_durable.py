@@ -319,3 +319,28 @@ def test_an_isolated_leader_serves_no_stale_value() -> None:
             await stock(cluster[old]).get("book", consistency="one")
 
     run_cluster(scenario, 3)
+
+
+def test_the_checks_of_a_first_use_count_against_the_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async def check_slowly_and_lose_the_members(*_: object) -> None:
+            await cluster.sleep(4.0)
+            for number in range(3):
+                cluster.crash(number, silent=True)
+
+        await cluster.ready()
+        client = await start_client(cluster, 3)
+        monkeypatch.setattr(
+            "microos.kv.durable_bucket.DurableBucket._reject_keys_in_memory",
+            check_slowly_and_lose_the_members,
+        )
+        began = cluster.now
+
+        with pytest.raises(microos.UnavailableError):
+            await stock(client).get("book", timeout=5.0)
+
+        assert 4.0 < cluster.now - began < 5.1
+
+    run_cluster(scenario, 4, first=3)
