@@ -371,7 +371,7 @@ CANARIES = (
             "                    continue\n"
         ),
         world="raced",
-        dies=("linearizability kv.linearizable",),
+        dies=("linearizability kv.linearizable", "safety kv.no_effect"),
         worlds=first(2, 10),
     ),
     Canary(
