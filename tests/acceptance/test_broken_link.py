@@ -12,7 +12,7 @@ import microos
 from microos.sim.cluster import Cluster, run_cluster
 from microos.sim.network import BREAKAGES, Breakage
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 SETTINGS = microos.Settings.lan().replace(raft={"voters": 3, "learners": 1})
 STALE_AFTER = 5.0

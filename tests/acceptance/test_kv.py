@@ -18,7 +18,7 @@ from microos.ring.store import name_of
 from microos.settings import KvSettings, RingSettings, Settings
 from microos.sim.cluster import Cluster, run_cluster
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 REPLICAS = 3
 

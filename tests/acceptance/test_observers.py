@@ -14,7 +14,7 @@ from microos.sim.cluster import Cluster, run_cluster
 from microos.sync.lock import Lease
 from tests.acceptance.work import AGAIN, Work
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 SETTINGS = microos.Settings.local().replace(raft={"voters": 3, "learners": 1, "dead_after": 8.0})
 COPIES = 4

@@ -23,7 +23,7 @@ from tests.acceptance.packages import PACKAGES, SETTINGS, Uses, prepare, serve
 from tests.acceptance.work import AGAIN, ONCE, Calls, Work, names
 from tests.tasks import running_tasks
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 ALL_NODES = (0, 1, 2, 3, 4)
 

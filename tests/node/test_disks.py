@@ -17,7 +17,7 @@ from microos.settings import RaftSettings, Settings
 from microos.sim.cluster import Cluster, run_cluster
 from microos.storage.files import TEMPORARY_SUFFIX
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 
 def settings_with(**raft: float) -> Settings:
