@@ -38,7 +38,7 @@ INTERVAL = 0.2
 """Time between two looks for new events [s]."""
 
 LONG_INTERVAL = 5.0
-"""The same while a topic is at its quota, and between two searches for the outbox's table [s]."""
+"""Seconds between polls while a topic is at its quota or the outbox table doesn't exist."""
 
 REPORT_INTERVAL = 60.0
 """Time between two reports that a topic is at its quota [s]."""

@@ -104,7 +104,7 @@ class MemoryNetwork:
         return host
 
     def reject(self, a: str, b: str) -> None:
-        """Reset the connections between two hosts, and refuse new ones while in `rejected`."""
+        """Reset the connections between two hosts, and reject new ones while in `rejected`."""
         for here, there in ((a, b), (b, a)):
             self.rejected.add((here, there))
             for stream in list(self._hosts[here].streams if here in self._hosts else ()):

@@ -35,7 +35,7 @@ RECOVERY = 30.0
 """After the end of the faults, all operations must work within this time [s]."""
 
 REPLACEMENT = 60.0
-"""After that, lost replicas and voters must be replaced within this time [s]."""
+"""Further seconds within which lost replicas and voters must be replaced."""
 
 STOPPING = 60.0
 """Time limit for a node to leave cleanly [s]."""
