@@ -12,12 +12,11 @@
 #   make bench                        the benchmarks in benchmarks/, one table each
 #   make chart                        measures only the README's speed chart, and redraws it
 #   make scale                        thousands of simulated nodes: traffic, delays, and a picture of them
-#   make criteria                     the acceptance criteria that recorded runs have proved
 #   make docs                         writes docs/settings.md, docs/cli.md and microos/blocking.pyi from the code
 #   make site                         the documentation as a web site, in build/site
 #   make upgrade-pins                 rewrites constraints.txt with the newest versions
 
-.PHONY: demo test test-all lint fix upgrade-pins sim chaos fuzz bench chart scale criteria docs site
+.PHONY: demo test test-all lint fix upgrade-pins sim chaos fuzz bench chart scale docs site
 .DEFAULT_GOAL := test
 .DELETE_ON_ERROR:
 
@@ -76,7 +75,7 @@ lint: $(READY) .venv/group-test-all .venv/group-format .venv/group-types
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/pyright tests/service/typed_calls.py
-	$(BIN)/python -m pytest -q tests/test_layout.py
+	$(BIN)/lint-imports --no-cache
 
 fix: .venv/group-format
 	$(BIN)/ruff check --fix
@@ -89,7 +88,7 @@ upgrade-pins: .venv/group-pins
 		$(addprefix --group ,test test-all format types install pins site bench)
 
 sim: $(READY)
-	$(BIN)/python -m microos.sim $(if $(LAYER),--layer $(LAYER)) \
+	$(BIN)/python -m tests.sim $(if $(LAYER),--layer $(LAYER)) \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(SECONDS),--seconds $(SECONDS)) \
 		$(if $(SEED),--seed $(SEED),--seeds $(START):$(shell expr $(START) + $(SEEDS)))
 
@@ -110,9 +109,6 @@ bench: $(READY) .venv/group-bench
 
 scale: $(READY)
 	$(BIN)/python -m tests.scale
-
-criteria: $(READY)
-	@$(BIN)/python tests/criteria.py
 
 docs: $(READY) .venv/group-format
 	$(BIN)/python docs/generate.py

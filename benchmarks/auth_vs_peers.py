@@ -40,11 +40,11 @@ import joserfc.jwt
 import trio
 
 import microos
-from microos.access import Identity, Policy, Rule, acting_as
-from microos.auth.machine import AuthMachine
-from microos.auth.messages import Account
-from microos.auth.tokens import ALGORITHM, Tokens, new_key
-from microos.keyring import Keyring, key_text
+from microos._security.access import Identity, Policy, Rule, acting_as
+from microos._security.keyring import Keyring, key_text
+from microos.auth._machine import AuthMachine
+from microos.auth._messages import Account
+from microos.auth._tokens import ALGORITHM, Tokens, new_key
 
 RESULT = Path(__file__).parent / "results" / "auth_vs_peers.txt"
 SEED = 1

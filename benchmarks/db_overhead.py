@@ -45,7 +45,7 @@ from _sides import (
     worker,
 )
 
-from microos.db.backend import NEVER, Row, Write, open_backend
+from microos.db._backend import NEVER, Row, Write, open_backend
 from tests.servers.databases import running
 from tests.servers.programs import extend_path
 

@@ -46,8 +46,8 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, Spa
 
 import microos
 from microos import log, metrics
+from microos._telemetry.span_recorder import Recorder, recorders
 from microos.settings import TraceSettings
-from microos.trace.recorder import Recorder, recorders
 
 RESULT = Path(__file__).parent / "results" / "observe_vs_peers.txt"
 ROUNDS = 15

@@ -25,7 +25,7 @@ from _sides import machine
 
 from microos import blocking
 from microos.settings import Settings
-from microos.testing.daemons import Process, Processes, eventually, free_port
+from microos.testing._daemons import Process, Processes, eventually, free_port
 
 RESULT = RESULTS / "replace_nodes.txt"
 BATCH_SIZE = 1000

@@ -29,9 +29,9 @@ from pathlib import Path
 
 import msgspec
 
-from microos.router.pick import Candidate
-from microos.router.policy import Breaker, Policy
-from microos.router.view import EndpointView
+from microos.router._pick import Candidate
+from microos.router._policy import Breaker, Policy
+from microos.router._view import EndpointView
 from tests.router.model import Model, Request
 
 SEED = 1

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from microos.handle import HANDLES
+from microos._base.handle import HANDLES
 
 ROOT = Path(__file__).parents[1]
 
@@ -67,7 +67,8 @@ LAZY = "class LazyNode(Node):\n    def close(self) -> None: ..."
 def stub() -> str:
     """Return the text of microos/blocking.pyi."""
     modules = {
-        name: ast.parse((ROOT / "microos" / name).read_text()) for name in (*HANDLES, "_open.py")
+        name: ast.parse((ROOT / "microos" / name).read_text())
+        for name in (*HANDLES, "_node/open.py")
     }
     classes = {
         name: "\n\n".join(
@@ -79,7 +80,7 @@ def stub() -> str:
     }
     functions = {
         node.name: node
-        for name in ("_node.py", "_open.py")
+        for name in ("_node/node.py", "_node/open.py")
         for node in modules[name].body
         if isinstance(node, ast.FunctionDef)
     }
@@ -89,7 +90,7 @@ def stub() -> str:
         bridge.name, bridge.returns = name, ast.parse(result, mode="eval").body
         bridges.append(ast.unparse(bridge))
     rest = "\n\n".join([LAZY, *bridges])
-    imports = _imports(modules, {**classes, "_open.py": f"{classes['_open.py']}\n{rest}"})
+    imports = _imports(modules, {**classes, "_node/open.py": f"{classes['_node/open.py']}\n{rest}"})
     return _formatted("\n".join([HEAD, *imports, VARIABLES, *classes.values(), rest]))
 
 

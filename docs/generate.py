@@ -16,9 +16,10 @@ from pathlib import Path
 import click
 
 import blocking_stub
-from microos.cli import node, recover
-from microos.cli.commands import cli
-from microos.fields import at, kinds
+from microos._base.fields import at, kinds
+from microos._cli import daemon as node
+from microos._cli import recover
+from microos._cli.commands import cli
 from microos.settings import Settings
 
 ROOT = Path(__file__).parents[1]

@@ -7,7 +7,7 @@ from typing import Any
 import griffe
 
 from blocking_stub import INTERNAL
-from microos.handle import HANDLES
+from microos._base.handle import HANDLES
 
 MADE_BY_NODES = {name for names in HANDLES.values() for name in names}
 

@@ -4,8 +4,8 @@ import asyncio
 from secrets import token_bytes
 
 import microos.aio
-from microos.access import acting_as
-from microos.keyring import key_text
+from microos._security.access import acting_as
+from microos._security.keyring import key_text
 
 stock = microos.Service("stock")
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from tempfile import TemporaryDirectory
 
 import microos.aio
-from microos.db.table import Table
+from microos.db._table import Table
 
 
 @dataclass(frozen=True)

@@ -22,9 +22,9 @@ from fastapi import FastAPI, Request, Response
 from starlette.middleware.sessions import SessionMiddleware
 
 import microos.aio
-from microos.access import acting_as
-from microos.http import application
-from microos.keyring import key_text
+from microos._security.access import acting_as
+from microos._security.keyring import key_text
+from microos.http import _application as application
 
 stock = microos.Service("stock")
 

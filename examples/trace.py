@@ -3,7 +3,7 @@
 import asyncio
 
 import microos.aio
-from microos.trace.tree import rows_of
+from microos.trace._tree import rows_of
 
 orders, stock = microos.Service("orders"), microos.Service("stock")
 

@@ -41,28 +41,28 @@ from microos.settings import Settings
 
 # No module inside the package imports `microos` itself, so these imports create no cycle.
 if TYPE_CHECKING:
-    from microos._cached import cached
-    from microos._node import Node, current_node
-    from microos._open import open
-    from microos.event.record import Event
-    from microos.router.middleware import middleware
-    from microos.service.current import Call, current_call
-    from microos.service.remote import remote
-    from microos.service.service import Service
-    from microos.trace.recorder import span
+    from microos._node.cached import cached
+    from microos._node.node import Node, current_node
+    from microos._node.open import open
+    from microos._telemetry.span_recorder import span
+    from microos.event._record import Event
+    from microos.router._middleware import middleware
+    from microos.service._current import Call, current_call
+    from microos.service._remote import remote
+    from microos.service._service import Service
 else:
     _LAZY = {
-        "Call": "microos.service.current",
-        "Event": "microos.event.record",
-        "Node": "microos._node",
-        "Service": "microos.service.service",
-        "cached": "microos._cached",
-        "current_call": "microos.service.current",
-        "current_node": "microos._node",
-        "middleware": "microos.router.middleware",
-        "open": "microos._open",
-        "remote": "microos.service.remote",
-        "span": "microos.trace.recorder",
+        "Call": "microos.service._current",
+        "Event": "microos.event._record",
+        "Node": "microos._node.node",
+        "Service": "microos.service._service",
+        "cached": "microos._node.cached",
+        "current_call": "microos.service._current",
+        "current_node": "microos._node.node",
+        "middleware": "microos.router._middleware",
+        "open": "microos._node.open",
+        "remote": "microos.service._remote",
+        "span": "microos._telemetry.span_recorder",
     }
 
     def __getattr__(name: str) -> object:
@@ -76,7 +76,7 @@ else:
         return value
 
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "Call",

@@ -17,12 +17,12 @@ from contextlib import AbstractAsyncContextManager
 from operator import attrgetter
 from typing import Any, cast
 
-from microos._node import Node, current_node
-from microos._open import opener
-from microos.portal.event_loop import AsyncioBridge, Block
-from microos.portal.node_thread import NodeThread
-from microos.portal.proxy import OnEntered, RunningBlock
-from microos.service.service import Service
+from microos._node.node import Node, current_node
+from microos._node.open import opener
+from microos._portal.event_loop import AsyncioBridge, Block
+from microos._portal.node_thread import NodeThread
+from microos._portal.proxy import OnEntered, RunningBlock
+from microos.service._service import Service
 from microos.settings import Settings
 
 __all__ = ["Node", "current_node", "open"]

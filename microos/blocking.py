@@ -17,15 +17,15 @@ from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
-from microos import _node
-from microos._node import Node
-from microos._open import opener
-from microos.handle import HANDLES
-from microos.portal.node_thread import NodeThread
-from microos.portal.proxy import OnEntered, RunningBlock, handle_of
-from microos.portal.threads import Block
-from microos.service.current import lazy_nodes
-from microos.service.service import Service
+from microos._base.handle import HANDLES
+from microos._node import node as _node
+from microos._node.node import Node
+from microos._node.open import opener
+from microos._portal.node_thread import NodeThread
+from microos._portal.proxy import OnEntered, RunningBlock, handle_of
+from microos._portal.threads import Block
+from microos.service._current import lazy_nodes
+from microos.service._service import Service
 from microos.settings import Settings
 
 __all__ = ["LazyNode", "Node", "current_node", "lazy", "open"]

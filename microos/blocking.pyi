@@ -13,51 +13,51 @@ from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, TypeVarTuple, overload
 
-from microos.access import Decision, Identity, Mode, Rule
-from microos.auth.auth import AccessChange, Machine
-from microos.auth.issuer import Token
-from microos.auth.messages import Account
-from microos.config.config import ConfigChange, ConfigFault, ConfigItem, ConfigVersion
-from microos.config.layers import ConfigSource
-from microos.config.secrets import Secrets
-from microos.db.backend import Kind
-from microos.db.databases import ServedBy
-from microos.db.table import Page, Record
-from microos.discovery.discovery import Change, Heartbeat, Instance
-from microos.discovery.record import Subscription
-from microos.event.events import GroupInfo
-from microos.event.machine import Retention
-from microos.event.messages import Message
-from microos.event.record import Event
+from microos._base.types import FencingToken, Version
+from microos._cluster.statistics import NodeStatistics
+from microos._security.access import Decision, Identity, Mode, Rule
+from microos._telemetry.metric_registry import Family
+from microos.auth._auth import AccessChange, Machine
+from microos.auth._issuer import Token
+from microos.auth._messages import Account
+from microos.config._config import ConfigChange, ConfigFault, ConfigItem, ConfigVersion
+from microos.config._layers import ConfigSource
+from microos.config._secrets import Secrets
+from microos.db._backend import Kind
+from microos.db._databases import ServedBy
+from microos.db._table import Page, Record
+from microos.discovery._discovery import Change, Heartbeat, Instance
+from microos.discovery._record import Subscription
+from microos.event._events import GroupInfo
+from microos.event._machine import Retention
+from microos.event._messages import Message
+from microos.event._record import Event
 from microos.gossip.members import Member
-from microos.kv.bucket import Item, Level
-from microos.kv.durable import DurableUsage
-from microos.kv.kv import KvStatistics
-from microos.kv.losses import DataLoss
-from microos.metrics.registry import Family
-from microos.node.statistics import NodeStatistics
-from microos.observe.logs import FoundLines
-from microos.observe.metrics import ServiceCalls, Total
-from microos.observe.monitor import (
+from microos.kv._bucket import Item, Level
+from microos.kv._durable import DurableUsage
+from microos.kv._kv import KvStatistics
+from microos.kv._losses import DataLoss
+from microos.log._logs import FoundLines
+from microos.metrics._metrics import ServiceCalls, Total
+from microos.metrics._traffic import Reports
+from microos.monitor._monitor import (
     FoundChecks,
     FoundRefusals,
     FoundUsage,
     NodeHealth,
     ServiceHealth,
 )
-from microos.observe.routes import Splits
-from microos.observe.traces import FoundTraces, Trace
-from microos.observe.traffic import Reports
 from microos.ring.ring import Ring
-from microos.router.choice import Choice
-from microos.router.explain import Ranked
-from microos.router.policy import Policy
-from microos.router.selection import Fallback
-from microos.router.statistics import RouterStatistics
-from microos.service.service import Service
+from microos.router._choice import Choice
+from microos.router._explain import Ranked
+from microos.router._policy import Policy
+from microos.router._routes import Splits
+from microos.router._selection import Fallback
+from microos.router._statistics import RouterStatistics
+from microos.service._service import Service
 from microos.settings import Settings
-from microos.sync.messages import LockOwner
-from microos.types import FencingToken, Version
+from microos.sync._messages import LockOwner
+from microos.trace._traces import FoundTraces, Trace
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -51,7 +51,7 @@ class MicroosError(Exception):
     """The load that the callee reported with the error (`rpc.messages.Load`), if any."""
 
     _origin: Literal["application", "microos", "request"]
-    """Who created the error, which decides what a handler's caller sees (`service/serving.py`)."""
+    """Who created the error, which decides what a handler's caller sees (`service/_serving.py`)."""
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
         # Not in `__init__`, which subclasses such as dataclasses replace without calling it.

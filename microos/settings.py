@@ -21,9 +21,8 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 from msgspec.structs import asdict, force_setattr
 
-from microos import limits
-from microos.errors import SettingsError
-from microos.fields import (
+from microos._base import limits
+from microos._base.fields import (
     SECRET,
     Fault,
     Given,
@@ -38,7 +37,8 @@ from microos.fields import (
     replaced,
     unknown,
 )
-from microos.types import Address, parse_address
+from microos._base.types import Address, parse_address
+from microos.errors import SettingsError
 
 FILE = "microos.toml"
 """Read from the working directory if it exists and no other file is given."""
@@ -66,7 +66,7 @@ _Fraction = Annotated[float, Meta(ge=0.0, le=1.0)]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 _Size = Annotated[int, Meta(ge=0, le=1 << 40)]
 _Number = Annotated[int, Meta(ge=1, le=1_000_000_000)]
-# Every network path carries the upper bound. A service summary and a user state (`limits.py`)
+# Every network path carries the upper bound. A service summary and a user state (`_base/limits.py`)
 # must fit into the lower one.
 _DatagramSize = Annotated[int, Meta(ge=1200, le=1400)]
 # Half a frame, so that the headers of many small entries still fit.
@@ -877,7 +877,7 @@ def _faults_of_backend(url: str) -> Iterator[str]:
     from importlib.util import find_spec
     from urllib.parse import urlsplit
 
-    from microos.extras import missing_extra
+    from microos._base.extras import missing_extra
 
     try:
         _ = urlsplit(url).port
@@ -938,7 +938,7 @@ def _faults_of_advertise(text: str) -> Iterator[str]:
 
 def _faults_of_secret(secret: str) -> Iterator[str]:
     # Imported here because only a secret needs it.
-    from microos.keyring import parse_keys
+    from microos._security.keyring import parse_keys
 
     try:
         parse_keys(secret)
@@ -955,7 +955,7 @@ def _faults_of_token(text: str) -> Iterator[str]:
 
 def _token(text: str) -> Any:
     """Return a `JoinToken`; raise a ValueError if the text is not one."""
-    from microos.join_token import parse_token  # Few nodes have a token.
+    from microos._security.join_token import parse_token  # Few nodes have a token.
 
     return parse_token(text)
 

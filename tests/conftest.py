@@ -1,4 +1,4 @@
-"""Shared test configuration: reproducible examples, seeds, and the record of proved criteria."""
+"""Shared test configuration: reproducible examples, seeds, and shared database servers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-from tests.criteria import LIST, RECORDS, Record, criteria, kinds_of, merge
 from tests.servers.databases import DATABASES, running
 from tests.servers.programs import extend_path
 
@@ -27,15 +26,9 @@ settings.register_profile("suite", derandomize=True, deadline=None, max_examples
 settings.register_profile("explore", deadline=None)
 settings.load_profile("suite")
 
-PROPERTY = "criteria"
-"""The key under which a test's ids and kinds are attached to its report. Reports also carry it
-between worker processes."""
-
-_outcomes: dict[str, Record] = {}
-
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let the sockets of nodes lie in a folder of this run (`net/local.py`), and accept Ctrl-C."""
+    """Let the sockets of nodes lie in a folder of this run (`_net/local.py`), and accept Ctrl-C."""
     # A shell starts background programs with SIGINT ignored, and their processes inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     folder = TemporaryDirectory(prefix="microos-run-", ignore_cleanup_errors=True)
@@ -79,11 +72,7 @@ postgresql, mariadb, cassandra, opensearch = map(_shared, DATABASES)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests of database servers, and attach the proved criteria to each test.
-
-    An unknown id of a criterion fails the collection.
-    """
-    listed = criteria(LIST.read_text(encoding="utf-8"))
+    """Mark the tests of database servers, and keep tests that share processes on one worker."""
     for item in items:
         for name in DATABASES.keys() & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.srv)
@@ -92,33 +81,3 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group(name))  # One process starts the server.
         if item.get_closest_marker("proc") and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))  # Its tests share a cluster.
-        ids = tuple(id for mark in item.iter_markers("criterion") for id in mark.args)
-        unknown = [id for id in ids if id not in listed]
-        if unknown:
-            raise pytest.UsageError(
-                f"{item.nodeid}: expected ids of tests/criteria.txt, found {', '.join(unknown)}"
-            )
-        by_property = bool(getattr(getattr(item, "obj", None), "is_hypothesis_test", False))
-        markers = [mark.name for mark in item.iter_markers()]
-        if item.path.parent.name == "behavior":
-            markers.append("sim")  # Like a simulation, it runs a whole cluster in one process.
-        kinds = kinds_of(markers, by_property=by_property)
-        if ids:
-            item.user_properties.append((PROPERTY, [list(ids), list(kinds)]))
-
-
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Record the outcome of a test with criteria; its worst phase counts."""
-    proves = dict(report.user_properties).get(PROPERTY)
-    if isinstance(proves, list) and (report.when == "call" or not report.passed):
-        ids, kinds = proves
-        known = _outcomes.get(report.nodeid)
-        if known is None or known.outcome != "failed":
-            record = Record(report.nodeid, tuple(ids), tuple(kinds), report.outcome)
-            _outcomes[report.nodeid] = record
-
-
-def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Write the record once per run. Workers send their reports to the main process."""
-    if not hasattr(session.config, "workerinput"):
-        merge(RECORDS, _outcomes.values())

@@ -19,8 +19,8 @@ from collections.abc import Callable, Sequence
 
 import trio
 
+from tests.cluster import test_hostile_input as node
 from tests.gossip import test_hostile_input as gossip
-from tests.node import test_hostile_input as node
 from tests.raft import test_bootstrap as bootstrap
 from tests.raft import test_hostile_input as raft
 from tests.ring import test_hostile_input as ring

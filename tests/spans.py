@@ -6,8 +6,8 @@ import time
 from random import Random
 from typing import Any
 
+from microos._telemetry.span_recorder import Recorder
 from microos.settings import TraceSettings
-from microos.trace.recorder import Recorder
 
 
 def new_recorder(**settings: Any) -> Recorder:

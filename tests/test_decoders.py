@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 import microos
-from microos import wire
-from microos.codec import BatchDecoder, Decoder, encode_in_order
+from microos._base.codec import BatchDecoder, Decoder, encode_in_order
+from microos._base.types import BootId
+from microos._net import wire
 from microos.errors import RemoteProtocolError
-from microos.sim.nonsense import Nonsense, changed
-from microos.types import BootId
+from tests.sim.nonsense import Nonsense, changed
 
 LABEL = 7
 

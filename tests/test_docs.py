@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from microos.cli.node import parser
-from microos.metrics import process
+from microos._cli.daemon import parser
+from microos._telemetry import process_metrics as process
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
 from tests.servers.programs import program
+from tests.sim.scenario import Cluster, run_cluster
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])

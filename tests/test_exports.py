@@ -31,19 +31,25 @@ FACADE_MAX = 30
 
 ROOT = Path(__file__).parents[1]
 NODE_MODULES = (
-    "microos.cli.exits",
-    "microos.cli.node",
-    "microos.cli.printer",
-    "microos.cli.secrets",
+    "microos._cli.exits",
+    "microos._cli.daemon",
+    "microos._cli.printer",
+    "microos._cli.secrets",
 )
 """The command-line modules that `microos-node` needs. They work without the extra `cli`."""
 
 
 OPTIONAL = (
-    "microos.values._pydantic",
-    *("microos.cli.", "microos.http.", "microos.metrics.otlp", "microos.pytest_plugin"),
-    *("microos.trace.otel", "microos.db.postgresql", "microos.db.mysql"),
-    *("microos.db.cassandra", "microos.db.opensearch"),
+    "microos._values.pydantic_support",
+    *(
+        "microos._cli.",
+        "microos.http.",
+        "microos._admin.http_",
+        "microos.metrics._otlp",
+        "microos.testing._pytest_plugin",
+    ),
+    *("microos.trace._otel", "microos.db._postgresql", "microos.db._mysql"),
+    *("microos.db._cassandra", "microos.db._opensearch"),
 )
 """Modules that need an extra."""
 
@@ -78,22 +84,23 @@ def test_import_microos_loads_few_modules() -> None:
     assert not loaded & EXPENSIVE
     assert {name for name in loaded if name.startswith("microos.")} == {
         "microos.errors",
-        "microos.fields",
-        "microos.limits",
+        "microos._base",
+        "microos._base.fields",
+        "microos._base.limits",
         "microos.settings",
-        "microos.types",
+        "microos._base.types",
     }
 
 
 RARE = {
     *(
-        "microos.control.doctor",
-        "microos.control.messages",
-        "microos.control.server",
-        "microos.control.verbs",
+        "microos._admin.doctor",
+        "microos._admin.messages",
+        "microos._admin.server",
+        "microos._admin.verbs",
     ),
-    *("microos.db.service", "microos.event.redis", "microos.event.remote"),
-    *("microos.portal.blocked_loop", "microos.trace.export"),
+    *("microos.db._service", "microos.event._redis", "microos.event._remote"),
+    *("microos._portal.blocked_loop", "microos.trace._export"),
 }
 """Modules that few nodes need. They are imported at their first use."""
 
@@ -106,12 +113,11 @@ def test_opening_a_node_loads_no_rare_module() -> None:
         "trio.run(main)"
     )
 
-    assert "microos.node.lifecycle" in loaded
+    assert "microos._cluster.lifecycle" in loaded
     assert not loaded & (RARE | EXPENSIVE - {"trio", "ssl"})
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-2")
 def test_only_the_command_line_needs_optional_dependencies() -> None:
     modules = sorted(
         ".".join(path.relative_to(ROOT).with_suffix("").parts)

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 import microos.settings
+from microos._base.fields import wanted
+from microos._base.limits import KEY_SIZE
+from microos._security.keyring import key_text
 from microos.errors import SettingsError
-from microos.fields import wanted
-from microos.keyring import key_text
-from microos.limits import KEY_SIZE
 from microos.settings import (
     KINDS,
     GossipSettings,
@@ -87,7 +87,6 @@ def test_loopback_uses_the_local_preset_by_default() -> None:
     assert Settings.load(None, {"MICROOS_PRESET": "lan"}) == Settings.lan()
 
 
-@pytest.mark.criterion("DISC-15")
 def test_a_node_bound_to_all_addresses_must_advertise_one() -> None:
     open_node: dict[str, Any] = {"cluster": "shop", "secret": key_text(bytes(range(KEY_SIZE)))}
 

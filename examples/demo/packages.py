@@ -11,7 +11,7 @@ from itertools import count
 
 from demo.processes import Node
 from microos.errors import UnavailableError
-from microos.testing.daemons import eventually
+from microos.testing._daemons import eventually
 
 ITEM = "vase"
 """Not one of the items that `traffic.py` counts."""

@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, Self, TypeVar
 
+from microos._base.limits import KEY_SIZE
+from microos._security.keyring import key_text
 from microos.errors import MicroosError
-from microos.keyring import key_text
-from microos.limits import KEY_SIZE
-from microos.testing.daemons import PROGRAM, QUICK, Process, free_port
+from microos.testing._daemons import PROGRAM, QUICK, Process, free_port
 
 CLUSTER = "demo"
 SHOP = (sys.executable, str(Path(__file__).parents[1] / "shop.py"))

@@ -18,7 +18,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 
-from microos import limits
+from microos._base import limits
 
 Subject = tuple[str, ...]
 """The subject of an item: ("member", node) or ("state", node, kind)."""

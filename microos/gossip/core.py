@@ -26,8 +26,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Address, NodeId, Random
 from microos.errors import LimitError, RejectedError
 from microos.gossip import notes
 from microos.gossip.exchange import Exchange
@@ -68,7 +69,6 @@ from microos.gossip.rejoin import Rejoiner
 from microos.gossip.state import GossipState, Prover, put_bounded
 from microos.gossip.updates import Updates
 from microos.settings import GossipSettings
-from microos.types import Address, NodeId, Random
 
 NOTICE_INTERVAL = 1.0
 """Minimum interval between notices to a member that is listed as dead but sends messages [s]."""

@@ -17,9 +17,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from microos.codec import encode
-from microos.hashing import u64
-from microos.types import NodeId
+from microos._base.codec import encode
+from microos._base.hashing import u64
+from microos._base.types import NodeId
 
 BUCKETS = 16
 REPAIRED_QUIET = 30.0

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import msgspec
 
-from microos.types import BootId
+from microos._base.types import BootId
 
 SPACING = 0.05
 """Minimum time between two refusals that count [s]."""

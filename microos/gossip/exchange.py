@@ -16,7 +16,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import Address, NodeId
 from microos.gossip import notes, reconnect
 from microos.gossip.digest import bucket_of
 from microos.gossip.members import CLIENT, Entry, State
@@ -40,7 +41,6 @@ from microos.gossip.prober import UNHEALTHY_SCORE, Prober
 from microos.gossip.reconnect import Answer, jittered
 from microos.gossip.state import GossipState, put_bounded
 from microos.gossip.updates import Updates
-from microos.types import Address, NodeId
 
 MERGE_DELAY = 1.0
 """Delay after a partition between notifying accused members and merging the tables [s]."""

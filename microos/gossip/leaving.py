@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
+from microos._base.types import BootId
 from microos.gossip import notes
 from microos.gossip.members import Entry, State
 from microos.gossip.prober import Prober
 from microos.gossip.state import GossipState
-from microos.types import BootId
 
 LEFT_NOTIFIED_MAX = 8
 """Number of already left members that are informed too; their Acks are not waited for."""

@@ -21,9 +21,9 @@ from enum import IntEnum
 
 import msgspec
 
+from microos._base.hashing import u64
+from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.digest import Digest, hash_of
-from microos.hashing import u64
-from microos.types import Address, BootId, Incarnation, NodeId
 
 MEMBERS_MAX = 8192
 """Maximum number of members and tombstones. Further unknown members are ignored."""

@@ -18,9 +18,9 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from microos import limits
-from microos.codec import BatchDecoder, Decoder
-from microos.types import Address, BootId, Incarnation, NodeId
+from microos._base import limits
+from microos._base.codec import BatchDecoder, Decoder
+from microos._base.types import Address, BootId, Incarnation, NodeId
 
 PAGE_BYTES = limits.FRAME_SMALL - 4 * limits.KIB
 """Maximum bytes of records in one message on a link. Larger frames would delay Raft."""

@@ -2,8 +2,8 @@
 
 import msgspec
 
+from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.members import State
-from microos.types import Address, BootId, Incarnation, NodeId
 
 
 class Joined(msgspec.Struct, frozen=True, gc=False):

@@ -7,13 +7,13 @@ queued updates (piggybacking). A packet, including head and tail, never exceeds
 
 import msgspec
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Address, NodeId
 from microos.gossip.broadcast import HEADER_SIZE, MESSAGES_MAX, Queue, pack
 from microos.gossip.members import MemberFile
 from microos.gossip.messages import DatagramMessage, LinkMessage
 from microos.gossip.notes import Note
-from microos.types import Address, NodeId
 
 
 class Dial(msgspec.Struct, frozen=True):

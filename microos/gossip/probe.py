@@ -21,8 +21,8 @@ from enum import IntEnum
 
 import msgspec
 
+from microos._base.types import Address, BootId, NodeId, Random
 from microos.settings import GossipSettings
-from microos.types import Address, BootId, NodeId, Random
 
 SAMPLES_MAX = 32
 SAMPLES_WANTED = 3

@@ -12,6 +12,7 @@ from __future__ import annotations
 from math import inf
 from typing import Protocol
 
+from microos._base.types import Address, BootId, NodeId
 from microos.gossip import evidence, notes
 from microos.gossip.evidence import FailureEvidence
 from microos.gossip.members import Entry, State
@@ -29,7 +30,6 @@ from microos.gossip.messages import (
 )
 from microos.gossip.probe import Aim, Probe, Relay, RoundTrips, Schedule, ack_timeout, verdict_after
 from microos.gossip.state import GossipState, put_bounded
-from microos.types import Address, BootId, NodeId
 
 UNHEALTHY_SCORE = 4
 """Members with this score or more do not relay probes or verify deaths from other tables."""

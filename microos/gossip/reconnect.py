@@ -17,7 +17,7 @@ from math import ceil
 
 import msgspec
 
-from microos.types import Address, NodeId, Random
+from microos._base.types import Address, NodeId, Random
 
 SEEDS_MAX = 256
 SEED_SPACING = 0.05

@@ -13,7 +13,9 @@ from math import inf
 
 import msgspec
 
-from microos import limits
+from microos._base import limits
+from microos._base.hashing import secure_u64, u64
+from microos._base.types import NodeId
 from microos.gossip import notes
 from microos.gossip.members import Entry
 from microos.gossip.messages import (
@@ -23,8 +25,6 @@ from microos.gossip.messages import (
     Sender,
 )
 from microos.gossip.state import GossipState, Prover
-from microos.hashing import secure_u64, u64
-from microos.types import NodeId
 
 PULL_SPREAD = 0.05
 """Maximum random delay before a pull begins [s]."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from microos._base.types import Address
 from microos.gossip.members import State
 from microos.gossip.prober import Prober
 from microos.gossip.reconnect import (
@@ -20,7 +21,6 @@ from microos.gossip.reconnect import (
     reconnect_probability,
 )
 from microos.gossip.state import GossipState, put_bounded
-from microos.types import Address
 
 
 class Rejoiner:

@@ -17,8 +17,9 @@ from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Address, BootId, Incarnation, NodeId, Random
 from microos.gossip import notes
 from microos.gossip.awareness import Awareness
 from microos.gossip.broadcast import MESSAGES_MAX, Queue, Subject, pack, retransmit_limit
@@ -47,7 +48,6 @@ from microos.gossip.reconnect import Answer, Seed
 from microos.gossip.suspicion import Suspicion
 from microos.gossip.timers import Timers
 from microos.settings import GossipSettings
-from microos.types import Address, BootId, Incarnation, NodeId, Random
 
 Announcement = TypeVar("Announcement", Alive, UserState)
 

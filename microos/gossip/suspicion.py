@@ -26,8 +26,8 @@ import math
 
 import msgspec
 
+from microos._base.types import Incarnation, NodeId
 from microos.settings import GossipSettings
-from microos.types import Incarnation, NodeId
 
 
 def base_wait(count: int, settings: GossipSettings) -> float:

@@ -15,7 +15,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import LEAP_INTERVAL, Address, BootId, Incarnation, NodeId
 from microos.gossip import notes, reconnect
 from microos.gossip.members import (
     CLIENT,
@@ -42,7 +43,6 @@ from microos.gossip.prober import Prober
 from microos.gossip.records import Pulls, record_hash
 from microos.gossip.state import GossipState, proven_part, put_bounded
 from microos.gossip.suspicion import Suspicion, base_wait, wanted_confirmations
-from microos.types import LEAP_INTERVAL, Address, BootId, Incarnation, NodeId
 
 TOMBSTONES_MIN = 256
 """Number of tombstones that are kept in any case, however small the cluster is."""

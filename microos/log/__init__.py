@@ -8,7 +8,7 @@
 `log.setup()` writes them for people to standard error, or as ECS JSON to a file.
 """
 
-from microos.log.logger import Logger, context, get
-from microos.log.output import setup
+from microos.log._logger import Logger, context, get
+from microos.log._output import setup
 
 __all__ = ["Logger", "context", "get", "setup"]

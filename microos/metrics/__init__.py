@@ -6,14 +6,14 @@
     orders.labels("berlin").inc()
 
 They need no node. `registry.collect()` returns them, with those of the process itself and of the
-open node. `microos.metrics.statsd` sends them to statsd daemons, and `microos.metrics.otlp` to
+open node. `microos.metrics._statsd` sends them to statsd daemons, and `microos.metrics._otlp` to
 OpenTelemetry.
 """
 
-from microos.metrics import process
-from microos.metrics.metric import Counter, Gauge, Histogram
-from microos.metrics.registry import Registry, registry
+from microos._telemetry import process_metrics
+from microos._telemetry.metric import Counter, Gauge, Histogram
+from microos._telemetry.metric_registry import Registry, registry
 
 __all__ = ["Counter", "Gauge", "Histogram", "Registry", "registry"]
 
-registry.add_source(process.collect)
+registry.add_source(process_metrics.collect)

@@ -8,9 +8,9 @@ Source: the rules are those of etcd-io/raft, log.go.
 
 from __future__ import annotations
 
+from microos._base.types import Index
 from microos.raft.entry import Entry
 from microos.raft.log import Log, size_of
-from microos.types import Index
 
 
 class ApplyQueue:

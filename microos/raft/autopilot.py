@@ -41,10 +41,10 @@ from typing import Literal
 
 import msgspec
 
+from microos._base.types import Index, NodeId, region_of
 from microos.raft.bootstrap import voters_for
 from microos.raft.entry import Change, Configuration
 from microos.raft.sessions import LEVEL
-from microos.types import Index, NodeId, region_of
 
 LAG_MAX = 1000
 """A node counts as caught up if it is at most this many entries behind the commit index."""

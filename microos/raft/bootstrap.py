@@ -30,11 +30,11 @@ from typing import Annotated, Any
 
 import msgspec
 
-from microos.codec import Decoder, encode
-from microos.hashing import xxh3
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import xxh3
+from microos._base.types import LEAP, LEAP_INTERVAL, Address, Index, NodeId, Random, Term, is_leap
 from microos.raft.entry import Configuration, SnapshotMark
 from microos.settings import RaftSettings
-from microos.types import LEAP, LEAP_INTERVAL, Address, Index, NodeId, Random, Term, is_leap
 
 RANK_DELAY = 2.0
 """Additional delay of each live acceptor compared with the one before it [s]."""

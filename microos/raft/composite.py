@@ -17,10 +17,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from microos import limits
-from microos.codec import Decoder, encode
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import xxh3
+from microos._base.types import Index, SessionId
 from microos.errors import RemoteProtocolError
-from microos.hashing import xxh3
 from microos.raft.entry import (
     Command,
     Configuration,
@@ -47,7 +48,6 @@ from microos.raft.sessions import (
     SystemResult,
     decode_system_command,
 )
-from microos.types import Index, SessionId
 
 SYSTEM = 0
 """Number of the built-in machine: sessions, applied index and configuration."""

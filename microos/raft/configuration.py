@@ -16,8 +16,8 @@ Source: Ongaro, dissertation, §4.1-4.3; etcd-io/raft, confchange/confchange.go.
 
 from __future__ import annotations
 
+from microos._base.types import NodeId
 from microos.raft.entry import Change, Configuration
-from microos.types import NodeId
 
 
 def is_voter(configuration: Configuration, node: NodeId) -> bool:

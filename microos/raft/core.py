@@ -44,6 +44,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from microos._base.types import LEAP, LEAP_INTERVAL, Index, NodeId, Random, Term, is_leap
 from microos.raft import configuration as configurations
 from microos.raft import notes
 from microos.raft.apply_queue import ApplyQueue
@@ -93,7 +94,6 @@ from microos.raft.quorum import Outcome
 from microos.raft.reads import Read, Reads
 from microos.raft.replication import handle_append
 from microos.settings import RaftSettings
-from microos.types import LEAP, LEAP_INTERVAL, Index, NodeId, Random, Term, is_leap
 
 NO_VOTE = NodeId("")
 TERM_MAX = 1 << 32

@@ -4,10 +4,10 @@ from typing import TypeAlias
 
 import msgspec
 
+from microos._base.types import Index, NodeId, Term
 from microos.raft.entry import Applied, Entry, Persist, Persisted, SnapshotSent, Unreachable
 from microos.raft.messages import Message
 from microos.raft.notes import Note
-from microos.types import Index, NodeId, Term
 
 Event: TypeAlias = Message | Persisted | Applied | Unreachable | SnapshotSent
 """Input of `Raft.receive`: a message of another member, or a report of the driver."""

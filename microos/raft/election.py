@@ -22,12 +22,12 @@ from __future__ import annotations
 import math
 from enum import Enum
 
+from microos._base.types import Index, NodeId, Random, Term
 from microos.raft.entry import Configuration, HardState
 from microos.raft.log import Log
 from microos.raft.messages import PreVote, PreVoteAnswer, Vote, VoteAnswer
 from microos.raft.quorum import Outcome, joint_outcome
 from microos.settings import RaftSettings
-from microos.types import Index, NodeId, Random, Term
 
 SYNCS_PER_TIMEOUT = 8
 """The shortest timeout, E/2, then covers a write in progress and both syncs of an election."""

@@ -10,8 +10,8 @@ from enum import IntEnum
 
 import msgspec
 
-from microos.codec import Decoder
-from microos.types import Index, NodeId, Term
+from microos._base.codec import Decoder
+from microos._base.types import Index, NodeId, Term
 
 
 class Kind(IntEnum):

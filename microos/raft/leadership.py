@@ -13,7 +13,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import Index, NodeId, Term
 from microos.raft import configuration as configurations
 from microos.raft.effects import Dropped, Proposed, Refused
 from microos.raft.entry import Change, Configuration, Entry, Kind
@@ -22,7 +23,6 @@ from microos.raft.messages import Heartbeat
 from microos.raft.notes import Note
 from microos.raft.replication import Replication
 from microos.settings import RaftSettings
-from microos.types import Index, NodeId, Term
 
 
 class Leadership:

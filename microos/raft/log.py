@@ -25,8 +25,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 
+from microos._base.types import Index, Term
 from microos.raft.entry import Configuration, Entry, Kind, SnapshotMark, decode_configuration
-from microos.types import Index, Term
 
 ENTRY_OVERHEAD = 32
 """Bytes counted for each entry in addition to its data; about what it takes in memory."""

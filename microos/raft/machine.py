@@ -10,9 +10,9 @@ from typing import Protocol
 
 import msgspec
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import NodeId, SessionId
 from microos.raft.entry import Stamp
-from microos.types import NodeId, SessionId
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=0):

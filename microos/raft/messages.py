@@ -25,12 +25,12 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from microos import limits
-from microos.codec import Decoder
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos._base.types import INDEX_BITS, Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.configuration import is_valid
 from microos.raft.entry import Configuration, Entry, Kind, SnapshotMark, decode_configuration
-from microos.types import INDEX_BITS, Index, NodeId, Term
 
 ENTRIES_MAX = 65_536
 """Maximum number of entries or commands in a received message. Sent messages obey the settings."""

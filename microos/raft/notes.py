@@ -8,8 +8,8 @@ from typing import TypeAlias
 
 import msgspec
 
+from microos._base.types import Index, NodeId, Term
 from microos.raft.entry import Configuration
-from microos.types import Index, NodeId, Term
 
 
 class BecameFollower(msgspec.Struct, frozen=True):

@@ -17,10 +17,10 @@ import math
 from collections import deque
 from typing import NamedTuple
 
+from microos._base.types import Index, NodeId, Term
 from microos.raft.entry import HardState, Persist, Token
 from microos.raft.log import Log
 from microos.raft.messages import Message
-from microos.types import Index, NodeId, Term
 
 SYNCS_KEPT = 3
 """The sync time is the shortest of this many syncs, so a single slow sync does not change it."""

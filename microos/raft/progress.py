@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections import deque
 from enum import Enum
 
-from microos.types import Index
+from microos._base.types import Index
 
 
 class State(Enum):

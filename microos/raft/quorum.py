@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Container, Mapping, Sequence
 from enum import Enum
 
+from microos._base.types import NodeId
 from microos.raft.entry import Configuration
-from microos.types import NodeId
 
 EVERYTHING = 1 << 62
 """The value reached by an empty set of voters."""

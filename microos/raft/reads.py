@@ -26,9 +26,9 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
+from microos._base.types import Index, NodeId
 from microos.raft.entry import Configuration
 from microos.raft.quorum import joint_reached
-from microos.types import Index, NodeId
 
 READS_MAX = 65_536
 """Maximum number of waiting reads per member.

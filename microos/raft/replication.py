@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from microos._base.types import Index, NodeId, Term
 from microos.raft.configuration import voters
 from microos.raft.entry import Configuration, Entry
 from microos.raft.log import Log, size_of
@@ -26,7 +27,6 @@ from microos.raft.notes import Note, ProbeStarted, SnapshotStarted
 from microos.raft.progress import Progress, State, Window
 from microos.raft.quorum import Outcome, joint_outcome, joint_reached
 from microos.settings import RaftSettings
-from microos.types import Index, NodeId, Term
 
 
 class Replication:

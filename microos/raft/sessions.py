@@ -23,12 +23,12 @@ from typing import Annotated
 
 import msgspec
 
-from microos import limits
-from microos.codec import Decoder
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos._base.types import BootId, NodeId, SessionId, packed
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import Command, Stamp, decode_command
 from microos.raft.machine import Refused, refused
-from microos.types import BootId, NodeId, SessionId, packed
 
 LEVEL = 4
 """The newest feature level that this version supports.
@@ -37,8 +37,8 @@ LEVEL = 4
 |---|---|
 | 1 | all versions before there were levels |
 | 2 | cluster epochs: Raft frames that name their epoch (`messages.py`) |
-| 3 | registered members (`node/registry.py`) |
-| 3 | observers: nodes without a log (`node/place.py`) |
+| 3 | registered members (`_cluster/admission/registry.py`) |
+| 3 | observers: nodes without a log (`_cluster/consensus/role.py`) |
 | 4 | regions in ring epochs (`ring/placement.py`) |
 
 Before a node uses a command or a message of a new level, it calls `Kernel.require_level` or checks

@@ -33,8 +33,8 @@ from math import inf
 
 import msgspec
 
-from microos import limits
-from microos.hlc import COUNTER_BITS
+from microos._base import limits
+from microos._base.hlc import COUNTER_BITS
 from microos.ring.entry import version_bytes
 from microos.ring.messages import AnyAnswer, Compare, Compared
 from microos.ring.quorum import sources_needed

@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from msgspec import field
 
+from microos._base.types import NodeId, Version
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -46,7 +47,6 @@ from microos.ring.messages import Accept, Answer, Code, Prepare, Request
 from microos.ring.operation import NO_ROOM, NO_VOTES, Operation, newest_of, no_room
 from microos.ring.quorum import Votes
 from microos.ring.ring import Owner
-from microos.types import NodeId, Version
 
 BACKOFF_MIN = 0.005
 BACKOFF_MAX = 0.2

@@ -17,8 +17,9 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
-from microos import limits
-from microos.deadlines import Deadlines
+from microos._base import limits
+from microos._base.deadlines import Deadlines
+from microos._base.types import BootId, NodeId, Random, Revision, Version, is_in_region
 from microos.errors import (
     MicroosError,
     RemoteProtocolError,
@@ -66,7 +67,6 @@ from microos.ring.transit import TransitClock
 from microos.ring.version_clock import VersionClock
 from microos.ring.watchers import Watchers
 from microos.settings import KvSettings
-from microos.types import BootId, NodeId, Random, Revision, Version, is_in_region
 
 INTERNAL_TIMEOUT = 5.0
 """Deadline of requests that the core sends on its own initiative [s]."""

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 from math import ceil, inf
 
-from microos.types import NodeId, Version
+from microos._base.types import NodeId, Version
 
 HEAD = 24
 VERSION = 16

@@ -38,8 +38,9 @@ from struct import error as LayoutError
 
 import msgspec
 
-from microos import limits
-from microos.codec import Decoder, encode
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import BootId, Incarnation, NodeId, Revision, region_of
 from microos.errors import RemoteProtocolError
 from microos.ring.notes import (
     CopiesLost,
@@ -52,7 +53,6 @@ from microos.ring.notes import (
 )
 from microos.ring.placement import Scores, digest, table
 from microos.ring.ring import SET_BYTES, SLOTS, Chain, Member, Owner, Ring, Row, slots_in, union
-from microos.types import BootId, Incarnation, NodeId, Revision, region_of
 
 REPLICAS = limits.RING_REPLICAS
 

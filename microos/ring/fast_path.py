@@ -30,7 +30,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from microos import limits
+from microos._base import limits
 from microos.ring.entry import (
     NO_VERSION,
     VERSION,

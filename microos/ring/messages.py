@@ -36,11 +36,11 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from microos import limits
-from microos.codec import Decoder
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos._base.types import NodeId
 from microos.errors import RemoteProtocolError
 from microos.ring.entry import HEAD, NO_HEAD, VERSION
-from microos.types import NodeId
 
 T = TypeVar("T")
 

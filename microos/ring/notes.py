@@ -2,8 +2,8 @@
 
 import msgspec
 
+from microos._base.types import NodeId, Revision
 from microos.ring.ring import Owner
-from microos.types import NodeId, Revision
 
 
 class EpochProposed(msgspec.Struct, frozen=True):

@@ -18,13 +18,13 @@ from typing import Any, ClassVar, Protocol
 
 import msgspec
 
+from microos._base.types import NodeId, Random, Version
 from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
 from microos.ring.entry import incoming, is_newer, is_tombstone, outgoing
 from microos.ring.messages import Answer, AnyAnswer, Code, Request
 from microos.ring.quorum import Votes
 from microos.ring.ring import Chain, Owner, Ring
 from microos.ring.version_clock import VersionClock
-from microos.types import NodeId, Random, Version
 
 RETRY_MIN = 0.02
 RETRY_MAX = 0.5

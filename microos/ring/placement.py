@@ -34,10 +34,10 @@ from fractions import Fraction
 from math import ceil
 from typing import TypeVar
 
-from microos import limits
-from microos.hashing import xxh3
+from microos._base import limits
+from microos._base.hashing import xxh3
+from microos._base.types import NodeId
 from microos.ring.ring import SLOTS, Member
-from microos.types import NodeId
 
 SEED = 0x6D6F7331
 """The version of this function: another seed gives another placement."""

@@ -38,7 +38,8 @@ from typing import Literal
 
 import msgspec
 
-from microos import limits
+from microos._base import limits
+from microos._base.types import BootId, Incarnation, NodeId, Revision, region_of
 from microos.ring.epochs import (
     REPLICAS,
     Command,
@@ -54,7 +55,6 @@ from microos.ring.placement import digest
 from microos.ring.quorum import sources_needed, wanted
 from microos.ring.ring import SET_BYTES, Member, Owner, slot_set
 from microos.settings import RingSettings
-from microos.types import BootId, Incarnation, NodeId, Revision, region_of
 
 SETTLE_GAP = 0.25
 """Least time between two searches for slots to settle, and after a failed command [s]."""

@@ -25,14 +25,14 @@ from typing import ClassVar
 from msgspec import field
 from msgspec.structs import replace
 
-from microos import limits
+from microos._base import limits
+from microos._base.types import NodeId, Version
 from microos.errors import OverloadedError, by_name
 from microos.ring.conditional_write import uncertain
 from microos.ring.entry import NO_VERSION, number_of
 from microos.ring.messages import AnyAnswer, Code, Did, Do, Forward, Request, RequestId
 from microos.ring.operation import Operation
 from microos.ring.ring import Owner
-from microos.types import NodeId, Version
 
 RETRY_DELAY = 0.1
 """Seconds before the next attempt, after every route to the coordinator has failed."""

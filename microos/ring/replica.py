@@ -24,7 +24,7 @@ all owners had the tombstone before any of them purged it.
 
 from __future__ import annotations
 
-from microos import limits
+from microos._base import limits
 from microos.ring.entry import (
     HEAD,
     NO_VERSION,

@@ -19,9 +19,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from microos import limits
-from microos.hashing import xxh3
-from microos.types import BootId, Incarnation, NodeId, Revision
+from microos._base import limits
+from microos._base.hashing import xxh3
+from microos._base.types import BootId, Incarnation, NodeId, Revision
 
 SLOTS = limits.RING_SLOTS
 """The number of slots. It never changes during the life of a cluster."""

@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
-from microos import limits
+from microos._base import limits
+from microos._base.types import Random
 from microos.ring.entry import is_conditional, is_evictable, is_tombstone, outgoing, version_of
 from microos.ring.messages import (
     Answer,
@@ -28,7 +29,6 @@ from microos.ring.messages import (
 )
 from microos.ring.replica import Replica
 from microos.ring.ring import Owner
-from microos.types import Random
 
 
 class Requester(Protocol):

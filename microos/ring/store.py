@@ -26,8 +26,8 @@ from typing import Any
 
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
-from microos.deadlines import Deadlines
-from microos.hashing import xxh3
+from microos._base.deadlines import Deadlines
+from microos._base.hashing import xxh3
 from microos.ring.entry import (
     FLAGS,
     NO_EXPIRY,

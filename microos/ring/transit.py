@@ -32,7 +32,8 @@ from typing import Any, TypeVar
 
 from msgspec.structs import force_setattr, replace
 
-from microos.hlc import COUNTER_BITS
+from microos._base.hlc import COUNTER_BITS
+from microos._base.types import NodeId
 from microos.ring.entry import end_of, outgoing
 from microos.ring.messages import (
     Accept,
@@ -46,7 +47,6 @@ from microos.ring.messages import (
     WriteMany,
 )
 from microos.ring.version_clock import VersionClock
-from microos.types import NodeId
 
 M = TypeVar("M", bound=Request | AnswerHead)
 

@@ -9,13 +9,13 @@ jumps changes nothing.
 A wall clock that was wrong at the start changes the numbers of versions, not their order. A write
 always gets a version above those of all writes acknowledged before it began.
 
-Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014). The format is in `hlc.py`.
+Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014). The format is in `_base/hlc.py`.
 """
 
 from __future__ import annotations
 
+from microos._base.hlc import COUNTER_BITS
 from microos.errors import RemoteProtocolError
-from microos.hlc import COUNTER_BITS
 
 STAMP_MAX = 3 << 61
 """Only faulty nodes send higher stamps. The clock follows them up to a limit that rises with time.

@@ -4,7 +4,7 @@
 
 A stream reports the head of a key when the key is added and after every change. Changes that happen
 between two polls are coalesced, so a stream never holds more than one mark per key. A stream whose
-node has stopped polling expires. `kv/watches.py` is the other side.
+node has stopped polling expires. `kv/_watches.py` is the other side.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
-from microos import limits
-from microos.deadlines import Deadlines
+from microos._base import limits
+from microos._base.deadlines import Deadlines
+from microos._base.types import NodeId
 from microos.ring.messages import Code, Watch
-from microos.types import NodeId
 
 POLL_SECONDS = 5.0
 """Seconds after which a poll returns although nothing has changed."""

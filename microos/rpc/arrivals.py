@@ -14,7 +14,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import Generic, TypeVar
 
-from microos import limits
+from microos._base import limits
 from microos.errors import RemoteProtocolError
 from microos.rpc.messages import Answer, Call, Chunk
 

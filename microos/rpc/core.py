@@ -42,8 +42,8 @@ from math import inf
 
 from msgspec.structs import replace
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
 from microos.errors import (
     LimitError,
     MicroosError,

@@ -1,7 +1,7 @@
 """Encode the errors of a callee for its caller, and decode them.
 
 An error of `microos.errors` arrives as the same class, with its reason, message and facts. A
-`RemoteError` also brings its chain of causes, and `router/subclasses.py` handles the application's
+`RemoteError` also brings its chain of causes, and `router/_subclasses.py` handles the application's
 own classes. Facts of types that the protocol does not support arrive as strings. Long strings are
 truncated rather than rejected, because the caller needs an error in any case.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 from msgspec.structs import asdict
 
 from microos import errors
-from microos.codec import encode
+from microos._base.codec import encode
 from microos.errors import MicroosError
 from microos.rpc.messages import (
     CAUSES_MAX,

@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 
-from microos import limits
+from microos._base import limits
 from microos.rpc.messages import (
     DEPTH_SHIFT,
     INTERNAL,

@@ -30,8 +30,8 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from microos import limits
-from microos.codec import Decoder
+from microos._base import limits
+from microos._base.codec import Decoder
 
 FOREVER_MS = (1 << 32) - 1
 """The budget of a call without a deadline."""
@@ -148,7 +148,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     span: Annotated[bytes, Meta(max_length=SPAN_BYTES)] = b""
     """The caller's span: 16 bytes of its trace, 8 of the span, and 1 if the trace is sampled."""
     token: Annotated[str, Meta(max_length=limits.TOKEN_BYTES)] = ""
-    """Names the account for which the call is made (`auth/tokens.py`). A number stands for
+    """Names the account for which the call is made (`auth/_tokens.py`). A number stands for
     the token of the earlier call with this id. A call that continues in Chunks has the token."""
     sent_ms: Count | None = None
     """The caller's monotonic clock when `budget_ms` was computed. None: deduct no transit time."""
@@ -166,7 +166,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Subclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The application's own class of an error, and its attributes (`router/subclasses.py`)."""
+    """The application's own class of an error, and its attributes (`router/_subclasses.py`)."""
 
     names: Annotated[list[str], Meta(max_length=CLASSES_MAX)]
     """`module:qualname` of the class and its bases outside microos, the most specific first."""

@@ -10,9 +10,9 @@ With pytest, the fixtures `microos_nodes` and `microos_processes` do the same an
 end with the test.
 """
 
-from microos.sim.cluster import Cluster
-from microos.testing.daemons import Process, Processes, eventually, processes
-from microos.testing.loopback import nodes
-from microos.testing.simulated import cluster
+from microos.testing._daemons import Process, Processes, eventually, processes
+from microos.testing._loopback import nodes
+from microos.testing._sim.cluster import Cluster
+from microos.testing._simulated import cluster
 
 __all__ = ["Cluster", "Process", "Processes", "cluster", "eventually", "nodes", "processes"]

@@ -4,6 +4,6 @@ with microos.span("checkout", order=order.id) as span:
     span.event("paid")
 """
 
-from microos.trace.recorder import OpenSpan, headers, span
+from microos._telemetry.span_recorder import OpenSpan, headers, span
 
 __all__ = ["OpenSpan", "headers", "span"]

@@ -14,13 +14,13 @@ from typing import TypeVar
 
 import trio
 
-from microos._node import Node
+from microos._node.node import Node
+from microos._security.keyring import key_text
 from microos.errors import MicroosError
-from microos.keyring import key_text
-from microos.kv.bucket import Bucket
+from microos.kv._bucket import Bucket
 from microos.settings import Settings
-from microos.sim.cluster import Cluster
 from tests.acceptance.work import AGAIN
+from tests.sim.scenario import Cluster
 
 T = TypeVar("T")
 

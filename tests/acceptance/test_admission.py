@@ -11,9 +11,26 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from microos.clock import SystemClock
-from microos.codec import encode
-from microos.config.secrets import FIELD
+from microos._base.clock import SystemClock
+from microos._base.codec import encode
+from microos._base.hashing import label_hash
+from microos._base.types import Address, Incarnation, NodeId, parse_address
+from microos._cluster import lifecycle
+from microos._cluster.admission import admission
+from microos._cluster.admission.admission import obtain
+from microos._cluster.consensus import observer as client
+from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.sessions import SUBMIT
+from microos._cluster.membership.ring_membership import STATE_RING, RingAdvert
+from microos._net.handshake import CHUNK, Bye, Connection, link_frame
+from microos._net.identity import CONTROL
+from microos._net.tls import Tls
+from microos._net.wire import FLAG_CONTROL, pack_preface
+from microos._security.join_token import parse_token
+from microos._security.keyring import Keyring, key_text
+from microos._storage.disk import Disk
+from microos._storage.memory import MemoryDisk
+from microos.config._secrets import FIELD
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -25,27 +42,12 @@ from microos.errors import (
 from microos.gossip.broadcast import pack
 from microos.gossip.messages import UserState
 from microos.gossip.state import proven_part
-from microos.hashing import label_hash
-from microos.join_token import parse_token
-from microos.keyring import Keyring, key_text
-from microos.net.handshake import CHUNK, Bye, Connection, link_frame
-from microos.net.identity import CONTROL
-from microos.net.tls import Tls
-from microos.node import admission, client, lifecycle
-from microos.node.admission import obtain
-from microos.node.group import Group
-from microos.node.ring_membership import STATE_RING, RingAdvert
-from microos.node.sessions import SUBMIT
 from microos.raft.entry import Command
 from microos.raft.sessions import LEVEL, Close
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.machine import PORT
-from microos.storage.disk import Disk
-from microos.storage.memory import MemoryDisk
-from microos.types import Address, Incarnation, NodeId, parse_address
-from microos.wire import FLAG_CONTROL, pack_preface
+from microos.testing._sim.machine import PORT
 from tests.acceptance.work import Calls, Work, names
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -100,7 +102,6 @@ async def ask(cluster: Cluster, token: str, disk: MemoryDisk | None = None) -> s
     return ""
 
 
-@pytest.mark.criterion("GEN-7")
 def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lifecycle, "GONE_AFTER", 3.0)
 
@@ -402,7 +403,6 @@ def test_a_machine_returns_after_members_and_key_have_changed() -> None:
     run_cluster(scenario, 4, seed=3, first=0, settings=SETTINGS, within=10 * 24 * 3600.0)
 
 
-@pytest.mark.criterion("GEN-8")
 def test_no_call_fails_while_keys_are_replaced_and_machines_join_and_are_excluded() -> None:
     work, calls, stop = Work(0, 1, 2), Calls(), trio.Event()
 
@@ -425,7 +425,6 @@ def test_no_call_fails_while_keys_are_replaced_and_machines_join_and_are_exclude
     assert len(calls.took) > 200
 
 
-@pytest.mark.criterion("GEN-8")
 def test_a_cluster_with_a_secret_changes_to_join_tokens_without_a_stop() -> None:
     work, calls, stop = Work(0, 1, 2), Calls(), trio.Event()
     secret, callers = key_text(b"a" * 32), [0, 1, 2]
@@ -472,7 +471,6 @@ def test_a_cluster_with_a_secret_changes_to_join_tokens_without_a_stop() -> None
     assert calls.errors == []
 
 
-@pytest.mark.criterion("GEN-8")
 def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "KEYS_MAX", 2)
 
@@ -721,7 +719,6 @@ def test_others_may_send_the_commands_of_an_observer_whose_log_cannot_begin(
     run_cluster(scenario, 4, seed=6, first=0, settings=settings)
 
 
-@pytest.mark.criterion("GEN-8")
 def test_no_member_can_pose_as_another() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)

@@ -12,13 +12,18 @@ import pytest
 import trio
 
 import microos
-from microos._node import Node
-from microos.access import acting_as
-from microos.auth import issuer, passwords
-from microos.auth.issuer import Issuer, Token
-from microos.auth.machine import REPETITION
-from microos.auth.messages import SigningKey
-from microos.auth.tokens import base64url, challenge_of, claims_of
+from microos._cluster.kernel import Kernel
+from microos._net.links import Links
+from microos._node.node import Node
+from microos._security.access import acting_as
+from microos._security.keyring import Keyring, key_text
+from microos._telemetry.log_record import record_of
+from microos.auth import _issuer as issuer
+from microos.auth import _passwords as passwords
+from microos.auth._issuer import Issuer, Token
+from microos.auth._machine import REPETITION
+from microos.auth._messages import SigningKey
+from microos.auth._tokens import base64url, challenge_of, claims_of
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -26,15 +31,11 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.keyring import Keyring, key_text
-from microos.log_record import record_of
-from microos.net.links import Links
-from microos.node.kernel import Kernel
-from microos.router.middleware import Call, Proceed, middleware
-from microos.service import serving
-from microos.service.service import Service
+from microos.router._middleware import Call, Proceed, middleware
+from microos.service import _serving as serving
+from microos.service._service import Service
 from microos.settings import AuthSettings, Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -155,7 +156,6 @@ def frames(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return sent
 
 
-@pytest.mark.criterion("AUTH-1", "AUTH-2", "AUTH-3", "AUTH-4", "AUTH-14")
 def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
     hashes: list[str], frames: Counter[str]
 ) -> None:
@@ -235,7 +235,6 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
     run_cluster(scenario, 3, seed=1, settings=SETTINGS, services=services)
 
 
-@pytest.mark.criterion("AUTH-5", "AUTH-6", "AUTH-8", "AUTH-9", "AUTH-15")
 def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -414,7 +413,6 @@ async def forge(call: Call, proceed: Proceed) -> Any:
     return await proceed(call)
 
 
-@pytest.mark.criterion("AUTH-7", "AUTH-10", "AUTH-11", "AUTH-18")
 def test_calls_carry_the_account_of_the_user_or_of_the_service(
     hashes: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -513,7 +511,6 @@ def test_a_new_node_decides_nothing_before_it_knows_the_rules() -> None:
     run_cluster(scenario, 3, seed=5, settings=SETTINGS, services=services, first=2)
 
 
-@pytest.mark.criterion("AUTH-17")
 def test_a_node_that_is_cut_off_issues_tokens_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(issuer, "ACCESS_LIFETIME", 6)
 
@@ -558,7 +555,6 @@ def encodings(secret: bytes) -> set[bytes]:
     }
 
 
-@pytest.mark.criterion("AUTH-16")
 def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyPatch) -> None:
     """Search all bytes of a scenario. The account `billing` is public, so it must be found."""
     sent: list[bytes] = []
@@ -631,7 +627,6 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
         assert any(b"billing" in data for name, data in places.items() if name.startswith(member))
 
 
-@pytest.mark.criterion("AUTH-5")
 def test_a_running_stream_ends_when_its_token_is_revoked() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -719,7 +714,6 @@ def test_unknown_codes_and_refresh_tokens_cost_few_messages(
     assert len(looks) == 1
 
 
-@pytest.mark.criterion("AUTH-8")
 def test_a_new_password_ends_logins_that_have_just_begun() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

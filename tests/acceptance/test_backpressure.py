@@ -13,9 +13,9 @@ import pytest
 import trio
 
 import microos
-from microos import limits
-from microos.sim.cluster import Cluster, run_cluster
+from microos._base import limits
 from tests.acceptance.test_client import start_client
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 import microos
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.network import BREAKAGES, Breakage
+from microos.testing._sim.network import BREAKAGES, Breakage
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 

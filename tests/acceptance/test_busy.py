@@ -11,12 +11,12 @@ import pytest
 import trio
 
 import microos
+from microos._net.link import PROBE_WAIT, SILENCE
 from microos.errors import NoMemberError, UncertainError
-from microos.net.link import PROBE_WAIT, SILENCE
-from microos.service.service import Service
-from microos.sim.cluster import Cluster, run_cluster
+from microos.service._service import Service
 from tests.acceptance.test_client import start_client
 from tests.acceptance.work import names
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

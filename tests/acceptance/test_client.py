@@ -13,16 +13,16 @@ import pytest
 import trio
 
 import microos
+from microos._base.types import Index, NodeId, Term
+from microos._cluster.consensus import observer as client_module
+from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.observer import Applied, Chunk, ClientGroup, Feeder
 from microos.gossip.members import State, listed_members
-from microos.node import client as client_module
-from microos.node.client import Applied, Chunk, ClientGroup, Feeder
-from microos.node.group import Group
 from microos.raft.composite import Machines
 from microos.raft.entry import Entry, Kind
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.machine import PORT
-from microos.types import Index, NodeId, Term
+from microos.testing._sim.machine import PORT
 from tests.acceptance.work import AGAIN, Work
+from tests.sim.scenario import Cluster, run_cluster
 from tests.tasks import running_tasks
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -364,7 +364,6 @@ def test_a_client_never_founds_a_cluster_and_says_what_it_waits_for() -> None:
     run_cluster(scenario, 3, seed=33, first=0)
 
 
-@pytest.mark.criterion("GEN-12")
 def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -402,7 +401,6 @@ USED_BY = {"event": {"discovery"}, "router": {"discovery"}}
 """Packages that a package is built on."""
 
 
-@pytest.mark.criterion("GEN-9")
 @pytest.mark.parametrize("package", PACKAGES)
 def test_a_package_loads_no_other_package(package: str) -> None:
     main = {"event": "messages", "sync": "lock"}.get(package, package)
@@ -418,7 +416,6 @@ def test_a_package_loads_no_other_package(package: str) -> None:
     assert importlib.import_module(f"microos.{package}").__doc__
 
 
-@pytest.mark.criterion("GEN-9")
 def test_logs_and_metrics_need_no_node() -> None:
     code = (
         "import sys; from microos import log, metrics; metrics.Counter('a', 'A.').inc()\n"
@@ -432,7 +429,6 @@ def test_logs_and_metrics_need_no_node() -> None:
     assert set(ended.stdout.split()) == set(needed.split())
 
 
-@pytest.mark.criterion("GEN-9")
 def test_a_node_starts_only_the_parts_that_are_used() -> None:
     """Compare the tasks of the world before and after a client uses a part for the first time."""
     work = Work(0)

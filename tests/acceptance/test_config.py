@@ -8,10 +8,10 @@ from collections import Counter
 import pytest
 import trio
 
-from microos import limits
-from microos.config.config import ConfigItem
+from microos._base import limits
+from microos.config._config import ConfigItem
 from microos.errors import NoQuorumError
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -39,7 +39,6 @@ def follow(cluster: Cluster, path: str) -> list[Follower]:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("CONF-3")
 def test_config_watch_sees_a_change_on_any_node_within_three_heartbeats() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -62,7 +61,6 @@ def test_config_watch_sees_a_change_on_any_node_within_three_heartbeats() -> Non
     run_cluster(scenario, seed=3)
 
 
-@pytest.mark.criterion("CONF-6")
 def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -99,7 +97,6 @@ IDLE = {
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("CONF-3")
 def test_idle_cluster_sends_only_periodic_traffic() -> None:
     nodes, duration = 3, 20.0
 
@@ -134,7 +131,6 @@ def test_idle_cluster_sends_only_periodic_traffic() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("CONF-4")
 def test_slow_config_watcher_skips_versions_and_gets_the_latest() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -160,7 +156,6 @@ def test_slow_config_watcher_skips_versions_and_gets_the_latest() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("CONF-11")
 @pytest.mark.seeds(1)
 def test_leader_crashes_neither_lose_nor_repeat_config_writes(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -199,7 +194,6 @@ def test_leader_crashes_neither_lose_nor_repeat_config_writes(seed: int) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("CONF-13")
 def test_committed_config_survives_a_power_failure_of_all_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -226,7 +220,6 @@ def test_committed_config_survives_a_power_failure_of_all_nodes() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("CONF-9", "CONF-10", "CONF-16")
 def test_all_nodes_have_the_same_history_and_overrides_are_local() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -269,7 +262,6 @@ def test_all_nodes_have_the_same_history_and_overrides_are_local() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("CONF-12")
 def test_reads_without_a_majority_are_marked_as_stale() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -302,7 +294,6 @@ def test_reads_without_a_majority_are_marked_as_stale() -> None:
 
 @pytest.mark.bench
 @pytest.mark.slow
-@pytest.mark.criterion("CONF-19")
 def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

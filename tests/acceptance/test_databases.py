@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 import trio
 
-from microos import limits
-from microos.db import backend
-from microos.db.backend import Query
+from microos._base import limits
+from microos._security.keyring import key_text
+from microos.db import _backend as backend
+from microos.db._backend import Query
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -23,12 +24,11 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.keyring import key_text
-from microos.router.middleware import middleware
-from microos.service.serving import HandlerCall, Proceed
+from microos.router._middleware import middleware
+from microos.service._serving import HandlerCall, Proceed
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
 from tests.db.shared import SERVERS, Server
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -63,7 +63,6 @@ async def known(cluster: Cluster, database: str, *nodes: int) -> None:
     await cluster.wait_until(is_known, 30.0, f"all nodes know that {names} serve {database}")
 
 
-@pytest.mark.criterion("DB-1", "DB-3", "DB-10")
 def test_a_node_uses_two_databases_that_others_serve() -> None:
     refusals: dict[str, MicroosError] = {}
 
@@ -117,7 +116,6 @@ def test_a_node_uses_two_databases_that_others_serve() -> None:
     run_cluster(scenario, 4, seed=1, middleware=[refuse])
 
 
-@pytest.mark.criterion("DB-13")
 def test_changes_of_fifty_tasks_on_all_nodes_are_not_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -148,7 +146,6 @@ def test_changes_of_fifty_tasks_on_all_nodes_are_not_lost() -> None:
     run_cluster(scenario, 3, seed=2)
 
 
-@pytest.mark.criterion("DB-7")
 def test_calls_use_another_node_after_a_crash_or_a_lost_connection(server: Server) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -197,7 +194,6 @@ def test_a_node_whose_clock_is_wrong_keeps_to_the_clock_of_the_database(server: 
     run_cluster(scenario, 3, seed=1)
 
 
-@pytest.mark.criterion("DB-12")
 def test_a_call_names_the_database_that_no_node_serves() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -259,7 +255,6 @@ def test_another_database_of_the_same_name_is_refused() -> None:
     run_cluster(scenario, 3, seed=4)
 
 
-@pytest.mark.criterion("DB-14")
 def test_a_password_is_changed_without_a_restart_and_never_shown(server: Server) -> None:
     server.password = "first/pw"
 

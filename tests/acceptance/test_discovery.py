@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from microos.gossip.members import State
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -25,7 +25,6 @@ def all_nodes_see(cluster: Cluster, service: str, *names: str) -> Callable[[], b
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("DISC-1")
 @pytest.mark.system
 def test_fifty_nodes_learn_of_a_new_service_within_one_gossip_spread_plus_a_second() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -45,7 +44,6 @@ def test_fifty_nodes_learn_of_a_new_service_within_one_gossip_spread_plus_a_seco
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("DISC-3")
 def test_reading_instances_sends_nothing_and_runs_no_task() -> None:
     def traced(*, reading: bool) -> tuple[str, int]:
         frames = [0]
@@ -71,7 +69,6 @@ def test_reading_instances_sends_nothing_and_runs_no_task() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("DISC-7")
 def test_joining_node_and_cluster_learn_of_each_others_services() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -104,7 +101,6 @@ def is_complete(cluster: Cluster) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("DISC-8")
 def test_restarted_seed_rejoins_its_cluster() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -129,7 +125,6 @@ def test_restarted_seed_rejoins_its_cluster() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("DISC-8")
 @pytest.mark.parametrize("away", [0.5, 20.0])
 def test_cluster_recovers_after_all_seeds_restart_at_once(away: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -156,7 +151,6 @@ def test_cluster_recovers_after_all_seeds_restart_at_once(away: float) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("DISC-2")
 @pytest.mark.parametrize("silent", [False, True])
 def test_watch_reports_a_crashed_and_a_left_instance_once_each(silent: bool) -> None:
     async def follow(cluster: Cluster, number: int, seen: list[tuple[str, ...]]) -> None:
@@ -197,7 +191,6 @@ def test_watch_reports_a_crashed_and_a_left_instance_once_each(silent: bool) -> 
 
 @pytest.mark.bench
 @pytest.mark.slow
-@pytest.mark.criterion("DISC-3")
 def test_reading_one_of_a_thousand_services_is_fast() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -8,15 +8,15 @@ from itertools import chain
 import msgspec
 import pytest
 
-from microos._node import Node
-from microos.codec import encode
-from microos.discovery.discovery import Instance
-from microos.service.service import Service
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.machine import PORT
-from microos.sim.network import PPM, Weather
-from microos.sim.world import MILLISECOND
-from microos.types import Address
+from microos._base.codec import encode
+from microos._base.types import Address
+from microos._node.node import Node
+from microos.discovery._discovery import Instance
+from microos.service._service import Service
+from microos.testing._sim.machine import PORT
+from microos.testing._sim.network import PPM, Weather
+from microos.testing._sim.world import MILLISECOND
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -60,7 +60,6 @@ class Follower:
                     self.view[known.node] = change.after
 
 
-@pytest.mark.criterion("DISC-4", "DISC-5")
 @pytest.mark.seeds(1)
 def test_instances_stay_listed_while_most_members_are_missing(seed: int) -> None:
     cut = {f"n{number}": "unreachable" for number in range(4, 10)}
@@ -93,7 +92,6 @@ def test_instances_stay_listed_while_most_members_are_missing(seed: int) -> None
 
 
 @pytest.mark.prop
-@pytest.mark.criterion("DISC-2", "DISC-6")
 @pytest.mark.seeds(1)
 def test_applying_all_changes_gives_the_list_after_any_faults(seed: int) -> None:
     chance = random.Random(seed)
@@ -153,7 +151,6 @@ def test_applying_all_changes_gives_the_list_after_any_faults(seed: int) -> None
 
 
 @pytest.mark.prop
-@pytest.mark.criterion("DISC-10")
 @pytest.mark.seeds(1)
 def test_an_old_label_never_returns(seed: int) -> None:
     weather = Weather(
@@ -184,7 +181,6 @@ def test_an_old_label_never_returns(seed: int) -> None:
         assert values[-1] == 29
 
 
-@pytest.mark.criterion("DISC-9", "DISC-17", "DISC-18")
 def test_versions_withdrawn_services_and_restarts_leave_no_old_instance() -> None:
     async def scenario(cluster: Cluster) -> None:
         def versions() -> list[dict[str, str]]:
@@ -220,7 +216,6 @@ def test_versions_withdrawn_services_and_restarts_leave_no_old_instance() -> Non
     run_cluster(scenario, 3)
 
 
-@pytest.mark.criterion("DISC-11", "GEN-16")
 def test_long_records_and_values_reach_every_node_without_long_packets() -> None:
     schema = b'{"$defs": {"Line": {"properties": {"sku": {"type": "string"}}}}, "arguments": %s}'
     nested = schema % (b'[{"items": {"$ref": "#/$defs/Line"}}%s]' % (b" " * 240))
@@ -248,7 +243,6 @@ def test_long_records_and_values_reach_every_node_without_long_packets() -> None
     run_cluster(scenario, 5)
 
 
-@pytest.mark.criterion("DISC-14")
 def test_every_node_answers_about_endpoints_heartbeats_and_history() -> None:
     def services(number: int) -> list[Service]:
         service = Service("orders", version=str(number % 2))
@@ -289,7 +283,6 @@ def test_every_node_answers_about_endpoints_heartbeats_and_history() -> None:
     run_cluster(scenario, 5, seed=14, services=services)
 
 
-@pytest.mark.criterion("DISC-13")
 def test_a_broken_path_between_two_nodes_kills_neither() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -304,7 +297,6 @@ def test_a_broken_path_between_two_nodes_kills_neither() -> None:
     assert not names & {"Died", "Suspected"}, names
 
 
-@pytest.mark.criterion("DISC-15")
 def test_other_nodes_use_the_advertised_address() -> None:
     async def scenario(cluster: Cluster) -> None:
         router = Address("198.51.100.1", 7000)
@@ -317,7 +309,6 @@ def test_other_nodes_use_the_advertised_address() -> None:
     run_cluster(scenario, 3, first=2, services=orders)
 
 
-@pytest.mark.criterion("GEN-15")
 def test_a_node_of_a_newer_version_works_with_older_ones() -> None:
     def upgrade(node: Node) -> None:
         """Let a node send what a newer version may add: fields, messages and a version."""

@@ -15,19 +15,19 @@ import pytest
 import trio
 
 import microos
-from microos import limits
+from microos._base import limits
+from microos._telemetry.log_record import record_of
+from microos._telemetry.span_recorder import headers
 from microos.errors import LimitError, MicroosError, NoQuorumError, UnavailableError
-from microos.event.log import EventLog
-from microos.event.record import PARTITIONS, Event, key_hash
-from microos.event.subscriber import EventsExpired
-from microos.log_record import record_of
+from microos.event._log import EventLog
+from microos.event._record import PARTITIONS, Event, key_hash
+from microos.event._subscriber import EventsExpired
 from microos.raft.notes import SnapshotRestored
-from microos.service.service import Service
-from microos.service.serving import HandlerCall, Proceed
+from microos.service._service import Service
+from microos.service._serving import HandlerCall, Proceed
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.machine import PORT
-from microos.trace.recorder import headers
+from microos.testing._sim.machine import PORT
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -122,7 +122,6 @@ async def joined(cluster: Cluster, *groups: Group) -> None:
 # Values, their defaults, and subscribers of each kind.
 
 
-@pytest.mark.criterion("EV-1", "EV-2", "EV-8", "EV-15", "TRC-14")
 def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
     group, shop, traces = Group("mailer", 3, type=Order), Service("shop"), []
 
@@ -190,7 +189,6 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
 # Groups and crashes.
 
 
-@pytest.mark.criterion("EV-3", "EV-6")
 def test_events_of_a_crashed_leader_are_handled_by_the_other_members() -> None:
     group = Group("mailer", 0, 1, 2)
 
@@ -278,7 +276,6 @@ class Publisher:
 
 
 @pytest.mark.prop
-@pytest.mark.criterion("EV-4", "EV-5")
 def test_groups_get_all_events_in_order_while_members_and_leaders_crash(scale: int) -> None:
     groups = [Group("mailer", 0, 1, 2, type=Any), Group("stock", 2, 3, 4, type=Any)]
     size = 25 * min(scale, 5)
@@ -325,7 +322,6 @@ def by_key(values: Iterable[tuple[str, str, int]]) -> dict[str, list[int]]:
     return found
 
 
-@pytest.mark.criterion("EV-13")
 def test_larger_side_of_a_partition_publishes_and_both_sides_send_messages() -> None:
     group = Group("mailer", 0, 3)
 
@@ -358,7 +354,6 @@ def test_larger_side_of_a_partition_publishes_and_both_sides_send_messages() -> 
 # Subscribers that are slow, or fail.
 
 
-@pytest.mark.criterion("EV-9")
 def test_stalled_subscriber_slows_down_no_other_and_misses_nothing() -> None:
     slow, fast = Group("slow", 1, timeout=100.0), Group("fast", 1)
     resumed = trio.Event()
@@ -410,7 +405,6 @@ def test_member_that_was_suspended_begins_no_event_of_another_member() -> None:
     run_cluster(scenario, 3, seed=59, settings=SETTINGS, services=members(group))
 
 
-@pytest.mark.criterion("EV-10")
 def test_failing_event_is_repeated_with_growing_pauses_and_then_becomes_a_dead_letter() -> None:
     group = Group("mailer", 0, 1, type=Order, attempts=5)
 
@@ -464,7 +458,6 @@ def test_failing_event_is_repeated_with_growing_pauses_and_then_becomes_a_dead_l
 # Old events.
 
 
-@pytest.mark.criterion("EV-7", "EV-11", "EV-12")
 def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
     group = Group("mailer", 2)
     origins = ("orders", "payments", "shipping")
@@ -557,7 +550,6 @@ async def chunk_files(cluster: Cluster, machine: int) -> list[str]:
     return [name for name in names if name.startswith("events-")]
 
 
-@pytest.mark.criterion("EV-14")
 def test_events_are_kept_for_their_time_and_size_during_an_hour() -> None:
     settings = SETTINGS.replace(
         raft={"snapshot_after_entries": 50, "election_timeout_max": 8.0, "heartbeat_interval": 1.0}
@@ -622,7 +614,6 @@ def about(events: list[Event[Any]], topic: str, field: str = "node") -> list[Any
     return sorted(event.value[field] for event in events if event.topic == f"microos.{topic}")
 
 
-@pytest.mark.criterion("EV-16", "MON-12")
 def test_each_change_of_the_cluster_is_published_once() -> None:
     pager = Group("pager", *range(5), topics="microos.service.health", type=Any)
     ops = Group("ops", *range(5), topics="microos.**", type=Any)

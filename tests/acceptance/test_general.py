@@ -9,17 +9,18 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from microos import limits, wire
-from microos.codec import encode
-from microos.control.messages import Request
+from microos._admin.messages import Request
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.hashing import label_hash
+from microos._base.types import parse_address
+from microos._net import wire
+from microos._net.wire import Channel
 from microos.errors import LeaseLostError
 from microos.gossip.notes import Died, Suspected
-from microos.hashing import label_hash
 from microos.raft.notes import BecameLeader
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
-from microos.types import parse_address
-from microos.wire import Channel
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -27,7 +28,6 @@ HOUR = 3600.0
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-6")
 def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -71,7 +71,6 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-6")
 def test_lease_expiry_does_not_depend_on_wall_clocks() -> None:
     def time_until_granted(jump: float) -> float:
         waits: list[float] = []
@@ -125,7 +124,6 @@ def overfilled_queues(cluster: Cluster) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-13")
 def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
     async def stall_in_config(cluster: Cluster, versions: list[int]) -> None:
         async with cluster[1].config.watch("limits") as states:
@@ -183,7 +181,6 @@ def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-13")
 def test_statistics_list_every_queue_with_bound_policy_and_drops() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.wait_until(lambda: len(cluster.nodes) == 3, 1.0)
@@ -211,7 +208,6 @@ def test_statistics_list_every_queue_with_bound_policy_and_drops() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-13")
 def test_node_with_a_stalled_disk_overfills_no_queue() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

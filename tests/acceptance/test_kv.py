@@ -8,15 +8,15 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from microos import limits
+from microos._base import limits
 from microos.errors import ConflictError, LimitError, NoQuorumError, UncertainError
-from microos.kv.bucket import Bucket
+from microos.kv._bucket import Bucket
 from microos.ring.core import StoreCore
 from microos.ring.entry import is_tombstone, number_of, version_of
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
 from microos.settings import KvSettings, RingSettings, Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
@@ -83,10 +83,6 @@ def now_of(cluster: Cluster, number: int) -> float:
     return cluster[number]._lifecycle.runtime.clock.now()
 
 
-# KV-1
-
-
-@pytest.mark.criterion("KV-1")
 @pytest.mark.parametrize("consistency", ["quorum", "one"])
 def test_every_node_reads_a_value_until_it_is_deleted(consistency: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -113,7 +109,6 @@ def test_every_node_reads_a_value_until_it_is_deleted(consistency: str) -> None:
     run_cluster(scenario, seed=1)
 
 
-@pytest.mark.criterion("KV-1")
 def test_node_without_copies_can_put_get_and_delete() -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.start(4, ring=replace(cluster.settings.ring, participate=False))
@@ -133,10 +128,6 @@ def test_node_without_copies_can_put_get_and_delete() -> None:
     run_cluster(scenario, 5, first=4, seed=2)
 
 
-# KV-2
-
-
-@pytest.mark.criterion("KV-2")
 @pytest.mark.parametrize("victim", range(3))
 def test_acknowledged_value_survives_the_crash_of_any_owner(victim: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -151,7 +142,6 @@ def test_acknowledged_value_survives_the_crash_of_any_owner(victim: int) -> None
     run_cluster(scenario, seed=20 + victim)
 
 
-@pytest.mark.criterion("KV-2")
 @pytest.mark.seeds(1)
 def test_read_after_two_crashes_returns_the_value_or_raises_no_quorum(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -189,15 +179,11 @@ def test_read_after_two_crashes_returns_the_value_or_raises_no_quorum(seed: int)
     run_cluster(scenario, seed=30 + seed)
 
 
-# KV-3
-
-
 def pulled(cluster: Cluster) -> int:
     return sum(node.kv.statistics().bytes_pulled for node in cluster.nodes)
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("KV-3")
 def test_joining_node_copies_its_share_under_load_and_every_key_stays_readable() -> None:
     count, rate = 10_000, 128 * 1024
     keys = [f"key {n:05d}" for n in range(count)]
@@ -267,7 +253,6 @@ async def fill(cluster: Cluster, number: int, keys: list[str]) -> None:
                 nursery.start_soon(things.put, keys[value], value)
 
 
-@pytest.mark.criterion("KV-3")
 def test_orderly_leave_loses_nothing_even_with_a_single_remaining_owner() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -299,7 +284,6 @@ async def all_of(cluster: Cluster, number: int, keys: list[str]) -> dict[str, in
     return {key: value for key, value in found.items() if value is not None}
 
 
-@pytest.mark.criterion("KV-3")
 def test_four_of_five_nodes_leave_in_turn_and_nothing_is_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -313,10 +297,6 @@ def test_four_of_five_nodes_leave_in_turn_and_nothing_is_lost() -> None:
     run_cluster(scenario, seed=42)
 
 
-# KV-4
-
-
-@pytest.mark.criterion("KV-4")
 @pytest.mark.seeds(1)
 def test_all_copies_are_restored_after_a_crash(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -349,10 +329,6 @@ def test_all_copies_are_restored_after_a_crash(seed: int) -> None:
     run_cluster(scenario, seed=50 + seed)
 
 
-# KV-6
-
-
-@pytest.mark.criterion("KV-6")
 @pytest.mark.parametrize("ttl", [0.05, 1.0])
 def test_value_expires_on_every_node_within_a_tick(ttl: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -397,7 +373,6 @@ def check_copies(cluster: Cluster, keys: list[str], end: float, *, slack: float 
                 assert cluster.now > end - 0.05
 
 
-@pytest.mark.criterion("KV-6")
 @pytest.mark.seeds(1)
 def test_expiry_time_survives_slot_transfer_and_repair(seed: int) -> None:
     keys = [f"key {n}" for n in range(60)]
@@ -445,7 +420,6 @@ async def put_with(things: Bucket[int], key: str, value: int, ttl: float) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("KV-6")
 def test_time_to_live_does_not_depend_on_wall_clocks() -> None:
     hour, ttl = 3600.0, 1200.0
     wan = Settings.wan()
@@ -475,10 +449,6 @@ def test_time_to_live_does_not_depend_on_wall_clocks() -> None:
     run_cluster(scenario, 3, first=2, seeds=1, seed=64, settings=settings, within=2 * hour)
 
 
-# KV-7
-
-
-@pytest.mark.criterion("KV-7")
 @pytest.mark.parametrize("away", [1.5, 15.0])
 def test_replica_that_missed_a_delete_does_not_restore_the_value(away: float) -> None:
     """The replica returns while it is still an owner, or after new owners have replaced it."""
@@ -528,7 +498,6 @@ async def delete_with_retries(cluster: Cluster, things: Bucket[int], key: str) -
             return
 
 
-@pytest.mark.criterion("KV-7")
 def test_delete_during_a_slot_transfer_is_not_undone() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -561,10 +530,6 @@ def test_delete_during_a_slot_transfer_is_not_undone() -> None:
     run_cluster(scenario, 6, first=5, seed=71, settings=settings)
 
 
-# KV-8
-
-
-@pytest.mark.criterion("KV-8")
 @pytest.mark.parametrize("duration", [2.0, 12.0])
 def test_copies_converge_to_the_highest_version_after_a_partition(duration: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -616,10 +581,6 @@ def number_of_fact(error: UncertainError) -> int:
     return version
 
 
-# KV-10
-
-
-@pytest.mark.criterion("KV-10")
 @pytest.mark.seeds(1)
 def test_only_one_of_twenty_clients_creates_an_absent_key(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:

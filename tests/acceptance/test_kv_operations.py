@@ -8,12 +8,12 @@ from random import Random
 import pytest
 import trio
 
-from microos import limits
+from microos._base import limits
 from microos.errors import ConflictError, MicroosError, NoQuorumError, UnavailableError
-from microos.kv.bucket import Bucket, Item
-from microos.sim.checkers.linearizability import Step, first_impossible
-from microos.sim.cluster import Cluster, run_cluster
+from microos.kv._bucket import Bucket, Item
 from tests.acceptance.test_kv import bucket, copies, core_of, owners, ready, settings_with
+from tests.sim.checkers.linearizability import Step, first_impossible
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -22,7 +22,6 @@ async def keys_of(things: Bucket[int], prefix: str = "") -> list[str]:
     return [key async for key, _ in things.scan(prefix)]
 
 
-@pytest.mark.criterion("KV-14", "KV-12")
 def test_scan_yields_each_key_once_from_any_node_and_while_a_node_joins() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -57,7 +56,6 @@ def test_scan_yields_each_key_once_from_any_node_and_while_a_node_joins() -> Non
     run_cluster(scenario, 5, seed=140, first=4)
 
 
-@pytest.mark.criterion("KV-9", "KV-16")
 def test_counters_and_conditional_writes_are_linearizable() -> None:
     """Clients on all nodes change one key. Each written value is unique."""
 
@@ -109,7 +107,6 @@ def test_counters_and_conditional_writes_are_linearizable() -> None:
     run_cluster(scenario, seed=160)
 
 
-@pytest.mark.criterion("KV-9")
 def test_a_crash_loses_no_acknowledged_increment() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -191,7 +188,6 @@ def test_a_watch_always_receives_the_newest_state() -> None:
     run_cluster(scenario, seed=170)
 
 
-@pytest.mark.criterion("KV-11")
 def test_a_stale_copy_is_repaired_by_a_read_and_without_one() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)

@@ -11,8 +11,8 @@ import trio
 
 import microos
 from microos.errors import OverloadedError, UnavailableError, UncertainError
-from microos.service.service import Service
-from microos.sim.cluster import Cluster, run_cluster
+from microos.service._service import Service
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -86,7 +86,6 @@ async def known(cluster: Cluster, count: int) -> None:
     await cluster.wait_until(lambda: all(reachable(node) == count for node in cluster.nodes), 5.0)
 
 
-@pytest.mark.criterion("ROUT-12")
 def test_calls_above_a_rate_are_refused_with_the_time_to_wait() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 1)
@@ -101,7 +100,6 @@ def test_calls_above_a_rate_are_refused_with_the_time_to_wait() -> None:
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10))
 
 
-@pytest.mark.criterion("ROUT-12")
 def test_calls_that_wait_run_in_order_and_within_their_deadlines() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 1)
@@ -119,7 +117,6 @@ def test_calls_that_wait_run_in_order_and_within_their_deadlines() -> None:
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10, wait=True))
 
 
-@pytest.mark.criterion("ROUT-13")
 def test_a_shared_rate_holds_for_all_callers_together() -> None:
     skewed = {0: 100.0, 1: 30.0, 2: 10.0, 3: 7.0, 4: 3.0}
 
@@ -147,7 +144,6 @@ def test_a_shared_rate_holds_for_all_callers_together() -> None:
 
 
 @pytest.mark.bench
-@pytest.mark.criterion("ROUT-14")
 def test_an_overloaded_instance_with_an_adaptive_limit_keeps_its_rate() -> None:
     rates: Counter[bool] = Counter()
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import pytest
 import trio
 
-from microos.event.messages import MessageFailed
-from microos.service.service import Service
-from microos.sim.cluster import Cluster, run_cluster
+from microos.event._messages import MessageFailed
+from microos.service._service import Service
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -58,7 +58,6 @@ async def wait_until_subscribed(cluster: Cluster, count: int) -> None:
     await cluster.wait_until(lambda: len(discovery.instances("watcher")) == count, 5.0)
 
 
-@pytest.mark.criterion("RPC-8")
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 def test_dead_subscriber_blocks_no_publisher_and_costs_no_other_subscriber_a_message(
     silent: bool,
@@ -83,7 +82,6 @@ def test_dead_subscriber_blocks_no_publisher_and_costs_no_other_subscriber_a_mes
     run_cluster(scenario, 5, seed=4, services=subscribers)
 
 
-@pytest.mark.criterion("RPC-8")
 def test_new_subscription_works_once_gossip_has_spread_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

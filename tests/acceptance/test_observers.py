@@ -10,9 +10,9 @@ import trio
 from msgspec.structs import replace
 
 import microos
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sync.lock import Lease
+from microos.sync._lock import Lease
 from tests.acceptance.work import AGAIN, Work
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 

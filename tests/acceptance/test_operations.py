@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from microos import Node
 from microos.errors import MicroosError
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.machine import PORT
+from microos.testing._sim.machine import PORT
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from microos.errors import LeaseLostError, MicroosError
-from microos.sim.cluster import Cluster, run_cluster
 from tests.acceptance.packages import SETTINGS, Uses, prepare, serve
 from tests.acceptance.test_kv import core_of, owners, ready
 from tests.acceptance.work import Work
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -46,7 +46,6 @@ def test_a_node_that_only_the_leader_cannot_reach_soon_works_again() -> None:
     run_cluster(scenario, 3, seed=1)
 
 
-@pytest.mark.criterion("GEN-3", "GEN-4")
 def test_both_sides_of_a_partition_work_as_documented_and_agree_afterwards() -> None:
     work = Work(*range(5))
 

@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 import microos
+from microos._base.types import region_of
 from microos.errors import MicroosError, NoQuorumError
-from microos.sim.cluster import Cluster, run_cluster
-from microos.types import region_of
 from tests.acceptance.work import AGAIN, Work
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

@@ -17,10 +17,9 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router.breaker import BreakerMoved
-from microos.router.budget import RESERVE
-from microos.router.policy import Breaker, Policy, Retry, RoundRobin
-from microos.sim.cluster import Cluster, run_cluster
+from microos.router._breaker import BreakerMoved
+from microos.router._budget import RESERVE
+from microos.router._policy import Breaker, Policy, Retry, RoundRobin
 from tests.acceptance.work import (
     AGAIN,
     ONCE,
@@ -31,6 +30,7 @@ from tests.acceptance.work import (
     hang,
     names,
 )
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -48,7 +48,6 @@ ROUNDING = 0.001
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-1")
 def test_picking_an_instance_sends_nothing_and_runs_no_task() -> None:
     def traced(*, picking: bool) -> tuple[str, int]:
         picked: dict[str, None] = {}
@@ -76,7 +75,6 @@ def test_picking_an_instance_sends_nothing_and_runs_no_task() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-1")
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 @pytest.mark.parametrize("victim", [1, 4])
 def test_crash_of_another_node_does_not_delay_calls(victim: int, silent: bool) -> None:
@@ -118,7 +116,6 @@ RATE = 50.0
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-7", "RPC-5")
 @pytest.mark.parametrize("share", [0.0, 0.5])
 def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> None:
     work = Work(1, 2, 3)
@@ -152,7 +149,6 @@ def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-7")
 def test_no_retry_runs_past_the_deadline() -> None:
     work = Work(1, 2, 3)
 
@@ -184,7 +180,6 @@ def test_no_retry_runs_past_the_deadline() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-7")
 @pytest.mark.seeds(1)
 def test_idempotent_calls_succeed_fast_while_any_instance_is_reachable(seed: int) -> None:
     work, chance = Work(1, 2, 3, 4), Random(seed)
@@ -227,7 +222,6 @@ def test_idempotent_calls_succeed_fast_while_any_instance_is_reachable(seed: int
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-6")
 def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None:
     work = Work(1)
     breaker = Breaker(consecutive=4, cooldown=2.0, probes=2)
@@ -316,7 +310,6 @@ async def fail_slowly(id: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-6")
 def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
     work = Work(1, 2, 3, 4)
     calls, stop = Calls(), trio.Event()
@@ -344,7 +337,6 @@ def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-18")
 def test_call_succeeds_although_all_instances_are_replaced_during_its_retries() -> None:
     work = Work(1, 2, 3)
 
@@ -376,7 +368,6 @@ def test_call_succeeds_although_all_instances_are_replaced_during_its_retries() 
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-18")
 def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> None:
     work = Work(1)
 
@@ -420,7 +411,6 @@ def test_call_reports_unknown_service_open_breaker_and_missing_instances() -> No
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("ROUT-18")
 def test_call_fails_at_once_when_all_circuit_breakers_are_open() -> None:
     work = Work(1, 2, 3)
     work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)

@@ -11,13 +11,13 @@ import trio
 from msgspec.structs import replace
 
 import microos
+from microos._cluster.membership.health import health_of
 from microos.errors import MicroosError
-from microos.node.health import health_of
-from microos.observe.routes import VersionFailed
-from microos.router.middleware import Call, Proceed
-from microos.service.service import Service
-from microos.sim.cluster import Cluster, run_cluster
+from microos.router._middleware import Call, Proceed
+from microos.router._routes import VersionFailed
+from microos.service._service import Service
 from tests.acceptance.work import AGAIN, Calls, Work, fail_unavailable
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -61,7 +61,6 @@ async def versions_of(cluster: Cluster, caller: int, count: int) -> Counter[str]
     return found
 
 
-@pytest.mark.criterion("ROUT-8")
 def test_a_split_applies_on_all_nodes_and_a_failing_version_is_taken_back() -> None:
     shop = Shop({1: "1", 2: "1", 3: "2"})
 
@@ -103,7 +102,6 @@ def test_a_split_applies_on_all_nodes_and_a_failing_version_is_taken_back() -> N
 # Zones.
 
 
-@pytest.mark.criterion("ROUT-16")
 def test_calls_stay_in_their_zone_and_overflow_in_proportion_to_missing_capacity() -> None:
     broken: dict[int, None] = {}
 
@@ -158,7 +156,6 @@ async def calls_at_once(cluster: Cluster, caller: int, count: int, work: Work) -
     return Counter(r.machine for r in work.runs if r.id >= first and r.call.attempt == 1)
 
 
-@pytest.mark.criterion("ROUT-3")
 @pytest.mark.parametrize("reporters", [0, 2])
 def test_an_instance_that_fails_two_callers_is_avoided_by_a_third(reporters: int) -> None:
     work = Work(3, 4, 5, 6, 7)
@@ -185,7 +182,6 @@ def test_an_instance_that_fails_two_callers_is_avoided_by_a_third(reporters: int
     run_cluster(scenario, 8, seed=7, services=work, middleware=[work.middleware])
 
 
-@pytest.mark.criterion("ROUT-4")
 def test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it() -> None:
     work = Work(3, 4, 5, 6, 7)
     calls, stop = Calls(), trio.Event()
@@ -227,7 +223,6 @@ TABLE: tuple[tuple[Rules, dict[str, str], set[int]], ...] = (
 )
 
 
-@pytest.mark.criterion("ROUT-9")
 def test_rules_apply_on_all_nodes_as_tabled_and_can_be_rolled_back() -> None:
     """Machines 1 and 2 serve version 1, and 3 and 4 version 2. The odd ones are in region eu."""
     metadata: dict[str, str] = {}

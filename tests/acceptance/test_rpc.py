@@ -10,8 +10,11 @@ import pytest
 import trio
 
 import microos
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import BootId
+from microos._net.link import PROBE_WAIT, SILENCE
+from microos._net.notes import LinkLost
 from microos.errors import (
     ConflictError,
     LeaseLostError,
@@ -27,18 +30,14 @@ from microos.errors import (
     UncertainError,
     root_cause,
 )
-from microos.net.link import PROBE_WAIT, SILENCE
-from microos.net.notes import LinkLost
-from microos.router.middleware import Call
-from microos.router.policy import Policy, Retry, RoundRobin
-from microos.router.selection import Selection
-from microos.service.current import current_call
-from microos.service.service import Service, records
-from microos.service.serving import HandlerCall, HandlerFailed
+from microos.router._middleware import Call
+from microos.router._policy import Policy, Retry, RoundRobin
+from microos.router._selection import Selection
+from microos.service._current import current_call
+from microos.service._service import Service, records
+from microos.service._serving import HandlerCall, HandlerFailed
 from microos.settings import RpcSettings, Settings
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.machine import PORT
-from microos.types import BootId
+from microos.testing._sim.machine import PORT
 from tests.acceptance.work import (
     AGAIN,
     ONCE,
@@ -50,6 +49,7 @@ from tests.acceptance.work import (
     names,
     sleep_briefly,
 )
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -109,7 +109,6 @@ def lost(cluster: Cluster) -> list[LinkLost]:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-1")
 def test_bodies_of_all_sizes_are_returned_by_nodes_with_different_seeds() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start_with_chained_seeds(cluster)
@@ -167,7 +166,6 @@ def test_concurrent_calls_are_batched_and_a_single_call_is_sent_at_once() -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-1")
 def test_body_above_the_limit_is_refused_without_losing_the_link() -> None:
     def only_the_third(number: int) -> tuple[Service, ...]:
         return mirror(number) if number == 2 else ()
@@ -222,7 +220,6 @@ def hops(number: int) -> tuple[Service, ...]:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-2")
 @pytest.mark.parametrize("seed", [3, 4, 5])
 def test_nested_calls_share_the_deadline_of_the_first_call(seed: int) -> None:
     HOPS.clear()
@@ -278,7 +275,6 @@ def test_cancelling_a_call_cancels_its_handler() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-4")
 def test_middleware_of_each_kind_runs_in_the_documented_order() -> None:
     work = Work(1, 2)
     seen: list[str] = []
@@ -332,7 +328,6 @@ def test_middleware_of_each_kind_runs_in_the_documented_order() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-5")
 def test_each_attempt_uses_another_instance_after_a_growing_random_pause() -> None:
     work = Work(1, 2, 3)
     work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
@@ -359,7 +354,6 @@ def test_each_attempt_uses_another_instance_after_a_growing_random_pause() -> No
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-5", "ROUT-7")
 def test_only_unavailable_or_idempotent_calls_are_retried() -> None:
     work = Work(1, 2, 3)
 
@@ -388,7 +382,6 @@ def test_only_unavailable_or_idempotent_calls_are_retried() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-5", "ROUT-7")
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool) -> None:
     work = Work(1, 2)
@@ -428,7 +421,6 @@ def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool)
 # Cancellation and the end of a node.
 
 
-@pytest.mark.criterion("RPC-3")
 def test_cancelled_call_cancels_its_handler_within_a_round_trip() -> None:
     work = Work(1)
     work.behavior[1] = hang
@@ -444,7 +436,6 @@ def test_cancelled_call_cancels_its_handler_within_a_round_trip() -> None:
     run_cluster(scenario, 2, seed=30, services=work)
 
 
-@pytest.mark.criterion("RPC-3")
 def test_stopping_node_finishes_its_calls_and_declines_new_ones() -> None:
     work = Work(1, 2)
 
@@ -486,7 +477,6 @@ async def odd(id: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-7")
 @pytest.mark.parametrize("traceback", [False, True], ids=["without traceback", "with traceback"])
 def test_handler_exception_reaches_the_caller_with_type_and_log_id(traceback: bool) -> None:
     work = Work(1)
@@ -520,7 +510,6 @@ def test_handler_exception_reaches_the_caller_with_type_and_log_id(traceback: bo
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-7")
 def test_only_the_rejections_of_a_handler_reach_the_caller_unchanged() -> None:
     raised: list[MicroosError] = [
         UnavailableError("not now", reason="taken"),
@@ -560,7 +549,6 @@ def test_only_the_rejections_of_a_handler_reach_the_caller_unchanged() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-7")
 def test_unknown_endpoints_and_wrong_arguments_are_refused() -> None:
     work = Work(1)
     tries: list[tuple[Any, tuple[object, ...], type[MicroosError], str]] = [
@@ -592,7 +580,6 @@ def test_unknown_endpoints_and_wrong_arguments_are_refused() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-9")
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 @pytest.mark.parametrize("seed", [15, 110, 204])
 def test_calls_to_a_restarted_node_succeed(seed: int, silent: bool) -> None:
@@ -618,7 +605,6 @@ def test_calls_to_a_restarted_node_succeed(seed: int, silent: bool) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-9")
 def test_no_call_fails_while_one_of_two_instances_restarts() -> None:
     work = Work(1, 2)
     calls, stop = Calls(), trio.Event()
@@ -649,7 +635,6 @@ def runs_at(work: Work, machine: int) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-9")
 @pytest.mark.parametrize("both", [False, True], ids=["one way", "both ways"])
 def test_half_open_connection_is_detected(both: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -678,7 +663,6 @@ def test_half_open_connection_is_detected(both: bool) -> None:
 # Metadata, JSON and the service of every node.
 
 
-@pytest.mark.criterion("RPC-1")
 def test_calls_may_be_json() -> None:
     service = Service("shop")
 
@@ -708,7 +692,6 @@ def test_calls_may_be_json() -> None:
     run_cluster(scenario, 2, seed=33, services=lambda number: (service,) if number == 1 else ())
 
 
-@pytest.mark.criterion("RPC-11")
 def test_every_node_answers_questions_about_itself() -> None:
     service = Service("shop")
 

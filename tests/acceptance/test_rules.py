@@ -10,13 +10,13 @@ import pytest
 import trio
 
 import microos
-from microos._node import Node
-from microos.access import Actor, actor
+from microos._node.node import Node
+from microos._security.access import Actor, actor
 from microos.errors import UnauthorizedError
-from microos.service.service import Service
-from microos.service.stream import Stream
+from microos.service._service import Service
+from microos.service._stream import Stream
 from microos.settings import AuthSettings, Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

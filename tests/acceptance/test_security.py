@@ -11,19 +11,20 @@ from pathlib import Path
 import pytest
 import trio
 
-from microos import limits
-from microos.control.client import Client
+from microos._admin.client import Client
+from microos._base import limits
+from microos._base.types import Address, parse_address
+from microos._net.links import FOREIGN_INTERVAL
+from microos._net.notes import Foreign
+from microos._net.wire import Datagram
+from microos._security.keyring import key_text
 from microos.errors import SettingsError, UnauthorizedError
-from microos.keyring import key_text
-from microos.net.links import FOREIGN_INTERVAL
-from microos.net.notes import Foreign
 from microos.settings import KINDS, Settings
-from microos.sim.cluster import Captured, Cluster, run_cluster
-from microos.sim.machine import PORT
-from microos.types import Address, parse_address
-from microos.wire import Datagram
+from microos.testing._sim.cluster import Captured
+from microos.testing._sim.machine import PORT
 from tests.acceptance.work import AGAIN, Work
 from tests.proc.processes import CLUSTER, Processes, eventually, run_node
+from tests.sim.scenario import Cluster, run_cluster
 
 ROOT = Path(__file__).parents[2] / "microos"
 
@@ -56,7 +57,6 @@ def settled(cluster: Cluster, numbers: Sequence[int]) -> bool:
 
 @pytest.mark.sim
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-7")
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [
@@ -142,7 +142,6 @@ def refusals(cluster: Cluster, number: int) -> int:
 
 @pytest.mark.sim
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-8")
 @pytest.mark.parametrize("secret", [A, None], ids=["sealed", "plain"])
 def test_encrypted_traffic_reveals_no_names(secret: str | None) -> None:
     words = [b"very-secret-orders", b"limits-of-trade", b"nightly-ledger", b"shop-label"]
@@ -186,7 +185,6 @@ def test_world_with_a_secret_can_be_replayed() -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-8")
 def test_secrets_of_the_config_are_sealed_again_before_the_old_cluster_secret_is_removed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -203,7 +201,6 @@ def test_secrets_of_the_config_are_sealed_again_before_the_old_cluster_secret_is
     run_cluster(scenario, 1, seed=12, settings=sealed())
 
 
-@pytest.mark.criterion("GEN-8")
 def test_replayed_and_unauthenticated_packets_are_dropped_and_counted() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -237,7 +234,6 @@ def test_replayed_and_unauthenticated_packets_are_dropped_and_counted() -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-8")
 def test_restarted_node_ignores_replayed_datagrams() -> None:
     async def scenario(cluster: Cluster) -> None:
         captured = cluster.capture()
@@ -275,7 +271,6 @@ def test_restarted_node_ignores_replayed_datagrams() -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-8")
 def test_replayed_connection_is_not_authenticated() -> None:
     async def scenario(cluster: Cluster) -> None:
         captured = cluster.capture()
@@ -303,7 +298,6 @@ def test_replayed_connection_is_not_authenticated() -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-8")
 def test_keys_can_be_rotated_in_a_running_cluster() -> None:
     a, b = b"a" * 32, b"b" * 32
 
@@ -335,7 +329,6 @@ def test_keys_can_be_rotated_in_a_running_cluster() -> None:
 # Defaults and settings.
 
 
-@pytest.mark.criterion("GEN-8")
 def test_no_key_is_built_in() -> None:
     constants = {
         constant.value
@@ -351,7 +344,6 @@ def test_no_key_is_built_in() -> None:
         assert not (isinstance(constant, str) and len(constant) == 44 and constant.endswith("="))
 
 
-@pytest.mark.criterion("GEN-8")
 @pytest.mark.parametrize("bind", ["0.0.0.0:7946", "10.0.0.5:7946", "[::]:7946"])
 def test_binding_outside_loopback_requires_a_secret_and_a_cluster_label(bind: str) -> None:
     with pytest.raises(SettingsError, match="for other machines needs a cluster secret"):
@@ -362,10 +354,9 @@ def test_binding_outside_loopback_requires_a_secret_and_a_cluster_label(bind: st
         Settings.load(None, {}, bind=bind, secret=A)
 
 
-@pytest.mark.criterion("RPC-12")
 def test_no_setting_disables_tls_verification() -> None:
     words = ("insecure", "verify", "plain", "skip", "trust", "tls")
-    source = (ROOT / "net" / "tls.py").read_text(encoding="utf-8")
+    source = (ROOT / "_net" / "tls.py").read_text(encoding="utf-8")
 
     assert [name for name in KINDS if any(word in name for word in words)] == []
     assert "settings" not in source
@@ -377,7 +368,6 @@ def test_no_setting_disables_tls_verification() -> None:
 
 @pytest.mark.proc
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-8")
 def test_process_without_a_secret_does_not_start_outside_loopback() -> None:
     ended = run_node("--bind", "0.0.0.0:0", "--cluster", CLUSTER)
 
@@ -387,7 +377,6 @@ def test_process_without_a_secret_does_not_start_outside_loopback() -> None:
 
 @pytest.mark.proc
 @pytest.mark.slow
-@pytest.mark.criterion("RPC-12")
 def test_node_without_key_is_refused_and_rolling_restarts_rotate_keys(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text(A)

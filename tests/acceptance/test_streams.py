@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import microos
-from microos import limits
+from microos._base import limits
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -20,11 +20,11 @@ from microos.errors import (
     RemoteProtocolError,
     UncertainError,
 )
-from microos.service.service import Service
-from microos.service.serving import HandlerFailed
+from microos.service._service import Service
+from microos.service._serving import HandlerFailed
 from microos.settings import RpcSettings, Settings
-from microos.sim.cluster import Cluster, run_cluster
 from tests.acceptance.work import names
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -142,7 +142,6 @@ async def numbers(last: int) -> AsyncIterator[int]:
         yield number
 
 
-@pytest.mark.criterion("RPC-1")
 def test_streams_longer_than_their_window_arrive_in_order() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         for caller in (0, 1):
@@ -154,7 +153,6 @@ def test_streams_longer_than_their_window_arrive_in_order() -> None:
     run(scenario)
 
 
-@pytest.mark.criterion("RPC-3")
 @pytest.mark.parametrize("how", ["break", "block", "cancelled"])
 def test_handler_stops_within_a_round_trip_after_its_stream_is_left(how: str) -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
@@ -174,7 +172,6 @@ def test_handler_stops_within_a_round_trip_after_its_stream_is_left(how: str) ->
     run(scenario)
 
 
-@pytest.mark.criterion("RPC-10")
 def test_slow_reader_stops_its_producer_and_nothing_else() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from microos.errors import LeaseLostError, NoQuorumError, UnavailableError
 from microos.settings import RaftSettings, Settings
-from microos.sim.cluster import Cluster, run_cluster
 from tests.acceptance.test_client import start_client
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -46,7 +46,6 @@ async def use_repeatedly(cluster: Cluster, number: int, count: int, resource: Re
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("SYNC-1")
 def test_lock_never_has_two_owners_with_a_hundred_clients(scale: int) -> None:
     resource = Resource()
     count = min(4 * scale, 100)
@@ -77,7 +76,6 @@ def holding(
     return hold
 
 
-@pytest.mark.criterion("SYNC-3")
 @pytest.mark.seeds(1)
 def test_lock_of_a_crashed_owner_is_free_after_its_ttl_and_two_elections(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -97,7 +95,6 @@ def test_lock_of_a_crashed_owner_is_free_after_its_ttl_and_two_elections(seed: i
     run_cluster(scenario, seed=seed)
 
 
-@pytest.mark.criterion("SYNC-3")
 def test_released_lock_reaches_the_next_waiter_within_a_round_trip() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -119,7 +116,6 @@ def test_released_lock_reaches_the_next_waiter_within_a_round_trip() -> None:
     run_cluster(scenario, seed=3)
 
 
-@pytest.mark.criterion("SYNC-4")
 @pytest.mark.seeds(1)
 def test_partitioned_lock_owner_is_cancelled_before_another_node_acquires(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -153,7 +149,6 @@ def test_partitioned_lock_owner_is_cancelled_before_another_node_acquires(seed: 
     run_cluster(scenario, seed=seed)
 
 
-@pytest.mark.criterion("SYNC-5")
 def test_lock_waiters_time_out_and_are_served_in_order() -> None:
     order: list[int] = []
 
@@ -197,7 +192,6 @@ async def cancel_after(cluster: Cluster, scope: trio.CancelScope, seconds: float
     scope.cancel()
 
 
-@pytest.mark.criterion("SYNC-7")
 def test_late_release_does_not_free_the_lock_of_another_owner() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -214,7 +208,6 @@ def test_late_release_does_not_free_the_lock_of_another_owner() -> None:
     run_cluster(scenario, seed=7)
 
 
-@pytest.mark.criterion("SYNC-12")
 def test_writes_succeed_without_a_minority_and_raise_no_quorum_without_a_majority() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -247,7 +240,6 @@ def test_writes_succeed_without_a_minority_and_raise_no_quorum_without_a_majorit
     run_cluster(scenario, seed=12)
 
 
-@pytest.mark.criterion("SYNC-13")
 def test_dead_voter_is_replaced_so_that_another_may_fail() -> None:
     settings = settings_with(voters=3, dead_after=3.0)
 
@@ -288,7 +280,6 @@ def settings_with(**raft: float) -> Settings:
     return replace(local, raft=changed)
 
 
-@pytest.mark.criterion("SYNC-14")
 def test_a_full_restart_keeps_the_locks_of_live_owners_and_frees_the_others() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -323,7 +314,6 @@ def test_a_full_restart_keeps_the_locks_of_live_owners_and_frees_the_others() ->
     run_cluster(scenario, 4, seed=14, first=3)
 
 
-@pytest.mark.criterion("SYNC-15")
 @pytest.mark.seeds(1)
 def test_only_one_side_of_a_partition_bootstraps_and_accepts_writes(seed: int) -> None:
     async def write(cluster: Cluster, number: int, done: list[int]) -> None:

@@ -11,16 +11,17 @@ from typing import Any
 import pytest
 import trio
 
-from microos._node import Node
+from microos._node.node import Node
+from microos._security.keyring import key_text
 from microos.errors import MicroosError
 from microos.gossip.members import State
-from microos.keyring import key_text
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import Settings
-from microos.sim.cluster import Captured, Cluster, run_cluster
-from microos.sim.machine import PORT
+from microos.testing._sim.cluster import Captured
+from microos.testing._sim.machine import PORT
 from tests.acceptance.packages import PACKAGES, SETTINGS, Uses, prepare, serve
 from tests.acceptance.work import AGAIN, ONCE, Calls, Work, names
+from tests.sim.scenario import Cluster, run_cluster
 from tests.tasks import running_tasks
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -101,7 +102,6 @@ async def use_all_packages(cluster: Cluster, machines: list[int], database: str)
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-1")
 @pytest.mark.parametrize("silent", [False, True], ids=["reset", "silent"])
 def test_all_features_work_after_any_one_node_crashes(silent: bool) -> None:
     work = Work(2, 4)
@@ -210,7 +210,6 @@ OPERATIONS: tuple[Callable[[Node, int], Awaitable[None]], ...] = (
 
 @pytest.mark.slow
 @pytest.mark.prop
-@pytest.mark.criterion("GEN-5")
 @pytest.mark.seeds(1)
 def test_operations_cancelled_at_random_times_leave_nothing_behind(seed: int) -> None:
     """Run hundreds of concurrent operations, of which about two thirds are cancelled."""
@@ -282,7 +281,6 @@ class CancelAtStep(trio.abc.Instrument):
 
 @pytest.mark.slow
 @pytest.mark.prop
-@pytest.mark.criterion("GEN-5")
 def test_operations_cancelled_at_any_checkpoint_leave_nothing_behind() -> None:
     """Repeat each operation, cancelled at its first checkpoint, at its second, and so on."""
     work = Work(0, 1, 2)
@@ -336,7 +334,6 @@ def test_operations_cancelled_at_any_checkpoint_leave_nothing_behind() -> None:
 
 @pytest.mark.slow
 @pytest.mark.prop
-@pytest.mark.criterion("GEN-5")
 @pytest.mark.seeds(1)
 def test_cancelled_operations_on_paused_nodes_leave_nothing_behind(seed: int) -> None:
     work = Work(1, 2)
@@ -391,7 +388,6 @@ A, B = b"a" * 32, b"b" * 32
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-8")
 @pytest.mark.parametrize("secret", [key_text(A), None], ids=["sealed", "plain"])
 def test_encrypted_calls_and_store_operations_reveal_no_data(secret: str | None) -> None:
     work = Work(1)
@@ -422,7 +418,6 @@ def test_encrypted_calls_and_store_operations_reveal_no_data(secret: str | None)
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-8")
 def test_key_rotation_under_load_fails_no_call() -> None:
     work = Work(*ALL_NODES)
     calls, stop = Calls(), trio.Event()
@@ -510,7 +505,6 @@ async def restart(cluster: Cluster, available: AvailableNodes, number: int) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-14")
 @pytest.mark.parametrize("seed", [1])
 def test_rolling_restart_fails_no_call_and_loses_no_data(seed: int) -> None:
     work = Work(*ALL_NODES)

@@ -19,10 +19,10 @@ import trio
 
 import microos
 from microos.errors import MicroosError, UnavailableError, UncertainError
-from microos.service.current import Call, current_call
-from microos.service.service import Service
-from microos.service.serving import HandlerCall, Proceed
-from microos.sim.cluster import Cluster
+from microos.service._current import Call, current_call
+from microos.service._service import Service
+from microos.service._serving import HandlerCall, Proceed
+from tests.sim.scenario import Cluster
 
 ONCE = microos.remote("work.once", returns=tuple[int, int])
 AGAIN = microos.remote("work.again", returns=tuple[int, int], idempotent=True)

@@ -9,9 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos import limits
-from microos.access import About, Rule
-from microos.auth.machine import (
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Index, SessionId, Term
+from microos._security.access import About, Rule
+from microos.auth._machine import (
     ACCESS_LIFETIME,
     CODE_LIFETIME,
     KEPT,
@@ -21,7 +23,7 @@ from microos.auth.machine import (
     SECOND,
     AuthMachine,
 )
-from microos.auth.messages import (
+from microos.auth._messages import (
     Account,
     AddKey,
     AddRule,
@@ -42,10 +44,8 @@ from microos.auth.messages import (
     Update,
     decode_answer,
 )
-from microos.codec import encode
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
-from microos.types import Index, SessionId, Term
 
 ABOUT = About(0, "ann", "n0")
 NAMES = ("ann", "web", "billing")
@@ -290,7 +290,6 @@ def test_a_revocation_outlives_every_token_that_it_ends() -> None:
     assert "token" not in log.machine.revoked
 
 
-@pytest.mark.criterion("AUTH-14")
 def test_a_replaced_key_is_kept_until_its_last_token_has_ended() -> None:
     log = Log()
     log.now = 1

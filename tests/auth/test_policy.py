@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.access import (
+from microos._security.access import (
     ADMIN,
     ANY_ACCOUNT,
     ANYONE,
@@ -80,7 +80,6 @@ CASES: list[tuple[str, tuple[Rule, ...], str, Identity | None, str]] = [
 ]
 
 
-@pytest.mark.criterion("AUTH-9")
 @pytest.mark.parametrize(
     ("rules", "resource", "identity", "reason"), [c[1:] for c in CASES], ids=[c[0] for c in CASES]
 )
@@ -117,7 +116,6 @@ def refusal(
     return OK
 
 
-@pytest.mark.criterion("AUTH-9")
 @pytest.mark.parametrize("mode", ["off", "permissive", "enforce"])
 def test_a_declared_scope_is_needed_in_every_mode_and_rules_only_restrict_it(mode: Mode) -> None:
     allowed, denied = (allow("orders.*"),), (deny("orders.*"),)

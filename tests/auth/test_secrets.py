@@ -5,14 +5,15 @@ from __future__ import annotations
 import pytest
 import trio
 
-from microos.auth import passwords, secrets
-from microos.auth.secrets import WRONG_MAX, WRONG_PAUSE, GuessLimiter, network_of
-from microos.control.messages import TokenIssue
-from microos.control.verbs import Verbs
+from microos._admin.messages import TokenIssue
+from microos._admin.verbs import Verbs
+from microos._security.keyring import key_text
+from microos.auth import _passwords as passwords
+from microos.auth import _secrets as secrets
+from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE, GuessLimiter, network_of
 from microos.errors import MicroosError, OverloadedError
-from microos.keyring import key_text
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 
 @pytest.mark.sim

@@ -17,12 +17,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.auth.machine import AuthMachine
-from microos.auth.messages import Account, SigningKey
-from microos.auth.tokens import Tokens, jose, new_key
+from microos._security.keyring import Keyring
+from microos.auth._machine import AuthMachine
+from microos.auth._messages import Account, SigningKey
+from microos.auth._tokens import Tokens, jose, new_key
 from microos.errors import UnauthorizedError
-from microos.http.oauth import AuthorizationServer, Request
-from microos.keyring import Keyring
+from microos.http._oauth import AuthorizationServer, Request
 
 ISSUER = "shop:01"
 NOW = 1_700_000_000
@@ -115,7 +115,6 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
 }
 
 
-@pytest.mark.criterion("AUTH-13")
 @pytest.mark.parametrize("name", INVALID)
 def test_forged_and_foreign_tokens_are_refused(name: str) -> None:
     issuer, (why, make) = Issuer(), INVALID[name]
@@ -130,7 +129,6 @@ COMMON = Issuer()
 ISSUED = COMMON.token()
 
 
-@pytest.mark.criterion("AUTH-13")
 @given(st.integers(0, 2), st.integers(0, 1 << 12))
 def test_a_token_with_one_changed_bit_is_refused(number: int, bit: int) -> None:
     parts = ISSUED.split(".")
@@ -142,7 +140,6 @@ def test_a_token_with_one_changed_bit_is_refused(number: int, bit: int) -> None:
         COMMON.tokens.verify(".".join(parts))
 
 
-@pytest.mark.criterion("AUTH-13")
 @given(
     st.text(max_size=80)
     | st.lists(st.binary(max_size=20).map(text), max_size=5).map(".".join)
@@ -187,7 +184,6 @@ def test_a_cached_token_ends_with_its_revocation_and_with_its_key() -> None:
         issuer.tokens.verify(other)
 
 
-@pytest.mark.criterion("AUTH-12")
 def test_introspection_calls_only_valid_access_tokens_active() -> None:
     issuer = Issuer()
     operator = Account("operator", scopes=("admin:read",))
@@ -219,7 +215,6 @@ def test_introspection_calls_only_valid_access_tokens_active() -> None:
 
 
 @pytest.mark.bench
-@pytest.mark.criterion("AUTH-3")
 def test_a_token_is_checked_again_within_microseconds() -> None:
     known, verify = COMMON.tokens.known, COMMON.tokens.verify
     verify(ISSUED)

@@ -52,7 +52,7 @@ from _pytest.assertion.rewrite import rewrite_asserts
 
 import microos
 from microos import aio, blocking
-from microos.keyring import key_text
+from microos._security.keyring import key_text
 
 T = TypeVar("T")
 

@@ -24,10 +24,10 @@ from tests.behavior.app import PATIENCE, App, make_app, run
 def app(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> App:
     # These delays batch the rebalancing of large stores. They would add a second to each join and
     # each departure of a member.
-    monkeypatch.setattr("microos.kv.driver.REPORT_GAP", 0.02)
+    monkeypatch.setattr("microos.kv._driver.REPORT_GAP", 0.02)
     monkeypatch.setattr("microos.ring.planner.SETTLE_GAP", 0.02)
     # `open` stops waiting for the cluster after two seconds, which a busy machine can exceed.
-    monkeypatch.setattr("microos._open.CONNECT_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("microos._node.open.CONNECT_TIMEOUT", PATIENCE)
     return make_app(*request.param)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import microos
 from microos import Node, Service, UnauthorizedError
-from microos.access import acting_as
+from microos._security.access import acting_as
 from tests.behavior.app import PATIENCE, App
 
 
@@ -98,7 +98,6 @@ async def test_a_token_with_fewer_scopes_does_not_evade_a_rule(app: App) -> None
         assert await is_forbidden(node.call, plain)
 
 
-@pytest.mark.criterion("CONF-14")
 async def test_a_service_uses_only_the_documents_that_rules_allow(app: App) -> None:
     orders, billing = await open_orders_and_billing(app)
     for namespace in ("default", "eu"):

@@ -10,7 +10,8 @@ from functools import partial
 import pytest
 from pydantic import BaseModel
 
-from microos import Node, Service, blocking, limits
+from microos import Node, Service, blocking
+from microos._base import limits
 from tests.behavior.app import PATIENCE, App
 
 PAGE = "x" * 30 * limits.KIB

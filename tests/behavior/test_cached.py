@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 import microos
-from microos.service import current
+from microos.service import _current as current
 from tests.behavior.app import App
 
 SERIAL = count()

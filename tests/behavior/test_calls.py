@@ -117,7 +117,6 @@ async def test_invalid_calls_are_rejected(app: App) -> None:
         await node.wait_ready(wrong)
 
 
-@pytest.mark.criterion("RPC-4")
 async def test_middleware_can_raise_respond_and_change_metadata(app: App) -> None:
     shop = Service("shop")
     seen: list[dict[str, str]] = []
@@ -167,7 +166,6 @@ async def test_middleware_can_raise_respond_and_change_metadata(app: App) -> Non
     assert seen == [{"tenant": "t2", "to": server.name, "seen": "T2"}]
 
 
-@pytest.mark.criterion("RPC-6")
 async def test_metadata_travels_in_both_directions_and_ignores_case(app: App) -> None:
     shop = Service("shop")
     seen: list[object] = []

@@ -10,7 +10,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos.access import Identity, acting_as, user
+from microos._security.access import Identity, acting_as, user
 from tests.behavior.app import PATIENCE, App
 
 tenant = ContextVar("tenant", default="none")

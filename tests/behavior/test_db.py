@@ -17,7 +17,6 @@ class Order(BaseModel):
     note: str | None = None
 
 
-@pytest.mark.criterion("DB-1")
 async def test_other_nodes_use_a_database_as_soon_as_it_is_served(app: App) -> None:
     server, node = await app.open(), await app.open()
     await server.db.serve("shop", "sqlite://")

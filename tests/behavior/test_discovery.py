@@ -52,7 +52,6 @@ async def test_watches_and_subscriptions_miss_no_change(app: App) -> None:
     assert len(node.discovery.history("orders")) == 2
 
 
-@pytest.mark.criterion("DISC-3")
 async def test_returned_instances_are_immutable(app: App) -> None:
     server, discovery = await app.open(), (await app.open()).discovery
     server.discovery.announce("orders", labels={"zone": "a"}, endpoints=("place",))

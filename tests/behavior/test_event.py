@@ -17,7 +17,6 @@ class Order(BaseModel):
     id: int
 
 
-@pytest.mark.criterion("RPC-8")
 async def test_every_subscriber_and_one_member_of_each_group_get_a_message(app: App) -> None:
     watcher = Service("watcher")
     received: list[tuple[str, int]] = []

@@ -10,8 +10,9 @@ from typing import Any, cast
 import pytest
 from pydantic import BaseModel
 
-from microos import ConflictError, LimitError, NoQuorumError, RejectedError, limits
-from microos.kv.bucket import Item
+from microos import ConflictError, LimitError, NoQuorumError, RejectedError
+from microos._base import limits
+from microos.kv._bucket import Item
 from tests.behavior.app import App
 
 either_kind = pytest.mark.parametrize("durable", [False, True], ids=["in memory", "durable"])

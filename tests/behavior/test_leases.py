@@ -13,8 +13,8 @@ import pytest
 import uvloop
 
 from microos import Event, LeaseLostError, Service, UnavailableError, aio, blocking
-from microos.portal.proxy import handle_of
-from microos.sync.lock import Lease
+from microos._portal.proxy import handle_of
+from microos.sync._lock import Lease
 from microos.testing import eventually
 from tests.behavior.app import PATIENCE, SETTINGS, App
 

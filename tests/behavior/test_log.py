@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 
 from microos import Service, log
-from microos.log import output
+from microos.log import _output as output
 from tests.behavior.app import PATIENCE, App
 
 

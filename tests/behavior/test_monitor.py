@@ -9,7 +9,6 @@ from microos import Service
 from tests.behavior.app import PATIENCE, App
 
 
-@pytest.mark.criterion("MON-5")
 async def test_calls_avoid_an_instance_while_its_check_fails(app: App) -> None:
     shop, failing = Service("shop"), set[str]()
 

@@ -48,7 +48,6 @@ async def test_an_instance_can_be_selected_for_another_protocol(app: App) -> Non
         assert str(instance.address) == "127.0.0.1:8080"
 
 
-@pytest.mark.criterion("ROUT-11")
 async def test_a_call_with_labels_uses_its_fallback_if_no_instance_has_them(app: App) -> None:
     node = await app.open(shop("1"))
     node.router.apply("shop.*", Policy(pick=RoundRobin()))

@@ -8,7 +8,8 @@ import pytest
 from pydantic import BaseModel
 
 import microos
-from microos import RejectedError, Service, limits
+from microos import RejectedError, Service
+from microos._base import limits
 from tests.behavior.app import App
 
 MANY = 100
@@ -23,7 +24,6 @@ async def lines(count: int) -> AsyncIterator[Line]:
         yield Line(number=number)
 
 
-@pytest.mark.criterion("RPC-1")
 async def test_streams_flow_in_both_directions(app: App) -> None:
     feed = Service("feed")
     sizes = [0, 1, limits.RPC_CHUNK, limits.MIB, 16 * limits.MIB]

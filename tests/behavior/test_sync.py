@@ -99,7 +99,6 @@ async def test_a_leader_task_moves_to_another_instance_when_its_node_stops(app: 
     assert ended == [first.name]
 
 
-@pytest.mark.criterion("SYNC-6")
 async def test_invalid_arguments_are_rejected(app: App) -> None:
     lock, wrong = (await app.open()).sync.lock, cast(Any, "5")
 

@@ -18,7 +18,6 @@ def edges_of(trace: Any) -> Counter[tuple[str, str]]:
     return Counter((names.get(span.parent, ""), names[span.id]) for span in trace.spans)
 
 
-@pytest.mark.criterion("TRC-1")
 async def test_all_nodes_return_the_same_tree(app: App) -> None:
     shop, cart, stock = map(Service, ("shop", "cart", "stock"))
 

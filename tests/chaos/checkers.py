@@ -24,9 +24,9 @@ from math import inf
 import msgspec
 from msgspec import UNSET
 
-from microos.router.policy import Retry
-from microos.sim.checkers.linearizability import ANY, Step, first_impossible
+from microos.router._policy import Retry
 from tests.chaos.history import Operation
+from tests.sim.checkers.linearizability import ANY, Step, first_impossible
 
 REGISTERS = ("plain", "atomic", "durable", "config")
 """Kinds of key that behave like a register."""

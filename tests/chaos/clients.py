@@ -26,10 +26,10 @@ from time import monotonic
 import anyio
 
 import microos
+from microos._base.limits import SEGMENT_BYTES
 from microos.errors import LeaseLostError, MicroosError, UnavailableError, UncertainError
-from microos.kv.bucket import Bucket
-from microos.limits import SEGMENT_BYTES
-from microos.sync.lock import Lease
+from microos.kv._bucket import Bucket
+from microos.sync._lock import Lease
 from tests.chaos.history import STALL, Operation, Recorder
 
 BULK = 200_000
@@ -52,7 +52,7 @@ THINK = 0.1
 
 STEP = 0.02
 """Time between two checks of a held lock [s]. Twice this time must be less than
-`microos.node.sessions.MARGIN`, by which an owner stops before its lease ends."""
+`microos._cluster.consensus.sessions.MARGIN`, by which an owner stops before its lease ends."""
 
 LONG_TIMEOUT = 5.0
 TIMEOUTS = (0.5, 2.0, LONG_TIMEOUT)

@@ -25,8 +25,8 @@ from time import monotonic
 import msgspec
 import trio
 
+from microos._security.keyring import key_text
 from microos.errors import UnavailableError
-from microos.keyring import key_text
 from tests.chaos.history import Recorder
 from tests.chaos.plan import MEMBERS, NODES, Fault
 from tests.chaos.worker import Start

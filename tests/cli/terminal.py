@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from microos.cli.commands import run
+from microos._cli.commands import run
 
 Ended = subprocess.CompletedProcess[str]
 

@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 import trio
 
-from microos.net.system import SystemNetwork
-from microos.router.selection import Selection
+from microos._net.system import SystemNetwork
+from microos.router._selection import Selection
+from tests.admin.nodes import FakeNode, serving
 from tests.cli import terminal
-from tests.control.nodes import FakeNode, serving
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-MAIN = "from microos.cli import main; main()"
+MAIN = "from microos._cli import main; main()"
 
 Ended = subprocess.CompletedProcess[bytes]
 Run = Callable[..., Awaitable[Ended]]

@@ -9,9 +9,9 @@ from typing import Any
 import click
 import pytest
 
-from microos.cli import completion
-from microos.cli.completion import Complete
-from microos.sync.lock import LEADERS
+from microos._cli import completion
+from microos._cli.completion import Complete
+from microos.sync._lock import LEADERS
 
 
 def suggestions(monkeypatch: pytest.MonkeyPatch, complete: Complete, answer: Any) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos.cli.exits import failed
+from microos._cli.exits import failed
 from microos.errors import (
     ConflictError,
     LeaseLostError,

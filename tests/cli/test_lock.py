@@ -12,13 +12,13 @@ from typing import Any, cast
 
 import pytest
 
-from microos import wire
-from microos.cli import lock
-from microos.codec import encode
-from microos.control.client import Client
-from microos.control.messages import Item
+from microos._admin.client import Client
+from microos._admin.messages import Item
+from microos._base.codec import encode
+from microos._cli import lock
+from microos._net import wire
+from microos._net.wire import Channel
 from microos.errors import UnavailableError
-from microos.wire import Channel
 
 
 class SilentStream:

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from microos.cli.commands import run
-from microos.cli.node import main
-from microos.cli.secrets import read_secret
+from microos._cli.commands import run
+from microos._cli.daemon import main
+from microos._cli.secrets import read_secret
+from microos._net.system import SystemNetwork
+from microos._security.keyring import key_id, key_text, parse_keys
 from microos.errors import SettingsError
-from microos.keyring import key_id, key_text, parse_keys
-from microos.net.system import SystemNetwork
+from tests.admin.nodes import FakeNode, serving
 from tests.cli.test_commands import microos
-from tests.control.nodes import FakeNode, serving
 
 A, B = b"a" * 32, b"b" * 32
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from microos.cli.tables import show
-from microos.cli.verb import Target
+from microos._cli.tables import show
+from microos._cli.verb import Target
 
 
 def test_names_of_other_nodes_cannot_command_the_terminal(

@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from microos.cli.top import ENTER, LEAVE, lines_of
+from microos._cli.top import ENTER, LEAVE, lines_of
 from tests.proc.processes import CLUSTER, TIMEOUT, Process, Processes
 
 PROGRAM = str(Path(sys.executable).with_name("microos"))

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from microos.cli.commands import run
-from microos.cli.node import main
-from microos.cli.verb import Target, parse_json
+from microos._cli.commands import run
+from microos._cli.daemon import main
+from microos._cli.verb import Target, parse_json
 
 
 @pytest.mark.parametrize(

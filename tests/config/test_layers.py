@@ -14,12 +14,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import microos
-from microos import limits
-from microos.config.layers import Source, documents_of
-from microos.control.verbs import Verbs
-from microos.control.view import NodeView
+from microos._admin.verbs import Verbs
+from microos._admin.view import NodeView
+from microos._base import limits
+from microos._security.keyring import Keyring
+from microos.config._layers import Source, documents_of
 from microos.errors import LimitError, RejectedError
-from microos.keyring import Keyring
 from microos.settings import Settings
 from tests.config.test_value import OneNode
 
@@ -55,7 +55,6 @@ def merged(layers: list[Any]) -> Any:
     return {key: merged([each[key] for each in maps if key in each]) for key in keys}
 
 
-@pytest.mark.criterion("CONF-1")
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.just(ABSENT) | _values, min_size=5, max_size=5), st.randoms())
 def test_later_layers_win_field_by_field_in_any_order_of_loading(
@@ -94,7 +93,6 @@ _edits = st.one_of(
 )
 
 
-@pytest.mark.criterion("CONF-8")
 @settings(max_examples=60, deadline=None)
 @given(st.lists(_edits, max_size=40))
 def test_a_rollback_makes_a_new_version_with_the_same_bytes(edits: list[Any]) -> None:
@@ -151,7 +149,6 @@ async def test_earlier_versions_are_bounded_in_number_and_bytes(
     node.config._machine.check()
 
 
-@pytest.mark.criterion("CONF-17")
 async def test_a_secret_is_in_clear_only_for_programs_with_the_cluster_secret(
     nursery: trio.Nursery,
 ) -> None:
@@ -205,7 +202,6 @@ class Limits(msgspec.Struct):
     windows: dict[str, Window] = {}
 
 
-@pytest.mark.criterion("CONF-18")
 @pytest.mark.parametrize(
     ("of", "plain", "value"),
     [
@@ -237,7 +233,6 @@ async def test_texts_are_read_as_the_declared_type(
     assert config.value("orders.limits", of).current == value
 
 
-@pytest.mark.criterion("CONF-18")
 @pytest.mark.parametrize(
     ("plain", "message"),
     [

@@ -9,10 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos import limits
-from microos.codec import encode
-from microos.config.machine import ConfigMachine
-from microos.config.messages import (
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Index, Revision, SessionId, Term, Version, packed
+from microos.config._machine import ConfigMachine
+from microos.config._messages import (
     Changed,
     Command,
     Delete,
@@ -25,7 +26,6 @@ from microos.config.messages import (
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
-from microos.types import Index, Revision, SessionId, Term, Version, packed
 
 
 class Log:
@@ -81,7 +81,6 @@ def test_versions_count_changes_and_continue_after_a_delete() -> None:
     log.machine.check()
 
 
-@pytest.mark.criterion("CONF-5")
 def test_a_conflict_names_the_required_and_the_current_version() -> None:
     log = Log()
     log.put({"a": 1})
@@ -96,7 +95,6 @@ def test_a_conflict_names_the_required_and_the_current_version() -> None:
     assert log.put({"a": 3}, if_version=2) == written(log, 3)
 
 
-@pytest.mark.criterion("CONF-5")
 def test_changes_of_different_fields_are_merged() -> None:
     log = Log()
 
@@ -118,7 +116,6 @@ def test_if_version_zero_requires_that_the_document_does_not_exist() -> None:
     assert log.put(4, if_version=4) == written(log, 5)
 
 
-@pytest.mark.criterion("CONF-10")
 def test_deleting_a_field_or_a_document_emits_an_event() -> None:
     log = Log()
     log.put({"a": {"b": 1, "c": 2}})
@@ -148,7 +145,6 @@ def test_deleting_a_missing_document_or_field_changes_nothing() -> None:
     assert len(log.events) == 2
 
 
-@pytest.mark.criterion("CONF-6")
 def test_the_checksum_does_not_depend_on_the_encoding_that_was_put() -> None:
     one, other = Log(), Log()
 
@@ -271,7 +267,6 @@ def test_names_are_listed_by_namespace() -> None:
     assert log.machine.names("other") == ("orders",)
 
 
-@pytest.mark.criterion("CONF-11")
 def test_each_change_adds_a_version_and_an_audit_record() -> None:
     log = Log()
 

@@ -19,12 +19,12 @@ import yaml
 from msgspec.msgpack import decode
 
 import microos
-from microos import limits
-from microos.codec import encode
-from microos.config import sources
-from microos.config.config import Config, SourceRecovered
-from microos.config.layers import ConfigSource
-from microos.config.sources import FileReader, UrlReader
+from microos._base import limits
+from microos._base.codec import encode
+from microos.config import _sources as sources
+from microos.config._config import Config, SourceRecovered
+from microos.config._layers import ConfigSource
+from microos.config._sources import FileReader, UrlReader
 from microos.settings import Settings
 
 pytestmark = [pytest.mark.proc]
@@ -52,7 +52,6 @@ def source_of(config: Config, name: Path) -> ConfigSource:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("CONF-2", "CONF-7")
 async def test_files_are_read_again_and_a_broken_one_keeps_its_last_good_values(
     tmp_path: Path,
 ) -> None:
@@ -180,7 +179,6 @@ WRITERS: dict[str, Callable[[Any], str]] = {
 }
 
 
-@pytest.mark.criterion("GEN-10")
 @pytest.mark.parametrize("kind", [*WRITERS, "url"])
 def test_every_reader_returns_the_documents_and_the_same_ones_until_they_change(
     kind: str, tmp_path: Path, server: Server
@@ -206,7 +204,6 @@ def test_every_reader_returns_the_documents_and_the_same_ones_until_they_change(
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-10")
 async def test_every_source_gives_programs_the_same_values(tmp_path: Path, server: Server) -> None:
     files = {kind: tmp_path / f"a.{kind}" for kind in WRITERS}
     settings = {
@@ -234,7 +231,6 @@ async def test_every_source_gives_programs_the_same_values(tmp_path: Path, serve
                 ]
 
 
-@pytest.mark.criterion("CONF-15")
 def test_a_url_is_sent_again_only_if_it_has_changed(server: Server) -> None:
     reader = UrlReader(f"{server.url}/a.json")
 
@@ -246,7 +242,6 @@ def test_a_url_is_sent_again_only_if_it_has_changed(server: Server) -> None:
     assert server.statuses == [200, 304, 200]
 
 
-@pytest.mark.criterion("CONF-15")
 def test_redirects_size_and_time_of_a_url_are_limited(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

@@ -13,16 +13,16 @@ import msgspec
 import pytest
 import trio
 
-from microos.access import Access
-from microos.clock import SystemClock
-from microos.config.config import Config, ConfigItem
-from microos.config.machine import ConfigMachine
+from microos._base.clock import SystemClock
+from microos._base.types import Index, SessionId, Term
+from microos._cluster.kernel import Kernel
+from microos._security.access import Access
+from microos._security.keyring import Keyring
+from microos.config._config import Config, ConfigItem
+from microos.config._machine import ConfigMachine
 from microos.errors import RejectedError
-from microos.keyring import Keyring
-from microos.node.kernel import Kernel
 from microos.raft.entry import Stamp
 from microos.settings import Settings
-from microos.types import Index, SessionId, Term
 from tests.spans import new_recorder
 
 

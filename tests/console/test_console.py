@@ -22,10 +22,10 @@ from playwright.sync_api import Browser, Page, Route, expect, sync_playwright
 
 import microos
 from microos import blocking
-from microos.http.server import Server
-from microos.keyring import key_text
-from microos.limits import KEY_SIZE
-from microos.types import Address
+from microos._base.limits import KEY_SIZE
+from microos._base.types import Address
+from microos._security.keyring import key_text
+from microos.http._server import Server
 from tests.console import shop as shop_program
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, free_port
 from tests.servers.programs import program

@@ -22,9 +22,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.db.backend import NEVER, Fields, Row, Write, open_backend
-from microos.db.database import Database
-from microos.db.messages import Found, Schema, Search
+from microos.db._backend import NEVER, Fields, Row, Write, open_backend
+from microos.db._database import Database
+from microos.db._messages import Found, Schema, Search
 from microos.errors import ConflictError, LimitError, RejectedError
 from tests.servers.databases import running
 
@@ -127,7 +127,6 @@ def ids(database: Database, schema: Schema, **search: Any) -> list[str]:
     return found
 
 
-@pytest.mark.criterion("DB-2", "DB-13", "DB-16", "GEN-10")
 def test_a_write_needs_the_required_state(database: Database) -> None:
     schema = Schema("states", {"n": "integer"})
 
@@ -157,7 +156,6 @@ def test_a_write_needs_the_required_state(database: Database) -> None:
     assert put(database, schema, "a", {"n": 3}) > second
 
 
-@pytest.mark.criterion("DB-13", "DB-16", "GEN-10")
 def test_concurrent_changes_are_not_lost(database: Database) -> None:
     schema = Schema("counters", {"n": "integer"})
     put(database, schema, "a", {"n": 0})
@@ -213,7 +211,6 @@ OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("DB-4", "DB-5", "DB-16", "GEN-10")
 @given(data=st.data(), records=RECORDS)
 def test_searches_agree_with_a_dictionary(
     database: Database, data: st.DataObject, records: list[dict[str, Any]]
@@ -259,7 +256,6 @@ def test_searches_agree_with_a_dictionary(
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("DB-6", "DB-16", "GEN-10")
 @settings(max_examples=5)
 @given(
     seed=st.integers(0, 1 << 32),
@@ -294,7 +290,6 @@ def test_paging_finds_each_remaining_record_once(
     assert {*before} & {*after} <= {*found}
 
 
-@pytest.mark.criterion("DB-4", "DB-16", "GEN-10")
 def test_values_must_have_the_kind_of_their_field(database: Database) -> None:
     schema = Schema("kinds", {"n": "integer", "s": "text"})
     put(database, schema, "a", {"n": 1, "s": "1"})
@@ -318,7 +313,6 @@ def test_values_must_have_the_kind_of_their_field(database: Database) -> None:
             database.read(other, "a")
 
 
-@pytest.mark.criterion("DB-16", "GEN-10")
 def test_long_texts_are_found_by_their_beginning(database: Database) -> None:
     schema = Schema("texts", {"s": "text"})
     for id, text in (("a", "é" * 300 + "a"), ("b", "é" * 300 + "b"), ("c", "é" * 254)):
@@ -331,7 +325,6 @@ def test_long_texts_are_found_by_their_beginning(database: Database) -> None:
         database.search(schema, Search({"s": "é" * 300}))
 
 
-@pytest.mark.criterion("DB-16", "GEN-10")
 def test_new_fields_are_added_to_existing_tables(database: Database) -> None:
     old, new = Schema("grown", {"a": "text"}), Schema("grown", {"a": "text", "b": "boolean"})
     put(database, old, "1", {"a": "x"})
@@ -355,14 +348,12 @@ def test_new_fields_are_added_to_existing_tables(database: Database) -> None:
     assert ids(again, new, where={"c": 1}) == ["5", "6"]
 
 
-@pytest.mark.criterion("DB-16", "GEN-10")
 def test_a_server_tells_its_time(database: Database) -> None:
     found = database.backend.time()
 
     assert found is None or abs(found - time.time()) < 60.0
 
 
-@pytest.mark.criterion("DB-16", "GEN-10")
 def test_expired_records_are_absent(database: Database) -> None:
     now = time.time()
     timed = Database("test", database.backend, lambda: now)
@@ -382,7 +373,6 @@ def test_expired_records_are_absent(database: Database) -> None:
     assert ids(timed, schema) == ["a", "c"]
 
 
-@pytest.mark.criterion("DB-16", "GEN-10")
 def test_several_writes_are_made_together_or_not_at_all(database: Database) -> None:
     if not database.backend.has_transactions:
         pytest.skip("this database has no transactions")

@@ -11,19 +11,19 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from microos.db import cassandra as cassandra_module
-from microos.db import service
-from microos.db.backend import Backend, open_backend
-from microos.db.cassandra import Cassandra
-from microos.db.database import Database
-from microos.db.messages import Schema, Search
+from microos._security.keyring import key_text
+from microos.db import _cassandra as cassandra_module
+from microos.db import _service as service
+from microos.db._backend import Backend, open_backend
+from microos.db._cassandra import Cassandra
+from microos.db._database import Database
+from microos.db._messages import Schema, Search
 from microos.errors import RejectedError, UnavailableError
-from microos.keyring import key_text
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
 from tests.acceptance.test_databases import known
 from tests.db.relay import Relay
 from tests.proc.processes import eventually
+from tests.sim.scenario import Cluster, run_cluster
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,6 @@ def backends(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Backend]]:
 
 
 @pytest.mark.sim
-@pytest.mark.criterion("DB-7", "DB-14")
 @pytest.mark.parametrize(
     "kind",
     [

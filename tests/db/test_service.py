@@ -9,9 +9,9 @@ import pytest
 import trio
 
 import microos
-from microos.db import service
-from microos.db.database import Database
-from microos.db.messages import Schema
+from microos.db import _service as service
+from microos.db._database import Database
+from microos.db._messages import Schema
 from microos.errors import RejectedError, UnavailableError
 
 

@@ -18,20 +18,20 @@ import pymysql
 import pytest
 import trio
 
-from microos import limits
-from microos.db import service
-from microos.db.backend import NEVER, Backend, Row, Write, open_backend
-from microos.db.database import Database
-from microos.db.messages import Schema, Search
-from microos.db.mysql import MySQL
-from microos.db.postgresql import PostgreSQL
-from microos.db.sql import IDLE_TIMEOUT, STATEMENT_TIMEOUT
+from microos._base import limits
+from microos._security.keyring import key_text
+from microos.db import _service as service
+from microos.db._backend import NEVER, Backend, Row, Write, open_backend
+from microos.db._database import Database
+from microos.db._messages import Schema, Search
+from microos.db._mysql import MySQL
+from microos.db._postgresql import PostgreSQL
+from microos.db._sql import IDLE_TIMEOUT, STATEMENT_TIMEOUT
 from microos.errors import RejectedError, UnavailableError, UncertainError
-from microos.keyring import key_text
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
 from tests.acceptance.test_databases import known
 from tests.servers.databases import Server, running
+from tests.sim.scenario import Cluster, run_cluster
 
 SCHEMA = Schema("orders", {"customer": "text", "total": "integer"})
 RECORDS = 20_000
@@ -57,7 +57,6 @@ def backend(server: Server) -> Iterator[PostgreSQL | MySQL]:
     backend.close()
 
 
-@pytest.mark.criterion("DB-11")
 def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
     backend: PostgreSQL | MySQL, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -233,7 +232,6 @@ class Order:
 
 
 @pytest.mark.sim
-@pytest.mark.criterion("DB-7", "DB-14")
 def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
     server: Server, backend: PostgreSQL | MySQL, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from microos.db.backend import NEVER, Row, Write
-from microos.db.database import Database
-from microos.db.messages import Schema, Search
-from microos.db.sqlite import Sqlite
+from microos.db._backend import NEVER, Row, Write
+from microos.db._database import Database
+from microos.db._messages import Schema, Search
+from microos.db._sqlite import Sqlite
 from microos.errors import RejectedError, UnavailableError
 
 SCHEMA = Schema("orders", {"customer": "text", "total": "integer"})
@@ -39,7 +39,6 @@ def backend() -> Iterator[Sqlite]:
 
 
 @pytest.mark.bench
-@pytest.mark.criterion("DB-15")
 @pytest.mark.parametrize(
     ("search", "index"),
     [
@@ -78,7 +77,6 @@ def test_a_search_reads_only_the_rows_that_it_needs(
     assert steps < 20_000
 
 
-@pytest.mark.criterion("DB-11")
 def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,7 +148,7 @@ def test_errors_of_a_program_do_not_count_as_outages(tmp_path: Path) -> None:
 def test_writes_of_one_node_never_wait_for_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos.db.sqlite.BUSY_TIMEOUT", 0.0)
+    monkeypatch.setattr("microos.db._sqlite.BUSY_TIMEOUT", 0.0)
     backend = Sqlite(f"sqlite:///{tmp_path}/shop.db", 8)
     backend.prepare("orders", {})
 

@@ -13,9 +13,9 @@ import msgspec
 import pydantic
 import pytest
 
-from microos.db.table import Table, fields_of
+from microos._values import codec_of
+from microos.db._table import Table, fields_of
 from microos.errors import LimitError
-from microos.values import codec_of
 
 
 class Size(enum.Enum):

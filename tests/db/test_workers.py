@@ -7,7 +7,7 @@ import threading
 import pytest
 import trio
 
-from microos.db.workers import Workers
+from microos.db._workers import Workers
 from microos.errors import OverloadedError
 
 

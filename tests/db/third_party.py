@@ -7,7 +7,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from microos.db.backend import Fields, Query, Row, Value, Write
+from microos.db._backend import Fields, Query, Row, Value, Write
 from microos.errors import MicroosError
 
 OPERATORS = {

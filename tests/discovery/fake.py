@@ -5,11 +5,11 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
-from microos.discovery.discovery import Discovery
+from microos._base.types import Address, BootId, Incarnation, NodeId
+from microos._cluster.kernel import Kernel
+from microos.discovery._discovery import Discovery
 from microos.gossip.members import Member, State
-from microos.node.kernel import Kernel
 from microos.settings import Settings
-from microos.types import Address, BootId, Incarnation, NodeId
 
 
 def member(

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import msgspec
-import pytest
 
-from microos import limits
-from microos.codec import encode
-from microos.discovery.discovery import HISTORY_MAX
-from microos.discovery.record import ServiceRecord
+from microos._base import limits
+from microos._base.codec import encode
+from microos.discovery._discovery import HISTORY_MAX
+from microos.discovery._record import ServiceRecord
 from tests.discovery.fake import Members
 
 
-@pytest.mark.criterion("DISC-16")
 def test_discovery_makes_no_calls() -> None:
     members = Members()
     discovery = members.discovery

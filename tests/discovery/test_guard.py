@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos.discovery.guard import KEPT_MAX, Guard
+from microos.discovery._guard import KEPT_MAX, Guard
 from microos.gossip.members import Member, State
 from microos.settings import GossipSettings
 from tests.discovery.fake import member
@@ -48,7 +48,6 @@ def test_single_deaths_and_refused_connections_are_no_mass_failure() -> None:
     assert not Guard(SETTINGS).update(members("aadddd", refused=True), 0.0)
 
 
-@pytest.mark.criterion("DISC-5")
 def test_protection_ends_an_hour_after_the_death_but_the_view_stays_stale() -> None:
     guard = Guard(SETTINGS)
 

@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from microos import limits
-from microos.codec import encode
-from microos.discovery.record import ServiceRecord, decode_record
+from microos._base import limits
+from microos._base.codec import encode
+from microos.discovery._record import ServiceRecord, decode_record
 from microos.errors import LimitError, RemoteProtocolError
 from microos.gossip.members import State
 from tests.discovery.fake import Members

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from microos.event.consumer import IDLE_REPORTS, Consumer, Delivery
-from microos.event.group_machine import OpenEvent, Progress
-from microos.event.record import Found
+from microos.event._consumer import IDLE_REPORTS, Consumer, Delivery
+from microos.event._group_machine import OpenEvent, Progress
+from microos.event._record import Found
 
 
 def test_event_can_fail_for_days() -> None:

@@ -12,10 +12,11 @@ from random import Random
 import msgspec
 import pytest
 
-from microos import limits
-from microos.codec import encode
-from microos.event.consumer import Consumer, DeadLetter, Delivery
-from microos.event.group_machine import (
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Index, SessionId, Term
+from microos.event._consumer import Consumer, DeadLetter, Delivery
+from microos.event._group_machine import (
     Answer,
     Command,
     Done,
@@ -26,10 +27,9 @@ from microos.event.group_machine import (
     Report,
     decode_answer,
 )
-from microos.event.record import PARTITIONS, Found, key_hash
+from microos.event._record import PARTITIONS, Found, key_hash
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
-from microos.types import Index, SessionId, Term
 
 GROUP = "g"
 EVENTS = 300
@@ -61,7 +61,7 @@ class Member:
         world.commit(self, Join(GROUP, 1, 0))
 
     def step(self) -> None:
-        """Do everything that is due, as `event/subscriber.py` does it."""
+        """Do everything that is due, as `event/_subscriber.py` does it."""
         world, core, machine = self.world, self.core, self.world.machine
         if not self.is_alive:
             return

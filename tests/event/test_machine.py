@@ -7,14 +7,14 @@ from random import Random
 import msgspec
 import pytest
 
-from microos import limits
-from microos.codec import Decoder, encode
-from microos.event.ids import BLOCK_TIME, WINDOW, Ids, IdWindow
-from microos.event.machine import Answer, EventMachine, Keep, Publish, Published, decode_answer
-from microos.event.record import Record
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import Index, SessionId, Term, packed
+from microos.event._ids import BLOCK_TIME, WINDOW, Ids, IdWindow
+from microos.event._machine import Answer, EventMachine, Keep, Publish, Published, decode_answer
+from microos.event._record import Record
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
-from microos.types import Index, SessionId, Term, packed
 
 RECORD = Record("order.placed", "", "", 0, "shop", b"\xc0")
 

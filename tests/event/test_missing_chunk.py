@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from microos.event.chunk import Chunk
-from microos.event.log import EventLog
-from microos.event.machine import ClosedChunk
-from microos.event.messages import MessageFailed
-from microos.service.service import Service
-from microos.sim.cluster import Cluster, run_cluster
+from microos.event._chunk import Chunk
+from microos.event._log import EventLog
+from microos.event._machine import ClosedChunk
+from microos.event._messages import MessageFailed
+from microos.service._service import Service
+from tests.sim.scenario import Cluster, run_cluster
 
 
 @pytest.mark.parametrize("later", ["order.placed", "bill.paid"])

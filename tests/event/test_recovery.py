@@ -11,17 +11,18 @@ import pytest
 import trio
 
 import microos
-from microos import Event, Service, Settings, limits
-from microos.event.subscriber import (
+from microos import Event, Service, Settings
+from microos._base import limits
+from microos.event._subscriber import (
     PROBE_INTERVAL,
     PROBE_TIMEOUT,
     ConsumersResumed,
     ConsumersStalled,
     GroupCreated,
 )
-from microos.sim.cluster import Cluster, run_cluster
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_events import SETTINGS, TTL, Group, Run, joined, key_of, members
+from tests.sim.scenario import Cluster, run_cluster
 
 HANDOVER = PROBE_INTERVAL + 2 * PROBE_TIMEOUT + 2.0
 """Seconds until a stalled consumer has left, including one command that times out locally."""

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 import trio
 
-from microos import limits
+from microos._base import limits
+from microos._cluster.notes import HandoverIncomplete, InMemoryDataDropped
 from microos.errors import NoQuorumError
-from microos.event import machine
-from microos.event.replication import EventsUnavailable
-from microos.node.notes import HandoverIncomplete, InMemoryDataDropped
+from microos.event import _machine as machine
+from microos.event._replication import EventsUnavailable
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

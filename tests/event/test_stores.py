@@ -17,8 +17,9 @@ import pytest
 import trio
 
 import microos
-from microos import Event, Service, Settings, limits
-from microos._node import Node
+from microos import Event, Service, Settings
+from microos._base import limits
+from microos._node.node import Node
 from microos.errors import (
     LimitError,
     NoQuorumError,
@@ -27,13 +28,13 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.event.chunk import Selection
-from microos.event.record import PARTITIONS
-from microos.event.redis import READ_COUNT
-from microos.sim.cluster import Cluster, run_cluster
+from microos.event._chunk import Selection
+from microos.event._record import PARTITIONS
+from microos.event._redis import READ_COUNT
 from tests.acceptance.test_client import start_client
 from tests.proc.processes import eventually, free_port
 from tests.servers.programs import program
+from tests.sim.scenario import Cluster, run_cluster
 
 MANY = 2 * READ_COUNT + 50
 """Events that need several requests."""
@@ -164,7 +165,6 @@ async def read_many(nodes: Sequence[Node]) -> None:
 
 
 @pytest.mark.sim
-@pytest.mark.criterion("EV-12", "GEN-10")
 def test_events_in_the_log_conform() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.wait_until(lambda: len(cluster.nodes) == 3, 30.0)
@@ -261,7 +261,6 @@ async def opened(url: str, *services: Service) -> AsyncIterator[tuple[Node, Node
 
 @pytest.mark.srv
 @pytest.mark.slow
-@pytest.mark.criterion("EV-12", "GEN-10")
 async def test_events_in_redis_conform(server: Server) -> None:
     async with opened(server.url) as nodes:
         await conform(nodes)

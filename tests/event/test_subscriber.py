@@ -11,10 +11,10 @@ import trio
 import microos
 from microos import Event, Service, Settings
 from microos.errors import UnavailableError
-from microos.event import consumer
-from microos.event.events import Events
-from microos.event.messages import IN_FLIGHT_MAX
-from microos.sim.cluster import Cluster, run_cluster
+from microos.event import _consumer as consumer
+from microos.event._events import Events
+from microos.event._messages import IN_FLIGHT_MAX
+from tests.sim.scenario import Cluster, run_cluster
 
 
 @pytest.mark.sim

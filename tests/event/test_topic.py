@@ -6,14 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.event.topic import check_patterns, check_topic, selects
+from microos.event._topic import check_patterns, check_topic, selects
 
 words = st.lists(st.sampled_from("ab"), min_size=1, max_size=5)
 patterns = st.lists(st.sampled_from(["a", "b", "*", "**"]), min_size=1, max_size=5)
 
 
 @pytest.mark.prop
-@pytest.mark.criterion("EV-8")
 @given(pattern=patterns, topic=words)
 def test_patterns_agree_with_regular_expressions(pattern: list[str], topic: list[str]) -> None:
     parts = {"*": r"\.[^.]+", "**": r"(\.[^.]+)*"}
@@ -24,7 +23,6 @@ def test_patterns_agree_with_regular_expressions(pattern: list[str], topic: list
     assert found == bool(re.fullmatch(expression, "." + ".".join(topic)))
 
 
-@pytest.mark.criterion("EV-8")
 def test_events_of_microos_and_dead_letters_are_selected_only_by_name() -> None:
     assert not selects("**", "microos.member.dead")
     assert selects("microos.**", "microos.member.dead")

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 import requests
 
-from microos.control.client import Client
+from microos._admin.client import Client
 from microos.errors import RemoteError
-from microos.testing.daemons import QUICK
+from microos.testing._daemons import QUICK
 from tests.proc.processes import TIMEOUT, Processes, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -75,7 +75,6 @@ for name in names:
 """
 
 
-@pytest.mark.criterion("GEN-17")
 def test_each_example_prints_the_expected_lines_and_ends() -> None:
     """Run several in each process, because importing takes longer than most of them."""
     plain = {key: value for key, value in os.environ.items() if not key.startswith("MICROOS_")}
@@ -166,7 +165,6 @@ def test_a_user_logs_in_to_a_web_application() -> None:
     assert answer.json() == "ann took a book"
 
 
-@pytest.mark.criterion("LOG-7", "LOG-9", "TRC-2", "TRC-14")
 def test_a_node_that_took_no_part_shows_why_an_order_has_failed(tmp_path: Path) -> None:
     with Processes(tmp_path) as nodes, ExitStack() as shops:
         nodes.form(1)

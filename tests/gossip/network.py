@@ -14,7 +14,9 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import TypeVar
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.limits import DATAGRAM_HEAD, DATAGRAM_TAIL
+from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip
 from microos.gossip.members import LocalMember, Member, MemberFile, State
 from microos.gossip.messages import (
@@ -26,9 +28,7 @@ from microos.gossip.messages import (
     decode_link,
 )
 from microos.gossip.outbox import Dial, Effects
-from microos.limits import DATAGRAM_HEAD, DATAGRAM_TAIL
 from microos.settings import GossipSettings
-from microos.types import Address, BootId, NodeId
 
 N = TypeVar("N")
 WALL_MS = 1_700_000_000_000

@@ -41,7 +41,6 @@ def test_nodes_started_together_find_each_other(size: int) -> None:
 
 
 @pytest.mark.sim
-@pytest.mark.criterion("DISC-1")
 def test_record_reaches_fifty_nodes_within_gossip_time_plus_one_second() -> None:
     world = ready(50)
     first = world.running[0]
@@ -61,7 +60,6 @@ def _all_hold(world: World, owner: Process, body: bytes) -> bool:
 
 
 @pytest.mark.sim
-@pytest.mark.criterion("DISC-7")
 def test_join_exchanges_records_in_both_directions() -> None:
     world = World(1)
     one, other = world.start(0), world.start(1)
@@ -78,7 +76,6 @@ def test_join_exchanges_records_in_both_directions() -> None:
 
 
 @pytest.mark.sim
-@pytest.mark.criterion("DISC-8")
 @pytest.mark.parametrize("fresh", [False, True], ids=["same-identity", "new-identity"])
 def test_cluster_recovers_after_all_seeds_restart(fresh: bool) -> None:
     world = ready(9, seeds=3)
@@ -108,7 +105,6 @@ def test_remaining_nodes_find_seeds_that_return_late() -> None:
 
 
 @pytest.mark.sim
-@pytest.mark.criterion("DISC-2")
 @pytest.mark.parametrize(("host_down", "within"), [(False, 0.5), (True, 12.0)])
 def test_crash_is_noted_once_on_every_other_node(host_down: bool, within: float) -> None:
     world = ready(5)
@@ -129,7 +125,6 @@ def test_crash_is_noted_once_on_every_other_node(host_down: bool, within: float)
 
 
 @pytest.mark.sim
-@pytest.mark.criterion("DISC-2")
 def test_leave_is_never_noted_as_a_death() -> None:
     world = ready(10)
     leaver = world.running[3]
@@ -161,7 +156,6 @@ def test_twenty_percent_packet_loss_causes_no_death(seed: int) -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-@pytest.mark.criterion("DISC-12")
 def test_loss_jitter_and_pauses_cause_no_death_in_a_thousand_intervals() -> None:
     world = ready(6)
     world.checked = False

@@ -2,8 +2,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import NodeId
 from microos.gossip.digest import Digest, Repairs, hash_of
-from microos.types import NodeId
 
 
 @pytest.mark.prop

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.errors import LimitError, RejectedError
 from microos.gossip import notes
 from microos.gossip.core import Gossip
@@ -35,7 +36,6 @@ from microos.gossip.messages import (
 from microos.gossip.outbox import Effects
 from microos.gossip.reconnect import Answer
 from microos.settings import GossipSettings
-from microos.types import Address, BootId, Incarnation, NodeId
 
 ME = LocalMember(NodeId("me"), BootId(1), "me", Address("10.0.0.1", 1), {})
 WALL = 1000

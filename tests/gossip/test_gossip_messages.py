@@ -5,7 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import BootId, Incarnation, NodeId
 from microos.errors import RemoteProtocolError
 from microos.gossip.messages import (
     Ack,
@@ -24,7 +25,6 @@ from microos.gossip.messages import (
     decode_datagram,
     decode_link,
 )
-from microos.types import BootId, Incarnation, NodeId
 
 A = NodeId("a" * 32)
 ALIVE = Alive(A, BootId(7), Incarnation(5), "a", "10.0.0.1", 80, {"zone": "x"}, 0, 0, b"")
@@ -45,14 +45,12 @@ def test_encoded_messages_decode_to_equal_messages() -> None:
     assert [decode_link(encode(message)) for message in links] == links
 
 
-@pytest.mark.criterion("GEN-15")
 def test_messages_of_unknown_kinds_are_skipped() -> None:
     found, skipped = decode_datagram(encode([[99, "later"], ALIVE]))
 
     assert (found, skipped) == ([ALIVE], 1)
 
 
-@pytest.mark.criterion("GEN-15")
 def test_fields_of_later_versions_are_ignored() -> None:
     longer = [*msgspec.to_builtins(RECORDS[3]), "more", 1]
 

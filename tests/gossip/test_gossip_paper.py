@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip import notes
 from microos.gossip.members import Entry, State
 from microos.gossip.suspicion import timeout
-from microos.types import Address, BootId, Incarnation, NodeId
 from tests.gossip.network import World
 
 

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos import limits
+from microos._base import limits
+from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.core import Gossip
 from microos.gossip.members import MEMBERS_MAX, LocalMember, State
 from microos.gossip.messages import (
@@ -45,9 +46,8 @@ from microos.gossip.messages import (
 from microos.gossip.notes import Accused
 from microos.gossip.records import record_hash
 from microos.settings import GossipSettings
-from microos.sim.nonsense import Nonsense
-from microos.types import Address, BootId, Incarnation, NodeId
 from tests.gossip.network import World, address, member, present
+from tests.sim.nonsense import Nonsense
 
 MOST = 2**62
 """The highest incarnation that a message can carry."""

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import NodeId
 from microos.gossip.probe import RoundTrips, Schedule, ack_timeout, verdict_after
 from microos.settings import GossipSettings
-from microos.types import NodeId
 
 LAN = GossipSettings()
 

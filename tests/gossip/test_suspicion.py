@@ -2,9 +2,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import Incarnation, NodeId
 from microos.gossip.suspicion import Suspicion, base_wait, timeout, wanted_confirmations
 from microos.settings import GossipSettings
-from microos.types import Incarnation, NodeId
 
 LAN = GossipSettings()
 

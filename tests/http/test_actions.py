@@ -19,9 +19,9 @@ import pytest
 
 import microos
 from microos import blocking
+from microos._base.limits import KEY_SIZE
+from microos._security.keyring import key_text
 from microos.errors import ConflictError, OverloadedError, UncertainError
-from microos.keyring import key_text
-from microos.limits import KEY_SIZE
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -116,7 +116,6 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
             yield found
 
 
-@pytest.mark.criterion("NODE-3")
 def test_a_call_over_http_reaches_a_service_on_another_node(gateway: Gateway) -> None:
     headers = gateway.token("service:write", "shop:order")
 
@@ -248,7 +247,6 @@ def test_editing_a_config_document_as_json_keeps_the_other_fields(gateway: Gatew
     assert save(shown) == fees
 
 
-@pytest.mark.criterion("NODE-4")
 def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gateway) -> None:
     node, admin = gateway.node, gateway.token("admin")
     requests: dict[str, Any] = {

@@ -22,9 +22,10 @@ from msgspec.structs import replace
 
 import microos
 from microos import blocking
-from microos.auth.auth import Machine
-from microos.http import api, application
-from microos.observe import traffic
+from microos._admin import http_api as api
+from microos.auth._auth import Machine
+from microos.http import _application as application
+from microos.metrics import _traffic as traffic
 from tests.proc.processes import CLUSTER, TIMEOUT, Process, Processes, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -345,7 +346,7 @@ PROGRAM_WITH_NODE = """
 from contextlib import asynccontextmanager
 import microos, microos.aio, uvicorn
 from fastapi import FastAPI
-from microos.http import application
+from microos.http import _application as application
 
 @asynccontextmanager
 async def lifespan(app):

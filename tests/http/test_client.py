@@ -18,9 +18,9 @@ import requests
 import microos
 from microos import testing
 from microos.errors import NoMemberError
-from microos.http.attempts import is_service
-from microos.http.client import Transport
-from microos.http.session import Adapter
+from microos.http._attempts import is_service
+from microos.http._client import Transport
+from microos.http._session import Adapter
 from microos.trace import headers
 from tests.proc.processes import free_port
 

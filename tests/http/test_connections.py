@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 from starlette.applications import Starlette
 
-from microos.http import server
-from microos.types import Address
+from microos._base.types import Address
+from microos.http import _server as server
 
 
 @pytest.fixture

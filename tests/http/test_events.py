@@ -19,12 +19,12 @@ from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos.http import application
-from microos.http.answers import failure
-from microos.http.events import BATCH, BODY_MAX, EventTail, publish
-from microos.http.view import Source
-from microos.keyring import key_text
-from microos.limits import KEY_SIZE
+from microos._admin.http_answers import failure
+from microos._admin.http_view import Source
+from microos._base.limits import KEY_SIZE
+from microos._security.keyring import key_text
+from microos.http import _application as application
+from microos.http._events import BATCH, BODY_MAX, EventTail, publish
 from tests.proc.processes import TIMEOUT
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]

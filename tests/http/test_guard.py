@@ -11,11 +11,11 @@ import pytest
 from fastapi import FastAPI
 from starlette.types import ASGIApp, Message, Scope
 
-from microos.access import Identity
-from microos.control.messages import SCOPES
-from microos.http import application
-from microos.http.actions import ACTIONS
-from microos.http.application import PATHS
+from microos._admin.http_actions import ACTIONS
+from microos._admin.messages import SCOPES
+from microos._security.access import Identity
+from microos.http import _application as application
+from microos.http._application import PATHS
 
 TOKEN = "7c1d" * 16
 LOCAL = ("127.0.0.1", 50000)
@@ -151,7 +151,6 @@ def test_the_guard_covers_all_paths_and_methods(path: str, method: str) -> None:
     assert ask(mounted(), {"authorization": ""}, path=path, type="websocket", scheme="ws")[0] == 401
 
 
-@pytest.mark.criterion("NODE-4")
 @pytest.mark.parametrize(
     ("method", "path"),
     [

@@ -35,7 +35,6 @@ def json_of(text: str) -> list[Any]:
     return found
 
 
-@pytest.mark.criterion("NODE-3")
 def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
     guide, own = GUIDE.read_text(encoding="utf-8"), f"127.0.0.1:{free_port()}"
     guide = guide.replace("127.0.0.1:7946", own).replace("7980", str(free_port()))

@@ -24,12 +24,13 @@ from starlette.testclient import TestClient
 from werkzeug.test import Client
 
 import microos
+import microos.trace
 from microos import blocking
-from microos.access import Identity, acting_as
-from microos.http.identity import AsgiIdentity, WsgiIdentity, current_identity, requires
-from microos.keyring import key_text
-from microos.limits import KEY_SIZE
-from microos.trace.web import AsgiTraces
+from microos._base.limits import KEY_SIZE
+from microos._security.access import Identity, acting_as
+from microos._security.keyring import key_text
+from microos.http._identity import AsgiIdentity, WsgiIdentity, current_identity, requires
+from microos.trace._web import AsgiTraces
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 

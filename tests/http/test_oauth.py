@@ -25,14 +25,15 @@ from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos.auth.secrets import WRONG_MAX, WRONG_PAUSE
-from microos.auth.tokens import challenge_of, claims_of
-from microos.control.messages import SCOPES
+from microos._admin.http_answers import Answer
+from microos._admin.messages import SCOPES
+from microos._base.limits import KEY_SIZE
+from microos._security.keyring import key_text
+from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE
+from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import OverloadedError
-from microos.http import application, oauth
-from microos.http.answers import Answer
-from microos.keyring import key_text
-from microos.limits import KEY_SIZE
+from microos.http import _application as application
+from microos.http import _oauth as oauth
 from tests.proc.processes import CLUSTER, Processes, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -131,7 +132,6 @@ def answer_of(response: requests.Response) -> dict[str, str]:
     return {name: value[0] for name, value in parse_qs(response.headers["location"]).items()}
 
 
-@pytest.mark.criterion("AUTH-8")
 def test_authlib_completes_all_flows(server: Server) -> None:
     urls, scope = server.metadata(), "orders:read"
     secret = server.secrets["shop"]
@@ -172,7 +172,6 @@ def test_authlib_completes_all_flows(server: Server) -> None:
     eventually(lambda: not is_active(), "the other node knows the end of the login")
 
 
-@pytest.mark.criterion("AUTH-8")
 def test_requests_oauthlib_completes_all_flows(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -474,7 +473,6 @@ def test_a_reader_of_the_logs_is_disconnected_when_its_token_is_revoked(server: 
             assert time.monotonic() < deadline
 
 
-@pytest.mark.criterion("AUTH-4")
 def test_logins_continue_at_other_nodes_after_a_crash(server: Server) -> None:
     nodes, leader = server.nodes, server.nodes.leader()
     token = server.tokens(server.code(), index=nodes.all.index(leader)).json()

@@ -7,8 +7,8 @@ import re
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from microos.http import application
-from microos.http.pages import FOLDER
+from microos.http import _application as application
+from microos.http._pages import FOLDER
 
 
 def test_the_console_is_small_and_loads_nothing_from_other_hosts() -> None:

@@ -18,8 +18,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import microos
 from microos import blocking, metrics
-from microos.extras import missing_extra
-from microos.http import application
+from microos._base.extras import missing_extra
+from microos.http import _application as application
 from tests.proc.processes import Process, Processes, eventually, free_port
 from tests.servers.programs import program
 
@@ -53,7 +53,6 @@ def node(tmp_path: Path) -> Iterator[tuple[Process, str]]:
         yield nodes.all[0], f"http://{address}"
 
 
-@pytest.mark.criterion("MON-11", "NODE-3")
 def test_a_node_tells_whether_it_is_alive_and_ready(node: tuple[Process, str]) -> None:
     process, url = node
 
@@ -66,7 +65,6 @@ def test_a_node_tells_whether_it_is_alive_and_ready(node: tuple[Process, str]) -
         get(f"{url}/health/live")
 
 
-@pytest.mark.criterion("MON-11")
 def test_a_node_that_waits_for_its_cluster_is_alive_but_not_ready(tmp_path: Path) -> None:
     address, seed = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     with Processes(tmp_path) as nodes:
@@ -79,7 +77,6 @@ def test_a_node_that_waits_for_its_cluster_is_alive_but_not_ready(tmp_path: Path
         assert seed in found["reason"]
 
 
-@pytest.mark.criterion("MON-11")
 def test_only_a_critical_check_makes_a_node_not_ready() -> None:
     client, stock = TestClient(application.create()), microos.Service("stock")
     found: list[str | Exception] = [""]
@@ -114,7 +111,6 @@ def test_only_a_critical_check_makes_a_node_not_ready() -> None:
 
 
 @pytest.mark.srv
-@pytest.mark.criterion("MET-5", "NODE-3")
 def test_prometheus_scrapes_a_node(node: tuple[Process, str], tmp_path: Path) -> None:
     program("prometheus")
     process, url = node
@@ -201,7 +197,7 @@ def test_a_missing_package_and_a_used_port_are_named(node: tuple[Process, str]) 
     used = node[1].removeprefix("http://")
     code = (
         "import sys; sys.modules['uvicorn'] = None\n"
-        "from microos.cli.node import main; main(sys.argv[1:])"
+        "from microos._cli.daemon import main; main(sys.argv[1:])"
     )
 
     def fault(*command: str) -> tuple[int, str]:
@@ -215,6 +211,6 @@ def test_a_missing_package_and_a_used_port_are_named(node: tuple[Process, str]) 
         2,
         f"microos-node: {missing_extra('--http', 'http')}",
     )
-    status, message = fault("-m", "microos.cli.node")
+    status, message = fault("-m", "microos._cli.daemon")
     assert status == 3
     assert message.startswith(f"microos-node: cannot listen on {used} for HTTP: ")

@@ -14,16 +14,18 @@ from typing import Any
 
 import pytest
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
 from microos.errors import ConflictError, RejectedError, UnavailableError
-from microos.kv import memcached, memory, redis
-from microos.kv.bucket import Bucket
-from microos.kv.server_bucket import ServerBuckets, _entry, _next_version
-from microos.sim.cluster import Cluster, run_cluster
+from microos.kv import _memcached as memcached
+from microos.kv import _memory as memory
+from microos.kv import _redis as redis
+from microos.kv._bucket import Bucket
+from microos.kv._server_bucket import ServerBuckets, _entry, _next_version
 from tests.acceptance.test_kv import ready
 from tests.proc.processes import eventually, free_port
 from tests.servers.programs import program
+from tests.sim.scenario import Cluster, run_cluster
 
 SERVERS = {
     "redis": ["redis-server", "--save", "", "--bind", "127.0.0.1", "--port"],
@@ -102,7 +104,6 @@ async def conform(make: Callable[..., Bucket[Any]], *, scans: bool = True) -> No
     assert await anext(watch) is None
 
 
-@pytest.mark.criterion("KV-17", "GEN-10")
 def test_buckets_in_the_cluster_conform() -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
@@ -121,7 +122,6 @@ def test_durable_buckets_conform(client: bool) -> None:
     run_cluster(scenario, 2, first=1, seeds=1)
 
 
-@pytest.mark.criterion("KV-17", "GEN-10")
 async def test_buckets_in_memory_conform() -> None:
     await conform(memory.Buckets().bucket)
 
@@ -166,7 +166,6 @@ def running(name: str) -> Iterator[int]:
 
 
 @pytest.mark.srv
-@pytest.mark.criterion("KV-17", "GEN-10")
 async def test_buckets_on_redis_conform() -> None:
     with running("redis") as port:
         buckets = redis.Buckets(f"redis://127.0.0.1:{port}")
@@ -183,7 +182,6 @@ async def test_buckets_on_redis_conform() -> None:
 
 
 @pytest.mark.srv
-@pytest.mark.criterion("KV-17", "GEN-10")
 async def test_buckets_on_memcached_conform() -> None:
     with running("memcached") as port:
         buckets = memcached.Buckets(f"127.0.0.1:{port}")

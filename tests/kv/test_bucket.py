@@ -21,9 +21,12 @@ import pytest
 import trio
 import trio.testing
 
-from microos import limits
-from microos.access import Access
-from microos.clock import SystemClock
+from microos._base import limits
+from microos._base.clock import SystemClock
+from microos._base.types import Version
+from microos._cluster.combiner import Combiner
+from microos._cluster.kernel import Kernel
+from microos._security.access import Access
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -31,17 +34,14 @@ from microos.errors import (
     NoQuorumError,
     RejectedError,
 )
-from microos.kv.bucket import Bucket
-from microos.kv.driver import StoreDriver
-from microos.kv.durable_machine import DurableNames
-from microos.kv.kv import Kv
-from microos.kv.losses import LossMachine
-from microos.node.combiner import Combiner
-from microos.node.kernel import Kernel
+from microos.kv._bucket import Bucket
+from microos.kv._driver import StoreDriver
+from microos.kv._durable_machine import DurableNames
+from microos.kv._kv import Kv
+from microos.kv._losses import LossMachine
 from microos.ring.core import RingChanged, StoreCore
 from microos.ring.version_clock import STAMP_MAX
 from microos.settings import KvSettings
-from microos.types import Version
 from tests.ring.log import Log, owner
 
 SETTINGS = KvSettings(

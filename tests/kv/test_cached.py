@@ -24,10 +24,10 @@ import trio
 
 import microos
 from microos.errors import RejectedError
-from microos.kv.fingerprint import fingerprint, qualified_name
-from microos.sim.cluster import Cluster
+from microos.kv._fingerprint import fingerprint, qualified_name
 from tests.acceptance.test_kv import ready
 from tests.portal.test_programs import run
+from tests.sim.scenario import Cluster
 
 GET = microos.remote("weather.get", returns=int)
 ASK = microos.remote("weather.get", returns=str)

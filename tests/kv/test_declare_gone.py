@@ -6,17 +6,17 @@ from typing import Any, cast
 
 import pytest
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import Address, BootId, Incarnation, NodeId, Revision
+from microos._cluster.membership.ring_ownership import NUMBER
 from microos.errors import ConflictError, RejectedError
 from microos.gossip.members import Member as GossipMember
 from microos.gossip.members import State
-from microos.kv.kv import Kv
-from microos.node.ownership import NUMBER
+from microos.kv._kv import Kv
 from microos.raft.machine import Refused
 from microos.ring.epochs import Done, Gone, Propose, RingState, apply, decode_command
 from microos.ring.placement import digest
 from microos.ring.ring import Member, Owner, Ring
-from microos.types import Address, BootId, Incarnation, NodeId, Revision
 
 A, B, C = (NodeId(letter * 32) for letter in "abc")
 

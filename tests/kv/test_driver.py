@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 import trio
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._cluster.notes import InternalError
 from microos.errors import ConflictError, MicroosError, NoQuorumError
-from microos.kv.driver import StoreDriver
-from microos.node.notes import InternalError
+from microos.kv._driver import StoreDriver
 from microos.ring.entry import shown_version_of, version_of
 from microos.ring.messages import Do
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
 
@@ -124,7 +124,7 @@ def test_a_request_that_cannot_be_encoded_costs_no_other(monkeypatch: pytest.Mon
         for node in cluster.nodes:
             await node.kv.wait_ready()
         things = cluster[0].kv.bucket("things", int)
-        monkeypatch.setattr("microos.kv.driver.encode", fail)
+        monkeypatch.setattr("microos.kv._driver.encode", fail)
 
         async def bad(number: int) -> None:
             with pytest.raises(MicroosError):
@@ -267,7 +267,7 @@ def test_what_is_put_on_a_leaving_node_is_not_lost() -> None:
             await cluster[2].leave()
             assert cluster.now - begun < 10.0
             nursery.cancel_scope.cancel()
-        cluster.checks.left[cluster[2].id] = None
+        cluster.departed[cluster[2].id] = None
         cluster.machines[2].stop.set()
 
         things = cluster[0].kv.bucket("things", int)

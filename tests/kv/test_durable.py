@@ -9,13 +9,14 @@ import pytest
 import trio
 
 import microos
-from microos import ConflictError, LimitError, RejectedError, Settings, limits
-from microos.kv.bucket import Bucket
-from microos.node.notes import InMemoryDataDropped
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.node_durable_workload import KEYS, DurableHistory
+from microos import ConflictError, LimitError, RejectedError, Settings
+from microos._base import limits
+from microos._cluster.notes import InMemoryDataDropped
+from microos.kv._bucket import Bucket
 from tests.acceptance.test_client import start_client
 from tests.kv.test_rollout import noted
+from tests.sim.scenario import Cluster, run_cluster
+from tests.sim.workloads.node_durable import KEYS, DurableHistory
 
 pytestmark = pytest.mark.sim
 
@@ -37,7 +38,7 @@ async def lose_power(cluster: Cluster, members: int = 3) -> None:
 def test_the_history_is_linearizable_across_crashes_partitions_and_power_loss(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos.sim.node_durable_workload.THINK", 0.1)
+    monkeypatch.setattr("tests.sim.workloads.node_durable.THINK", 0.1)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -333,7 +334,7 @@ def test_the_checks_of_a_first_use_count_against_the_timeout(
         await cluster.ready()
         client = await start_client(cluster, 3)
         monkeypatch.setattr(
-            "microos.kv.durable_bucket.DurableBucket._reject_keys_in_memory",
+            "microos.kv._durable_bucket.DurableBucket._reject_keys_in_memory",
             check_slowly_and_lose_the_members,
         )
         began = cluster.now

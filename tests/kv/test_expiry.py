@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 import microos
-from microos.kv.bucket import Bucket
+from microos.kv._bucket import Bucket
 from microos.ring.ring import seed_of, slot_of
-from microos.sim.cluster import Cluster
 from tests.acceptance.test_kv import ready
+from tests.sim.scenario import Cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

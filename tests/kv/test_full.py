@@ -6,9 +6,10 @@ from functools import partial
 
 import pytest
 
-from microos import LimitError, Settings, UncertainError, limits
-from microos.sim.cluster import Cluster, run_cluster
+from microos import LimitError, Settings, UncertainError
+from microos._base import limits
 from tests.acceptance.test_kv import ready
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
 

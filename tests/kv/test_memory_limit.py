@@ -54,7 +54,6 @@ trio.run(main)
 
 
 @pytest.mark.proc
-@pytest.mark.criterion("KV-13")
 def test_a_flood_of_cached_values_stays_within_the_memory() -> None:
     ended = subprocess.run(
         [sys.executable, "-c", FLOOD], capture_output=True, text=True, check=False, timeout=120
@@ -64,7 +63,6 @@ def test_a_flood_of_cached_values_stays_within_the_memory() -> None:
 
 
 @pytest.mark.bench
-@pytest.mark.criterion("KV-15")
 async def test_operations_of_the_store_are_fast() -> None:
     async def median(work: Callable[[], Awaitable[object]]) -> float:
         times = []

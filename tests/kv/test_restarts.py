@@ -5,18 +5,17 @@ from __future__ import annotations
 import pytest
 import trio
 
+from microos._telemetry.log_record import record_of
 from microos.errors import NoQuorumError
-from microos.log_record import record_of
 from microos.ring.notes import CopiesLost, OwnersGone
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
 
 KEYS = [f"key {number}" for number in range(200)]
 
 
-@pytest.mark.criterion("KV-2")
 @pytest.mark.seeds(2)
 def test_killing_a_node_after_wait_ready_returned_loses_no_data(seed: int) -> None:
     """Without a disk the node comes back under a new id while its old id still owns slots."""
@@ -69,7 +68,6 @@ def test_store_continues_after_two_nodes_restart_without_their_disks() -> None:
     run_cluster(scenario)
 
 
-@pytest.mark.criterion("KV-2")
 def test_a_restarted_node_is_not_ready_before_it_has_its_copies() -> None:
     """Until then, the other node has the only copy of every key."""
 
@@ -104,7 +102,7 @@ def test_the_ring_accepts_a_node_whose_incarnation_went_backwards(
     async def fail(*arguments: object) -> None:
         raise OSError("input/output error")
 
-    monkeypatch.setattr("microos.node.membership.write_small", fail)
+    monkeypatch.setattr("microos._cluster.membership.driver.write_small", fail)
 
     async def scenario(cluster: Cluster) -> None:
         for _ in range(2):

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 import trio
 
+from microos._cluster.notes import Draining, HandoverIncomplete, InMemoryDataDropped
 from microos.errors import LimitError, NoQuorumError
-from microos.node.notes import Draining, HandoverIncomplete, InMemoryDataDropped
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

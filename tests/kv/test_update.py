@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from microos.errors import MicroosError, UnavailableError, UncertainError
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

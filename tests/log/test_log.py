@@ -21,11 +21,12 @@ import trio.lowlevel
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos import limits, log
-from microos.identity import identity
-from microos.log import output
-from microos.log.formats import ConsoleFormatter, EcsFormatter, event_of, record_of_node
-from microos.log_record import LogRecord
+from microos import log
+from microos._base import limits
+from microos._telemetry.identity import identity
+from microos._telemetry.log_record import LogRecord
+from microos.log import _output as output
+from microos.log._formats import ConsoleFormatter, EcsFormatter, event_of, record_of_node
 
 
 @dataclass
@@ -59,7 +60,7 @@ def restored() -> Iterator[None]:
     root = logging.getLogger()
     level = root.level
     yield
-    log.logger.set_rate(log.logger.RATE)
+    log._logger.set_rate(log._logger.RATE)
     if output._handler is not None:
         root.removeHandler(output._handler)
         output._handler.close()
@@ -86,7 +87,6 @@ GOLDEN: list[tuple[object, object]] = [
 ]
 
 
-@pytest.mark.criterion("LOG-1")
 @pytest.mark.parametrize("level", ["debug", "info", "warning", "error"])
 def test_each_level_and_type_gives_its_line(level: str, records: list[logging.LogRecord]) -> None:
     fields = {f"field_{number}": value for number, (value, _) in enumerate(GOLDEN)}
@@ -111,10 +111,9 @@ def test_each_level_and_type_gives_its_line(level: str, records: list[logging.Lo
     }
 
 
-@pytest.mark.criterion("LOG-1")
 @given(st.text(), st.dictionaries(st.text(), st.recursive(st.text() | st.floats(), st.lists)))
 def test_any_field_gives_one_line_of_json_and_of_text(text: str, fields: dict[str, Any]) -> None:
-    record = logging.LogRecord("shop", 20, "", 0, log.logger.Event(text, fields), (), None)
+    record = logging.LogRecord("shop", 20, "", 0, log._logger.Event(text, fields), (), None)
 
     assert "\n" not in EcsFormatter({}).format(record)
     assert json.loads(EcsFormatter({}).format(record))["log.level"] == "info"
@@ -123,7 +122,6 @@ def test_any_field_gives_one_line_of_json_and_of_text(text: str, fields: dict[st
     )
 
 
-@pytest.mark.criterion("LOG-2")
 def test_fields_of_a_call_replace_those_of_logger_and_context(
     records: list[logging.LogRecord], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -182,7 +180,6 @@ def test_people_see_tracebacks_and_colors(records: list[logging.LogRecord]) -> N
     assert json.loads(EcsFormatter({}).format(records[0]))["error.type"] == "ValueError"
 
 
-@pytest.mark.criterion("LOG-11")
 def test_records_of_logging_and_structlog_have_the_same_form(
     records: list[logging.LogRecord],
 ) -> None:
@@ -199,7 +196,6 @@ def test_records_of_logging_and_structlog_have_the_same_form(
     assert (events[2].text, events[2].fields) == ("order placed", {"order": "o-1"})
 
 
-@pytest.mark.criterion("LOG-3")
 def test_an_output_that_fails_does_not_stop_the_others(
     restored: None, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -214,7 +210,6 @@ def test_an_output_that_fails_does_not_stop_the_others(
     assert shown.count("cannot write the log to /dev/full: ") == 1
 
 
-@pytest.mark.criterion("LOG-4")
 def test_rotation_keeps_every_line(restored: None, tmp_path: Path) -> None:
     file = tmp_path / "logs" / "shop.json"
     log.setup(console=False, file=file, size_max=10_000, fields={"service.name": "shop"})
@@ -238,7 +233,6 @@ def test_a_file_that_is_too_old_is_replaced(restored: None, tmp_path: Path) -> N
     assert len(list(tmp_path.iterdir())) >= 3
 
 
-@pytest.mark.criterion("LOG-5")
 def test_a_hanging_output_does_not_delay_the_caller_and_drops_are_counted(
     restored: None, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -278,7 +272,7 @@ def test_a_place_that_writes_very_many_lines_is_limited(
     records: list[logging.LogRecord], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
-    monkeypatch.setattr(log.logger, "monotonic", lambda: now)
+    monkeypatch.setattr(log._logger, "monotonic", lambda: now)
     logger = log.get("shop")
 
     def write(count: int) -> list[str]:
@@ -339,7 +333,6 @@ trio.run(main)
 
 @pytest.mark.proc
 @pytest.mark.slow
-@pytest.mark.criterion("LOG-6")
 @pytest.mark.parametrize("way", ["main", "task", "thread"])
 def test_fatal_writes_all_outputs_and_ends_the_process(way: str, tmp_path: Path) -> None:
     ended = subprocess.run(
@@ -357,15 +350,14 @@ def test_fatal_writes_all_outputs_and_ends_the_process(way: str, tmp_path: Path)
 
 
 @pytest.mark.proc
-@pytest.mark.criterion("GEN-12")
 def test_the_end_of_a_process_writes_everything_but_does_not_wait_for_ever(tmp_path: Path) -> None:
     """A reader of the log and a collector of metrics never answer."""
     code = f"""
 import os, socket
 from microos import log, metrics
-from microos.log import output
-from microos.metrics.otlp import Otlp
-from microos.metrics.statsd import Statsd
+from microos.log import _output as output
+from microos.metrics._otlp import Otlp
+from microos.metrics._statsd import Statsd
 os.environ["OTEL_EXPORTER_OTLP_TIMEOUT"] = "1000"
 silent = socket.create_server(("127.0.0.1", 0))
 with Otlp(f"http://127.0.0.1:{{silent.getsockname()[1]}}"): pass
@@ -602,7 +594,7 @@ def test_a_line_that_does_not_fit_on_the_disk_leaves_no_part(tmp_path: Path) -> 
     code = f"""
 import resource, signal
 from microos import log
-from microos.log import output
+from microos.log import _output as output
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 log.setup(console=False, file={str(file)!r})
 resource.setrlimit(resource.RLIMIT_FSIZE, (1000, resource.RLIM_INFINITY))

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from microos.log.formats import EcsFormatter
-from microos.log.output import DAY, Console, File, Sink, Target
+from microos.log._formats import EcsFormatter
+from microos.log._output import DAY, Console, File, Sink, Target
 
 
 def console(path: Path) -> Target:
@@ -43,7 +43,6 @@ def full_disk(path: Path) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-@pytest.mark.criterion("GEN-10")
 @pytest.mark.parametrize("open_output", [console, file])
 def test_every_output_has_all_lines_or_says_how_many_it_lacks(
     open_output: Callable[[Path], Target], tmp_path: Path

@@ -11,9 +11,9 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as read_plain
 
 from microos.metrics import Counter, Histogram, Registry
-from microos.metrics.otlp import Otlp
-from microos.metrics.prometheus import OPENMETRICS, PLAIN, text_of
-from microos.metrics.statsd import Statsd
+from microos.metrics._otlp import Otlp
+from microos.metrics._prometheus import OPENMETRICS, PLAIN, text_of
+from microos.metrics._statsd import Statsd
 from tests.metrics.test_otlp import Collector, collector
 from tests.metrics.test_statsd import Daemon
 
@@ -56,7 +56,6 @@ def of_statsd(registry: Registry, fill: Callable[[], None], collector: Collector
         daemon.close()
 
 
-@pytest.mark.criterion("GEN-10")
 @pytest.mark.parametrize(
     "export",
     [

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 
-from microos.identity import identity
+from microos._telemetry.identity import identity
 from microos.metrics import Counter, Gauge, Histogram, Registry
-from microos.metrics.otlp import Otlp
+from microos.metrics._otlp import Otlp
 from microos.testing import eventually
 
 
@@ -115,6 +115,6 @@ def test_totals_have_a_new_start_after_a_reset(collector: Collector) -> None:
 
 
 def test_a_missing_package_is_named() -> None:
-    code = "import sys; sys.modules['opentelemetry.sdk'] = None; import microos.metrics.otlp"
+    code = "import sys; sys.modules['opentelemetry.sdk'] = None; import microos.metrics._otlp"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert "the `otel` extra; run pip install 'opentelemetry-sdk" in ended.stderr

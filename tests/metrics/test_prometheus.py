@@ -11,7 +11,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as read_plain
 
 from microos.metrics import Counter, Gauge, Histogram, Registry
-from microos.metrics.prometheus import OPENMETRICS, PLAIN, accepted_type, text_of
+from microos.metrics._prometheus import OPENMETRICS, PLAIN, accepted_type, text_of
 from tests.servers.programs import program
 
 ODD = 'a "quoted" \\ text\nwith two lines, = {braces}'
@@ -31,7 +31,6 @@ def registry() -> Registry:
     return registry
 
 
-@pytest.mark.criterion("MET-5")
 @pytest.mark.parametrize(("kind", "read"), [(PLAIN, read_plain), (OPENMETRICS, read_openmetrics)])
 def test_the_parser_of_prometheus_reads_all_values(
     registry: Registry, kind: str, read: Callable[[str], Iterable[Any]]
@@ -59,7 +58,6 @@ def test_the_parser_of_prometheus_reads_all_values(
 
 
 @pytest.mark.srv
-@pytest.mark.criterion("MET-5")
 def test_promtool_finds_no_fault(registry: Registry) -> None:
     program("promtool")
     Gauge("unused", "Has no series.", ["room"], registry=registry).labels("kitchen").set(1)

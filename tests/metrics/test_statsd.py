@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 
-from microos.metrics import Counter, Gauge, Histogram, Registry, sender
-from microos.metrics.statsd import PACKET_MAX, Dialect, Encoder, Statsd, packets
+from microos.metrics import Counter, Gauge, Histogram, Registry
+from microos.metrics import _sender as sender
+from microos.metrics._statsd import PACKET_MAX, Dialect, Encoder, Statsd, packets
 from microos.testing import eventually
 from tests.proc.processes import free_port
 from tests.servers.programs import program
@@ -27,7 +28,6 @@ def registry() -> Registry:
     return Registry()
 
 
-@pytest.mark.criterion("MET-1")
 @pytest.mark.parametrize(
     ("dialect", "lines"),
     [
@@ -76,7 +76,6 @@ def test_each_dialect_writes_its_own_lines(
     assert sorted(Encoder(dialect, "shop").lines(registry.collect())) == sorted(lines)
 
 
-@pytest.mark.criterion("MET-8")
 def test_only_differences_are_sent_and_a_reset_begins_anew(registry: Registry) -> None:
     orders = Counter("orders", "Orders placed.", registry=registry)
     took = Histogram("took", "Duration.", registry=registry)
@@ -145,7 +144,6 @@ def daemons() -> Iterator[list[Daemon]]:
         daemon.close()
 
 
-@pytest.mark.criterion("MET-3")
 def test_every_daemon_ends_with_all_totals(registry: Registry, daemons: list[Daemon]) -> None:
     orders = Counter("orders", "Orders placed.", ["shop"], registry=registry)
     took = Histogram("took", "Duration.", registry=registry)
@@ -165,7 +163,6 @@ def test_every_daemon_ends_with_all_totals(registry: Registry, daemons: list[Dae
     assert first.read() == second.read() == wanted
 
 
-@pytest.mark.criterion("MET-4")
 def test_a_daemon_that_is_away_gets_everything_later(
     registry: Registry, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -220,7 +217,6 @@ def test_an_unknown_dialect_is_named() -> None:
 
 
 @pytest.mark.srv
-@pytest.mark.criterion("MET-1")
 def test_a_real_statsd_ends_with_the_same_totals(registry: Registry, tmp_path: Path) -> None:
     program("statsd")
     port, own = free_port(), free_port()

@@ -7,18 +7,18 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from microos.clock import SystemClock
-from microos.hashing import label_hash
-from microos.keyring import Keyring
-from microos.net.handshake import Hello
-from microos.net.link import Link
-from microos.net.links import Links
-from microos.net.memory import MemoryNetwork
-from microos.net.network import Network, Stream
-from microos.net.notes import Foreign, LinkLost, LinkNote, LinkUp
-from microos.net.tls import Tls
-from microos.types import Address, BootId, NodeId
-from microos.wire import Channel
+from microos._base.clock import SystemClock
+from microos._base.hashing import label_hash
+from microos._base.types import Address, BootId, NodeId
+from microos._net.handshake import Hello
+from microos._net.link import Link
+from microos._net.links import Links
+from microos._net.memory import MemoryNetwork
+from microos._net.network import Network, Stream
+from microos._net.notes import Foreign, LinkLost, LinkNote, LinkUp
+from microos._net.tls import Tls
+from microos._net.wire import Channel
+from microos._security.keyring import Keyring
 from tests.net.rules import PlainRules
 
 LATENCY = 0.001

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from microos.clock import Clock
-from microos.net.memory import SECOND
+from microos._base.clock import Clock
+from microos._net.memory import SECOND
 
 
 class PlainRules:

@@ -9,11 +9,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos import limits
-from microos.net.links import ACCEPT_PAUSE, FOREIGN_INTERVAL, SOURCES_MAX
-from microos.net.network import Stream
-from microos.net.notes import FilesExhausted
-from microos.types import Address
+from microos._base import limits
+from microos._base.types import Address
+from microos._net.links import ACCEPT_PAUSE, FOREIGN_INTERVAL, SOURCES_MAX
+from microos._net.network import Stream
+from microos._net.notes import FilesExhausted
 from tests.net.nodes import World, until
 
 

@@ -10,17 +10,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from microos import limits, wire
-from microos.codec import encode
-from microos.hashing import label_hash
-from microos.net.handshake import Bye, Hello, Probe, Use, link_frame
-from microos.net.link import CONTROL_FRAMES_MAX
-from microos.net.links import HANDSHAKE_TIMEOUT
-from microos.net.network import Stream
-from microos.net.notes import SameIdentity
-from microos.net.system import SystemNetwork
-from microos.types import Address, BootId, NodeId
-from microos.wire import Channel
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.hashing import label_hash
+from microos._base.types import Address, BootId, NodeId
+from microos._net import wire
+from microos._net.handshake import Bye, Hello, Probe, Use, link_frame
+from microos._net.link import CONTROL_FRAMES_MAX
+from microos._net.links import HANDSHAKE_TIMEOUT
+from microos._net.network import Stream
+from microos._net.notes import SameIdentity
+from microos._net.system import SystemNetwork
+from microos._net.wire import Channel
 from tests.net.nodes import Node, World, until
 
 LABEL = label_hash("test")

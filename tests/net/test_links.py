@@ -12,13 +12,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos import limits
+from microos._base import limits
+from microos._base.types import Address, BootId, NodeId
+from microos._cluster.statistics import link_queues
+from microos._net.links import DIAL_TIMEOUT
+from microos._net.notes import DialFailed, LinkLost, LinkUp
+from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
-from microos.net.links import DIAL_TIMEOUT
-from microos.net.notes import DialFailed, LinkLost, LinkUp
-from microos.node.statistics import link_queues
-from microos.types import Address, BootId, NodeId
-from microos.wire import Channel
 from tests.net.nodes import LATENCY, Node, World, until
 
 
@@ -544,7 +544,6 @@ async def test_number_of_links_is_limited(
     assert hub.count("refused") == 2
 
 
-@pytest.mark.criterion("GEN-13")
 async def test_statistics_list_every_queue_with_its_bound(
     world: World, autojump_clock: MockClock
 ) -> None:

@@ -12,12 +12,12 @@ from tempfile import TemporaryDirectory
 import pytest
 import trio
 
-from microos.control.client import Client
+from microos._admin.client import Client
+from microos._net import local
+from microos._net.local import NAME, LocalSocket, sockets
+from microos._net.system import SystemListener, SystemNetwork
 from microos.errors import UnauthorizedError, UnavailableError
-from microos.net import local
-from microos.net.local import NAME, LocalSocket, sockets
-from microos.net.system import SystemListener, SystemNetwork
-from tests.control.nodes import FakeNode, serving
+from tests.admin.nodes import FakeNode, serving
 
 ADDRESS = "127.0.0.1:7946"
 
@@ -101,7 +101,7 @@ async def test_processes_of_other_users_are_refused(monkeypatch: pytest.MonkeyPa
     with socket.socket(socket.AF_UNIX) as client:
         client.connect(str(sockets("shop")[0]))
         monkeypatch.setattr(os, "geteuid", lambda: user + 1)
-        monkeypatch.setattr("microos.net.system.ROOT", -1)  # The tests may run as root.
+        monkeypatch.setattr("microos._net.system.ROOT", -1)  # The tests may run as root.
         with trio.move_on_after(0.01):
             await listener.accept()
         client.settimeout(5.0)
@@ -109,7 +109,6 @@ async def test_processes_of_other_users_are_refused(monkeypatch: pytest.MonkeyPa
     listener.close()
 
 
-@pytest.mark.criterion("GEN-8")
 async def test_a_node_with_a_secret_serves_its_own_user_without_it(
     monkeypatch: pytest.MonkeyPatch, folder: Path
 ) -> None:

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos import limits
-from microos.net.outbox import Outbox
+from microos._base import limits
+from microos._net.outbox import Outbox
 
 
 @pytest.mark.prop

@@ -5,9 +5,10 @@ from __future__ import annotations
 import trio
 from trio.testing import MockClock
 
-from microos import wire
-from microos.hashing import label_hash
-from microos.net.handshake import (
+from microos._base.hashing import label_hash
+from microos._base.types import Address, BootId, NodeId
+from microos._net import wire
+from microos._net.handshake import (
     Bye,
     Connection,
     Hello,
@@ -17,10 +18,9 @@ from microos.net.handshake import (
     decode_link_message,
     link_frame,
 )
-from microos.net.link import SUSPECT_PROBE_WAIT
-from microos.net.notes import LinkUp
-from microos.types import Address, BootId, NodeId
-from microos.wire import Channel
+from microos._net.link import SUSPECT_PROBE_WAIT
+from microos._net.notes import LinkUp
+from microos._net.wire import Channel
 from tests.net.nodes import Node, World, until
 
 PREFACE = wire.pack_preface(label_hash("test"))

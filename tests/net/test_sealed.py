@@ -17,16 +17,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from microos import limits
-from microos.clock import SystemClock
+from microos._base import limits
+from microos._base.clock import SystemClock
+from microos._base.types import Address
+from microos._net import identity
+from microos._net.memory import MemoryNetwork
+from microos._net.network import Stream
+from microos._net.sealed import SealedStream, seal
+from microos._net.tls import ALPN, Session, Tls, _pem_file
+from microos._security.keyring import Keyring, SealError
 from microos.errors import RemoteProtocolError
-from microos.keyring import Keyring, SealError
-from microos.net import identity
-from microos.net.memory import MemoryNetwork
-from microos.net.network import Stream
-from microos.net.sealed import SealedStream, seal
-from microos.net.tls import ALPN, Session, Tls, _pem_file
-from microos.types import Address
 from tests.net.rules import PlainRules
 
 A, B = b"a" * 32, b"b" * 32
@@ -123,7 +123,6 @@ async def test_command_line_is_authenticated_without_a_node_id(autojump_clock: M
     assert b.node == ""
 
 
-@pytest.mark.criterion("GEN-8")
 @pytest.mark.parametrize(
     "outsider",
     [

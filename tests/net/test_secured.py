@@ -11,17 +11,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from microos import wire
-from microos.clock import SystemClock
-from microos.hashing import label_hash
-from microos.keyring import Keyring
-from microos.net import identity
-from microos.net.handshake import Bye, Connection, Hello, Use, introduce, link_frame
-from microos.net.links import FOREIGN_INTERVAL, HANDSHAKE_TIMEOUT
-from microos.net.network import LOCAL, Stream
-from microos.net.tls import Tls
-from microos.types import Address, BootId, NodeId
-from microos.wire import Channel
+from microos._base.clock import SystemClock
+from microos._base.hashing import label_hash
+from microos._base.types import Address, BootId, NodeId
+from microos._net import identity, wire
+from microos._net.handshake import Bye, Connection, Hello, Use, introduce, link_frame
+from microos._net.links import FOREIGN_INTERVAL, HANDSHAKE_TIMEOUT
+from microos._net.network import LOCAL, Stream
+from microos._net.tls import Tls
+from microos._net.wire import Channel
+from microos._security.keyring import Keyring
 from tests.net.nodes import Node, World, until
 
 A, B = b"a" * 32, b"b" * 32
@@ -63,7 +62,6 @@ async def assert_alive(world: World, node: Node) -> None:
     await until(lambda: node.bodies[-1:] == [b"alive"])
 
 
-@pytest.mark.criterion("GEN-8")
 async def test_plain_connection_is_rejected_with_a_reason(
     world: World, autojump_clock: MockClock
 ) -> None:
@@ -96,7 +94,6 @@ async def test_node_with_a_secret_and_node_without_do_not_connect(
     assert plain.count("sealed") == 1
 
 
-@pytest.mark.criterion("GEN-7")
 async def test_nodes_with_different_keys_do_not_connect(
     world: World, autojump_clock: MockClock
 ) -> None:

@@ -9,9 +9,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos import limits
-from microos.net.system import SystemListener, SystemNetwork
-from microos.types import Address
+from microos._base import limits
+from microos._base.types import Address
+from microos._net.system import SystemListener, SystemNetwork
 
 ANY = Address("127.0.0.1", 0)
 

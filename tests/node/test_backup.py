@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from microos.config.config import ConfigVersion
+from microos._security.keyring import key_text
+from microos.config._config import ConfigVersion
 from microos.errors import RejectedError, UncertainError
-from microos.keyring import key_text
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
-from tests.node.load import disturb
+from tests.cluster.load import disturb
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

@@ -22,7 +22,7 @@ from microos import aio, blocking
 from microos.testing import eventually
 from tests.tasks import running_tasks
 
-pytestmark = [pytest.mark.slow, pytest.mark.prop, pytest.mark.criterion("GEN-5")]
+pytestmark = [pytest.mark.slow, pytest.mark.prop]
 
 LOCAL = microos.Settings.local()
 WAIT = 10.0

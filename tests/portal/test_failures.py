@@ -16,9 +16,9 @@ import pytest
 
 import microos
 from microos import aio, blocking
-from microos.portal import threads
-from microos.portal.portal import WORKERS_IDLE
-from microos.portal.threads import ThreadsStuck
+from microos._portal import threads
+from microos._portal.portal import WORKERS_IDLE
+from microos._portal.threads import ThreadsStuck
 
 pytestmark = pytest.mark.slow
 

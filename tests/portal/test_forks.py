@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.proc]
 PROGRAM = """
 import asyncio, atexit, multiprocessing, os, signal, sys, tempfile, warnings
 import trio, microos, microos.aio, microos.blocking
-from microos.net.local import sockets
+from microos._net.local import sockets
 
 warnings.simplefilter("ignore", DeprecationWarning)  # About forking a process that has threads.
 folder = tempfile.TemporaryDirectory()

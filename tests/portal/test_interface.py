@@ -17,11 +17,11 @@ import trio
 import blocking_stub
 import microos
 from microos import aio, blocking
-from microos.handle import HANDLES, Handle
-from microos.portal.event_loop import AsyncioBridge
-from microos.portal.portal import Portal
-from microos.portal.threads import ThreadBridge
-from microos.sim.cluster import Cluster, run_cluster
+from microos._base.handle import HANDLES, Handle
+from microos._portal.event_loop import AsyncioBridge
+from microos._portal.portal import Portal
+from microos._portal.threads import ThreadBridge
+from tests.sim.scenario import Cluster, run_cluster
 
 LOCAL = microos.Settings.local()
 tenant: ContextVar[str] = ContextVar("tenant", default="")
@@ -263,7 +263,6 @@ async def send_tenant(call: Any, proceed: Any) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.sim
-@pytest.mark.criterion("GEN-11")
 def test_context_reaches_the_handler_and_its_children_and_never_leaks() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -282,7 +281,6 @@ def test_context_reaches_the_handler_and_its_children_and_never_leaks() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("GEN-11")
 @pytest.mark.parametrize("handler", [who_in_asyncio, who_in_a_thread])
 def test_context_reaches_handlers_of_asyncio_programs(handler: Any) -> None:
     async def main() -> None:

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 
 import microos
-from microos import aio, blocking, forks, limits, testing
-from microos.net.system import SystemNetwork
-from microos.portal import threads
-from microos.types import Address
+from microos import aio, blocking, testing
+from microos._base import forks, limits
+from microos._base.types import Address
+from microos._net.system import SystemNetwork
+from microos._portal import threads
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ import trio
 
 import microos
 from microos import aio, blocking
-from microos.portal.blocked_loop import BlockedLoop, LoopBlocked
+from microos._portal.blocked_loop import BlockedLoop, LoopBlocked
 
 LOCAL = microos.Settings.local()
 

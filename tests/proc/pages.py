@@ -32,7 +32,7 @@ from types import ModuleType
 from click.testing import CliRunner
 
 import microos.aio
-from microos.cli.commands import cli
+from microos._cli.commands import cli
 from microos.errors import UnavailableError
 from tests.proc.processes import TIMEOUT, eventually, free_port
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 from microos.errors import MicroosError, UnavailableError
-from microos.testing import daemons
-from microos.testing.daemons import PROGRAM, TIMEOUT, Process, eventually, free_port
+from microos.testing import _daemons as daemons
+from microos.testing._daemons import PROGRAM, TIMEOUT, Process, eventually, free_port
 
 __all__ = ["TIMEOUT", "Process", "Processes", "eventually", "free_port"]
 

@@ -18,7 +18,7 @@ import trio
 
 import microos
 from microos.errors import MicroosError
-from microos.kv.bucket import Bucket
+from microos.kv._bucket import Bucket
 from microos.settings import Settings
 
 CONCURRENCY = 32

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from microos.cli.commands import run
-from microos.control.client import Client
-from microos.control.messages import SCOPES
-from microos.control.server import STATE
+from microos._admin.client import Client
+from microos._admin.messages import SCOPES
+from microos._admin.server import STATE
+from microos._base.limits import KEY_SIZE
+from microos._cli.commands import run
+from microos._security.keyring import key_text
 from microos.errors import RejectedError, UnauthorizedError
-from microos.keyring import key_text
-from microos.limits import KEY_SIZE
 from tests.proc.processes import CLUSTER, Process, Processes
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -56,7 +56,6 @@ def microos(
     return ask
 
 
-@pytest.mark.criterion("NODE-4")
 def test_each_verb_needs_its_scope(node: Process) -> None:
     def is_refused(verb: str, token: str) -> bool:
         with Client(node.address, cluster=CLUSTER, timeout=5.0, token=token) as client:
@@ -98,7 +97,6 @@ def test_each_verb_needs_its_scope(node: Process) -> None:
             next(states)
 
 
-@pytest.mark.criterion("CONF-17")
 def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     # Accounts and their tokens.
     assert microos("account create Ann --user --scope admin", "correct horse") == "Ann is created"

@@ -40,7 +40,6 @@ def microos(node: Process, *arguments: str) -> str:
     return eventually(run, f"microos {' '.join(arguments)}")
 
 
-@pytest.mark.criterion("RPC-12")
 def test_machine_joins_with_one_line_and_cannot_return_once_it_is_excluded(tmp_path: Path) -> None:
     with Processes(tmp_path) as nodes:
         a = nodes.add("a", free_port(), "", "--bootstrap", "tokens")

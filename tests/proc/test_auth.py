@@ -9,8 +9,8 @@ import pytest
 
 import microos
 from microos import blocking
+from microos._security.keyring import key_text
 from microos.errors import UnauthorizedError
-from microos.keyring import key_text
 from tests.proc.processes import CLUSTER, Processes, eventually, persistently
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -18,7 +18,6 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 SECRET = key_text(b"a" * 32)
 
 
-@pytest.mark.criterion("AUTH-4")
 def test_tokens_are_issued_and_revoked_after_the_leader_was_killed(tmp_path: Path) -> None:
     settings = microos.Settings.local(name="program", cluster=CLUSTER, secret=SECRET)
     with Processes(tmp_path, MICROOS_SECRET=SECRET) as nodes:

@@ -15,12 +15,13 @@ from typing import IO
 
 import pytest
 
-from microos import limits, wire
-from microos.control.client import Client
+from microos._admin.client import Client
+from microos._base import limits
+from microos._base.hashing import label_hash
+from microos._base.types import BootId
+from microos._net import wire
+from microos._net.wire import Channel
 from microos.errors import LimitError, MicroosError, NoQuorumError, RejectedError
-from microos.hashing import label_hash
-from microos.types import BootId
-from microos.wire import Channel
 from tests.proc.processes import (
     CLUSTER,
     TIMEOUT,

@@ -14,8 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import microos
-from microos import blocking, limits
-from microos.net import link
+from microos import blocking
+from microos._base import limits
+from microos._net import link
 from tests.proc.processes import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
+from microos._base.limits import KEY_SIZE
+from microos._security.keyring import key_text
 from microos.errors import NoQuorumError, RejectedError, UnavailableError
-from microos.keyring import key_text
-from microos.limits import KEY_SIZE
 from tests.proc.processes import Process, Processes, eventually, persistently, set_version
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -61,7 +61,6 @@ class Resource:
             self._inside -= 1
 
 
-@pytest.mark.criterion("DISC-1")
 def test_all_nodes_find_the_service_of_each_node(cluster: Processes) -> None:
     wanted = {f"from-{node.name}" for node in cluster.all}
 
@@ -73,7 +72,6 @@ def knows(node: Process, services: set[str]) -> bool:
     return services <= set(node.services())
 
 
-@pytest.mark.criterion("DISC-1")
 def test_all_nodes_find_a_service_announced_later(cluster: Processes) -> None:
     late = cluster.all[4]
     late.kill()
@@ -85,7 +83,6 @@ def test_all_nodes_find_a_service_announced_later(cluster: Processes) -> None:
         assert [(i["name"], i["version"]) for i in found] == [("e", "2.0")]
 
 
-@pytest.mark.criterion("DISC-2")
 def test_every_node_reports_a_killed_instance_once(cluster: Processes) -> None:
     *others, victim = cluster.all
     service = f"from-{victim.name}"
@@ -109,7 +106,6 @@ def removals(node: Process, service: str) -> int:
     return sum(change["kind"] == "removed" for change in changes)
 
 
-@pytest.mark.criterion("DISC-15")
 def test_node_bound_to_all_addresses_is_reached_at_the_advertised_one(
     nodes: Processes, tmp_path: Path
 ) -> None:
@@ -126,7 +122,6 @@ def test_node_bound_to_all_addresses_is_reached_at_the_advertised_one(
     assert {m["address"] for m in second.ask("members")} == {first.address, second.address}
 
 
-@pytest.mark.criterion("CONF-3")
 def test_config_watch_on_every_node_sees_a_write(cluster: Processes) -> None:
     with ExitStack() as stack:
         watches = []
@@ -142,7 +137,6 @@ def test_config_watch_on_every_node_sees_a_write(cluster: Processes) -> None:
             assert state["value"] == "by all"
 
 
-@pytest.mark.criterion("SYNC-1")
 def test_lock_never_has_two_owners(cluster: Processes) -> None:
     resource = Resource()
 
@@ -160,7 +154,6 @@ def test_lock_never_has_two_owners(cluster: Processes) -> None:
     assert resource.tokens == sorted(set(resource.tokens))
 
 
-@pytest.mark.criterion("SYNC-3", "SYNC-10")
 @pytest.mark.parametrize("elect", [False, True], ids=["lock", "leader"])
 def test_waiter_gets_the_lock_of_a_killed_owner(cluster: Processes, *, elect: bool) -> None:
     owner, successor, *_ = cluster.followers()
@@ -180,7 +173,6 @@ def test_waiter_gets_the_lock_of_a_killed_owner(cluster: Processes, *, elect: bo
     assert took > TTL / 3
 
 
-@pytest.mark.criterion("SYNC-3")
 def test_waiter_gets_the_lock_that_its_owner_releases(cluster: Processes) -> None:
     owner, successor, *_ = cluster.all
     with ThreadPoolExecutor(1) as other, ExitStack() as stack:
@@ -197,7 +189,6 @@ def test_waiter_gets_the_lock_that_its_owner_releases(cluster: Processes) -> Non
     assert second > first
 
 
-@pytest.mark.criterion("CONF-11")
 def test_config_writes_take_effect_once_when_the_leader_is_killed(cluster: Processes) -> None:
     before = cluster.all[0].read("versions")["version"]
     wanted = 200
@@ -215,7 +206,6 @@ def test_config_writes_take_effect_once_when_the_leader_is_killed(cluster: Proce
         assert (state["value"], state["version"]) == (wanted, before + wanted)
 
 
-@pytest.mark.criterion("SYNC-12")
 def test_three_of_five_nodes_accept_writes_and_two_refuse_them(cluster: Processes) -> None:
     first, second, third, *survivors = [cluster.leader(), *cluster.followers()]
 
@@ -254,7 +244,6 @@ def acquire_and_release(node: Process, *, wait: float = 5.0) -> None:
         pass
 
 
-@pytest.mark.criterion("DISC-8")
 def test_restarted_seed_rejoins(cluster: Processes) -> None:
     seed, *others = cluster.all
     pids = [node.pid for node in others]
@@ -266,7 +255,6 @@ def test_restarted_seed_rejoins(cluster: Processes) -> None:
     assert [node.pid for node in others if node.is_running] == pids
 
 
-@pytest.mark.criterion("DISC-8")
 def test_cluster_recovers_after_all_seeds_restart(cluster: Processes) -> None:
     seeds, others = cluster.all[:3], cluster.all[3:]
     pids = [node.pid for node in others]
@@ -280,7 +268,6 @@ def test_cluster_recovers_after_all_seeds_restart(cluster: Processes) -> None:
     assert [node.pid for node in others if node.is_running] == pids
 
 
-@pytest.mark.criterion("NODE-5")
 def test_terminated_leader_leaves_in_order(cluster: Processes) -> None:
     leader, witness, *_ = [cluster.leader(), *cluster.followers()]
     witness.set("kept", 1)
@@ -293,7 +280,6 @@ def test_terminated_leader_leaves_in_order(cluster: Processes) -> None:
     assert persistently(partial(witness.read, "kept"), "a read succeeds")["value"] == 1
 
 
-@pytest.mark.criterion("NODE-5")
 def test_killed_node_is_seen_dead(cluster: Processes) -> None:
     victim, *others = cluster.followers()
 
@@ -309,7 +295,6 @@ def gone(node: Process, other: Process) -> str:
     return state if state in ("dead", "left") else ""
 
 
-@pytest.mark.criterion("GEN-4")
 def test_suspended_nodes_agree_with_the_others_when_they_resume(cluster: Processes) -> None:
     """Two of five nodes miss changes, as on the smaller side of a partition."""
     one, other, witness, *_ = cluster.followers()
@@ -334,7 +319,6 @@ def test_suspended_nodes_agree_with_the_others_when_they_resume(cluster: Process
     witness.ask("policy.remove", number=rule["number"])
 
 
-@pytest.mark.criterion("CONF-13", "SYNC-14")
 def test_committed_config_and_locks_survive_a_crash_of_all_nodes(cluster: Processes) -> None:
     version = cluster.all[0].set("durable", {"yes": True})
     with cluster.all[0].client() as client:

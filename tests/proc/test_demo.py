@@ -76,7 +76,6 @@ def nodes_of(folder: Path) -> list[int]:
     return sorted(found)
 
 
-@pytest.mark.criterion("NODE-6", "GEN-1")
 def test_demo_passes_all_steps_runs_on_and_cleans_up(tmp_path: Path) -> None:
     with begin(tmp_path, "--json", "--keep") as process:
         assert process.stdout is not None

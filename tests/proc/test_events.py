@@ -14,7 +14,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos.cli.commands import run
+from microos._cli.commands import run
 from tests.proc.processes import CLUSTER, TIMEOUT, Process, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]

@@ -172,7 +172,6 @@ SERVERS = [
 ]
 
 
-@pytest.mark.criterion("GEN-12")
 @pytest.mark.parametrize(
     ("guide", "program", "options", "arguments"),
     SERVERS,

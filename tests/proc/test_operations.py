@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from microos.keyring import parse_keys
+from microos._security.keyring import parse_keys
 from tests.proc.processes import (
     CLUSTER,
     TIMEOUT,

@@ -17,9 +17,10 @@ from typing import IO, Any, ClassVar
 
 import pytest
 
-from microos import errors, limits
+from microos import errors
+from microos._base import limits
+from microos._security.keyring import key_text
 from microos.errors import LimitError
-from microos.keyring import key_text
 from tests.proc.processes import (
     TIMEOUT,
     Process,
@@ -108,7 +109,6 @@ def workers(tmp_path: Path) -> Iterator[Workers]:
         yield workers
 
 
-@pytest.mark.criterion("RPC-1", "EV-2")
 def test_bodies_and_events_reach_a_node_with_another_seed(workers: Workers) -> None:
     ports = [free_port() for _ in range(3)]
     before = ["", *(f"127.0.0.1:{port}" for port in ports)]
@@ -137,7 +137,6 @@ def test_bodies_and_events_reach_a_node_with_another_seed(workers: Workers) -> N
     assert a.status()["counters"].get("links.lost", 0) == lost
 
 
-@pytest.mark.criterion("RPC-3")
 def test_cancelled_call_cancels_its_handler(workers: Workers) -> None:
     workers.add("a", free_port(), "")
     workers.add("b", free_port(), workers.all[0].address, "--service", "work")
@@ -151,7 +150,6 @@ def test_cancelled_call_cancels_its_handler(workers: Workers) -> None:
     eventually(lambda: b.do("running") == 0, "the handler has ended")
 
 
-@pytest.mark.criterion("RPC-9")
 def test_calls_reach_a_node_after_a_restart_even_if_it_was_stopped(
     workers: Workers,
 ) -> None:
@@ -179,7 +177,6 @@ def test_calls_reach_a_node_after_a_restart_even_if_it_was_stopped(
     assert a.do("call", 20) == ["d", 20]
 
 
-@pytest.mark.criterion("RPC-12")
 def test_key_rotation_fails_no_call(tmp_path: Path, workers: Workers) -> None:
     old, new = key_text(b"a" * 32), key_text(b"b" * 32)
     secret = tmp_path / "secret"
@@ -221,7 +218,6 @@ def has_made(worker: Worker, count: int) -> bool:
     return bool(worker.do("made") >= count)
 
 
-@pytest.mark.criterion("GEN-14")
 def test_rolling_restart_fails_no_call_and_loses_no_data(workers: Workers) -> None:
     workers.make(3, "--service", "work")
     for worker in workers.all:
@@ -275,7 +271,6 @@ def instance(workers: Workers) -> Worker:
 ROLES: tuple[Callable[[Workers], Worker], ...] = (first_seed, leader, key_owner, instance)
 
 
-@pytest.mark.criterion("GEN-1", "GEN-2")
 def test_all_features_work_after_any_one_node_is_killed(workers: Workers) -> None:
     workers.make(5, "--service", "work", seeds=2)
     for worker in workers.all:

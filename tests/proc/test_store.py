@@ -118,7 +118,6 @@ def formed(store: Store, *names: str) -> list[StoreNode]:
     return nodes
 
 
-@pytest.mark.criterion("KV-1")
 def test_all_nodes_read_the_writes_and_deletes_of_each_other(store: Store) -> None:
     nodes = formed(store, "a", "b", "c", "d")
     nodes.append(store.start("e", "client"))
@@ -135,7 +134,6 @@ def test_all_nodes_read_the_writes_and_deletes_of_each_other(store: Store) -> No
     assert nodes[4].ask("owned") == 0
 
 
-@pytest.mark.criterion("KV-3")
 def test_no_key_is_lost_or_unreadable_while_nodes_join_leave_and_crash(store: Store) -> None:
     a, b, c, d = formed(store, "a", "b", "c", "d")
     values = {f"key {n}": n for n in range(400)}

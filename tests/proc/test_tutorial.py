@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from microos.cli.commands import cli
-from microos.testing.daemons import QUICK
+from microos._cli.commands import cli
+from microos.testing._daemons import QUICK
 from tests.proc.pages import BLOCK
 from tests.proc.processes import TIMEOUT, free_port
 

@@ -16,8 +16,8 @@ import click
 import pytest
 from click.shell_completion import ShellComplete
 
-from microos.cli.commands import cli
-from microos.keyring import key_text
+from microos._cli.commands import cli
+from microos._security.keyring import key_text
 from tests.cli import terminal
 from tests.cli.terminal import Ended
 from tests.proc.processes import CLUSTER, Process, Processes, eventually, free_port
@@ -323,7 +323,6 @@ def commands_in(group: click.Group, *before: str) -> Iterator[str]:
             yield " ".join([*before, name])
 
 
-@pytest.mark.criterion("NODE-1")
 def test_a_node_takes_part_as_its_settings_say(
     single_node: Process, addresses: dict[str, str]
 ) -> None:
@@ -334,7 +333,6 @@ def test_a_node_takes_part_as_its_settings_say(
     assert {*status["voters"], *status["learners"]} == {"a", "shop", "keyless"}
 
 
-@pytest.mark.criterion("NODE-1", "NODE-2")
 def test_every_command_works_on_any_node_and_prints_json(any_node: Run, tmp_path: Path) -> None:
     microos = any_node
     data(microos("call", "stock.fill", '"pen"', "5", "250"))

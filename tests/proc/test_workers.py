@@ -19,7 +19,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos.control.client import Client
+from microos._admin.client import Client
 from tests.proc.processes import TIMEOUT, eventually, free_port, run_node
 from tests.proc.test_guides import PROGRAMS, blocks
 

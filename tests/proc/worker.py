@@ -29,10 +29,10 @@ from tests.core import only_core
 only_core()
 
 import microos  # noqa: E402
-from microos.cli.node import _settings_from, parser  # noqa: E402
+from microos._cli.daemon import _settings_from, parser  # noqa: E402
+from microos._security.keyring import parse_keys  # noqa: E402
 from microos.errors import MicroosError  # noqa: E402
-from microos.event.events import EventReader  # noqa: E402
-from microos.keyring import parse_keys  # noqa: E402
+from microos.event._events import EventReader  # noqa: E402
 from microos.ring.ring import seed_of, slot_of  # noqa: E402
 
 AGAIN = microos.remote("work.again", returns=tuple[str, int], idempotent=True)

@@ -15,7 +15,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import Index, NodeId, Term
 from microos.raft.core import Raft
 from microos.raft.effects import Effects, Proposed, ReadReady
 from microos.raft.election import Role
@@ -43,7 +44,6 @@ from microos.raft.messages import (
 from microos.raft.notes import BecameLeader, Note
 from microos.raft.progress import Progress
 from microos.settings import RaftSettings
-from microos.types import Index, NodeId, Term
 
 E = 1.0
 SETTINGS = RaftSettings(election_timeout_max=E, heartbeat_interval=0.1)

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import Index, NodeId
 from microos.raft.autopilot import MemberView, ProgressView, Transfer, View, due
 from microos.raft.bootstrap import voters_for
 from microos.raft.configuration import apply_change, leave_joint, refusal
 from microos.raft.entry import Change, Configuration
-from microos.types import Index, NodeId
 
 NOW = 1000.0
 LONG_AGO = 100.0
@@ -120,7 +120,6 @@ def test_only_long_lived_learners_that_have_caught_up_are_promoted() -> None:
     assert due(msgspec.structs.replace(view("a", "bc"), healthy_since=NOW - 9.0)) is None
 
 
-@pytest.mark.criterion("SYNC-13")
 def test_a_voter_dead_for_long_is_replaced_by_a_learner() -> None:
     assert due(view("abc", "d", c=DEAD)) == change("d", remove="c")
     assert due(view("abc", "d", c=FRESHLY_DEAD)) is None
@@ -146,7 +145,6 @@ def test_one_dead_of_four_voters_is_removed() -> None:
     assert due(restless) == change(remove="d")
 
 
-@pytest.mark.criterion("SYNC-13")
 def test_a_voter_that_left_is_replaced_at_once() -> None:
     fresh = msgspec.structs.replace(view("abc", "d", c=LEFT), healthy_since=NOW - 1.0)
 
@@ -402,7 +400,6 @@ def test_no_change_removes_the_majority_or_the_leader(current: View) -> None:
 
 
 @pytest.mark.prop
-@pytest.mark.criterion("SYNC-13")
 @settings(max_examples=100, deadline=None)
 @given(views(calm=True))
 def test_every_group_with_a_majority_converges(current: View) -> None:

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import Address, Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.bootstrap import (
     RANK_DELAY,
@@ -31,8 +32,7 @@ from microos.raft.bootstrap import (
 )
 from microos.raft.entry import Configuration, SnapshotMark
 from microos.settings import RaftSettings
-from microos.sim.nonsense import Nonsense
-from microos.types import Address, Index, NodeId, Term
+from tests.sim.nonsense import Nonsense
 
 SETTINGS = RaftSettings()
 FIVE = tuple(Address(f"10.0.0.{n}", 7000) for n in range(1, 6))
@@ -187,7 +187,6 @@ def test_the_quiet_time_starts_when_a_majority_is_reachable() -> None:
     assert world.up[first].deadline == world.now + SETTINGS.quiet
 
 
-@pytest.mark.criterion("SYNC-15")
 def test_a_node_that_hears_of_a_cluster_does_not_bootstrap() -> None:
     world = World(3)
     heard = Cluster(b"x" * 16, 1)
@@ -373,7 +372,6 @@ def test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap(seed: int) -> None
 
 
 @pytest.mark.prop
-@pytest.mark.criterion("SYNC-15")
 @settings(max_examples=60, deadline=None)
 @given(st.sampled_from([3, 5]), st.integers(0, 2**32), st.integers(100, 400))
 def test_every_schedule_chooses_at_most_one_cluster_and_exactly_one_after_healing(

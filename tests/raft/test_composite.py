@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos import limits
-from microos.codec import Decoder, encode
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import BootId, Index, NodeId, SessionId, Term, packed
 from microos.errors import RemoteProtocolError
 from microos.raft.composite import Done, Machines, Restored
 from microos.raft.entry import Command, Configuration, Entry, Kind, SnapshotMark, Stamp
@@ -21,7 +22,6 @@ from microos.raft.sessions import (
     SessionOpened,
     decode_system_result,
 )
-from microos.types import BootId, Index, NodeId, SessionId, Term, packed
 
 _decode: Decoder[list[tuple[int, bytes]]] = Decoder(list[tuple[int, bytes]])
 NODE = NodeId("n1")

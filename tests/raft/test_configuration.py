@@ -6,10 +6,10 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import NodeId
 from microos.raft.configuration import apply_change, is_valid, leave_joint, refusal
 from microos.raft.entry import Change, Configuration
 from microos.raft.quorum import Outcome, joint_outcome
-from microos.types import NodeId
 from tests.raft.network import configuration
 
 NAMES = [NodeId(c) for c in "abcdef"]

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.core import Raft
 from microos.raft.effects import Dropped, Effects, Forwarded, Refused
@@ -46,7 +47,6 @@ from microos.raft.messages import (
 from microos.raft.notes import LateWake, Stalled, SteppedDown
 from microos.raft.progress import State
 from microos.settings import RaftSettings
-from microos.types import Index, NodeId, Term
 from tests.raft.network import (
     E,
     Network,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from microos._base.types import Index, Term
 from microos.raft.core import Raft
 from microos.raft.election import Role
 from microos.raft.entry import Persisted
 from microos.raft.messages import Append, PreVote, PreVoteAnswer, VoteAnswer
-from microos.types import Index, Term
 from tests.raft.network import E, core, entries, node
 
 

@@ -6,7 +6,8 @@ import random
 
 import pytest
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import LEAP, Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.core import Raft
 from microos.raft.entry import Entry, Kind
@@ -20,9 +21,8 @@ from microos.raft.messages import (
     Snapshot,
     decode_message,
 )
-from microos.sim.nonsense import Nonsense
-from microos.types import LEAP, Index, NodeId, Term
 from tests.raft.network import E, Network, configuration, core, drain, follower
+from tests.sim.nonsense import Nonsense
 
 
 class Stranger:

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import Index, Term
 from microos.raft.entry import Entry, Kind, SnapshotMark
 from microos.raft.log import ENTRY_OVERHEAD, Log, size_of
-from microos.types import Index, Term
 from tests.raft.network import configuration, entries
 
 terms = st.lists(st.integers(1, 4), max_size=8).map(sorted)

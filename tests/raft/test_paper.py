@@ -9,11 +9,11 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import Index, NodeId, Term
 from microos.raft.election import Role
 from microos.raft.entry import HardState, Kind
 from microos.raft.messages import Append, AppendAnswer, Vote, VoteAnswer
 from microos.raft.notes import BecameLeader, SteppedDown
-from microos.types import Index, NodeId, Term
 from tests.raft.network import E, Network, core, drain, entries, node
 
 

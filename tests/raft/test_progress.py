@@ -4,8 +4,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from microos._base.types import Index
 from microos.raft.progress import Progress, State, Window
-from microos.types import Index
 
 
 def progress(next: int = 5, *, window: int = 4) -> Progress:

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
+from microos._base.types import Index, NodeId
 from microos.raft.effects import Proposed
 from microos.raft.election import Role
 from microos.settings import RaftSettings
-from microos.types import Index, NodeId
 from tests.raft.network import E, Member, Network
 
 

@@ -5,6 +5,7 @@ from itertools import combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import NodeId
 from microos.raft.entry import Configuration
 from microos.raft.quorum import (
     EVERYTHING,
@@ -16,7 +17,6 @@ from microos.raft.quorum import (
     reached,
     tolerated,
 )
-from microos.types import NodeId
 
 names = st.lists(st.sampled_from([NodeId(c) for c in "abcdefg"]), unique=True, max_size=7).map(
     lambda found: tuple(sorted(found))

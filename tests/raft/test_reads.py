@@ -5,12 +5,12 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import Index, NodeId, Term
 from microos.raft.effects import ReadReady
 from microos.raft.election import Role
 from microos.raft.entry import HardState
 from microos.raft.messages import Heartbeat, HeartbeatAnswer, ReadIndex, ReadIndexAnswer
 from microos.raft.reads import READS_MAX, Read, Reads
-from microos.types import Index, NodeId, Term
 from tests.raft.network import E, Network, configuration, core, drain, entries, node
 
 

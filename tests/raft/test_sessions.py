@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import BootId, Index, NodeId, SessionId, Term, packed
 from microos.raft.entry import Command, Stamp
 from microos.raft.machine import Refused
 from microos.raft.sessions import (
@@ -16,7 +17,6 @@ from microos.raft.sessions import (
     Sessions,
     decode_system_result,
 )
-from microos.types import BootId, Index, NodeId, SessionId, Term, packed
 
 NODE = NodeId("a" * 32)
 

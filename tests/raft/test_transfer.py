@@ -1,9 +1,9 @@
 from __future__ import annotations
 
+from microos._base.types import Index, NodeId, Term
 from microos.raft.effects import Dropped
 from microos.raft.election import Role
 from microos.raft.messages import TimeoutNow, Vote
-from microos.types import Index, NodeId, Term
 from tests.raft.network import E, Member, Network, core, node, proposed
 
 

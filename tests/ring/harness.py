@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
+from microos._base.types import Version
 from microos.ring.core import (
     AnswerMissing,
     AnswerReceived,
@@ -20,7 +21,6 @@ from microos.ring.entry import pack, version_bytes
 from microos.ring.messages import Answer, Code, Did, Kept, Read, WriteMany
 from microos.ring.ring import SLOTS
 from microos.settings import KvSettings
-from microos.types import Version
 from tests.ring.log import Log, owner
 
 NAME = b"b\0k"

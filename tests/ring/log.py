@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from microos._base.types import BootId, Incarnation, NodeId, Revision
 from microos.ring.epochs import Applied, Command, Denied, Done, Propose, RingState, Settle, apply
 from microos.ring.notes import Note
 from microos.ring.placement import Scores, digest
 from microos.ring.ring import SLOTS, Member, Owner, slot_set
-from microos.types import BootId, Incarnation, NodeId, Revision
 
 
 def owner(name: str, boot: int = 1) -> Owner:

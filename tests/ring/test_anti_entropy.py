@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from microos import limits
+from microos._base import limits
+from microos._base.types import Random
 from microos.ring.anti_entropy import (
     EXTRA_SOURCES_WAIT,
     LEAVING_GRACE,
@@ -43,7 +44,6 @@ from microos.ring.slot_transfer import HandOver
 from microos.ring.store import TOMBSTONE_SHARE, Store, cost_of
 from microos.ring.version_clock import VersionClock
 from microos.settings import KvSettings
-from microos.types import Random
 from tests.ring.log import Log, owner
 
 WALL, START = 1_700_000_000.0, 100.0

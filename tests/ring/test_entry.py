@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from microos._base.types import NodeId
 from microos.ring.entry import (
     CONDITIONAL,
     EXPIRY_MAX,
@@ -33,7 +34,6 @@ from microos.ring.entry import (
     version_of,
     writer_of,
 )
-from microos.types import NodeId
 
 stamps = st.integers(0, (1 << 63) - 1)
 writers = st.integers(0, (1 << 64) - 1)
@@ -136,7 +136,6 @@ def test_expired_entry_becomes_a_tombstone_of_the_same_version(entry: bytes, now
         assert after is entry
 
 
-@pytest.mark.criterion("KV-6")
 @given(
     st.integers(1, 10_000_000),
     st.integers(0, 1 << 40),

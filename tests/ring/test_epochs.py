@@ -11,8 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import BootId, Incarnation, NodeId, Revision
 from microos.errors import RemoteProtocolError
 from microos.ring.epochs import (
     Command,
@@ -39,7 +40,6 @@ from microos.ring.notes import (
 )
 from microos.ring.placement import Scores, digest, table
 from microos.ring.ring import SLOTS, Member, Owner, Row, slot_set, slots_in
-from microos.types import BootId, Incarnation, NodeId, Revision
 from tests.ring.log import Log, members, owner, proposal
 
 

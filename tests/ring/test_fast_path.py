@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from microos import limits
+from microos._base import limits
 from microos.errors import NoQuorumError, UncertainError
 from microos.ring.core import AnswerReceived
 from microos.ring.entry import (

@@ -7,7 +7,8 @@ from contextlib import suppress
 
 import pytest
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import NodeId
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.ring.core import AnswerMissing, AnswerReceived, StoreCore
 from microos.ring.entry import pack, version_bytes
@@ -25,10 +26,9 @@ from microos.ring.messages import (
     decode_request,
 )
 from microos.ring.version_clock import STAMP_MAX, STEP, VersionClock
-from microos.sim.nonsense import Nonsense, store_fields
-from microos.types import NodeId
 from tests.ring.harness import NAME, Harness, entry
 from tests.ring.log import owner
+from tests.sim.nonsense import Nonsense, store_fields
 
 
 @pytest.mark.seeds(30)

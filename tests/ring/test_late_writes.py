@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from microos._base.types import Version
 from microos.errors import UncertainError
 from microos.ring.entry import version_bytes
 from microos.ring.messages import Code, Prepare
-from microos.types import Version
 from tests.ring.harness import Harness, entry
 
 

@@ -6,12 +6,12 @@ import random
 
 import pytest
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import BootId, NodeId
 from microos.ring.core import AnswerReceived, MembersUp, RingChanged, StoreCore
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
 from microos.settings import KvSettings
-from microos.types import BootId, NodeId
 from tests.ring.log import Log, owner
 
 NAMES = "abc"

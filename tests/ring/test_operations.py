@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Version
 from microos.errors import ConflictError, NoQuorumError, OverloadedError, UncertainError
 from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.core import AnswerMissing
@@ -35,7 +36,6 @@ from microos.ring.entry import (
 from microos.ring.messages import Accept, Answer, Code, Did, Do, Forward, Prepare, Read, Write
 from microos.ring.operation import Operation
 from microos.ring.ring import SLOTS
-from microos.types import Version
 from tests.ring.harness import NAME, Harness, asks_for_clock, entry, moved
 from tests.ring.log import owner
 

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.hashing import xxh3
+from microos._base.hashing import xxh3
+from microos._base.types import BootId, NodeId, region_of
 from microos.ring.placement import (
     SEED,
     Scores,
@@ -23,7 +24,6 @@ from microos.ring.placement import (
     table,
 )
 from microos.ring.ring import SLOTS, Member, seed_of, slot_of
-from microos.types import BootId, NodeId, region_of
 
 CHECKSUM = 0x3521589E81F81EFD
 
@@ -119,7 +119,6 @@ def test_no_members_own_nothing() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("KV-5")
 def test_keys_are_spread_evenly_in_the_worst_of_twenty_clusters() -> None:
     seed = seed_of("carts")
     keys = Counter(slot_of(seed, b"key:%d" % number) for number in range(100_000))
@@ -146,7 +145,6 @@ def test_caps_are_reached_and_never_exceeded() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.criterion("KV-5")
 def test_twice_the_weight_gets_twice_the_keys() -> None:
     seed = seed_of("carts")
     keys = Counter(slot_of(seed, b"key:%d" % number) for number in range(100_000))

@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 import pytest
 
+from microos._base.types import BootId, Incarnation, NodeId, Revision
 from microos.ring.epochs import (
     Applied,
     Command,
@@ -37,7 +38,6 @@ from microos.ring.planner import (
 from microos.ring.quorum import wanted
 from microos.ring.ring import SET_BYTES, SLOTS, Owner, slot_set, slots_in
 from microos.settings import RingSettings
-from microos.types import BootId, Incarnation, NodeId, Revision
 from tests.ring.log import Log, owner
 
 SETTINGS = RingSettings(batch_window=1.0, batch_window_max=2.0, replace_after=10.0)

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._base.types import BootId, NodeId
 from microos.ring.quorum import Votes, sources_needed, wanted
 from microos.ring.ring import Chain, Owner, Row
-from microos.types import BootId, NodeId
 
 A, B, C, D = OWNERS = [Owner(NodeId(letter), BootId(1)) for letter in "abcd"]
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos import limits
+from microos._base import limits
 from microos.ring.entry import (
     CONDITIONAL,
     HEAD,

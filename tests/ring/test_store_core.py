@@ -9,12 +9,12 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
+from microos._base.types import BootId, NodeId, Version
 from microos.errors import ConflictError, MicroosError, NoQuorumError, UncertainError
 from microos.ring.core import AnswerReceived, MembersUp, RingChanged, StoreCore
 from microos.ring.entry import is_tombstone
 from microos.ring.messages import Answer, Code, Kept, Write
 from microos.ring.ring import Owner
-from microos.types import BootId, NodeId, Version
 from tests.ring.log import Log
 from tests.ring.world import SETTINGS, Operation, World, judge, judge_times, value, version
 
@@ -132,7 +132,6 @@ def test_counting_by_compare_and_set_loses_nothing_and_no_read_fails(seed: int) 
     assert value(done(world, world.do(0, "get", b"count"))) == 25
 
 
-@pytest.mark.criterion("KV-2")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_one_crash_right_after_the_acknowledgement_loses_nothing(seed: int) -> None:
@@ -150,7 +149,6 @@ def test_one_crash_right_after_the_acknowledgement_loses_nothing(seed: int) -> N
             assert value(done(world, world.do(number, "get", b"k"))) == 7
 
 
-@pytest.mark.criterion("KV-2")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_two_crashes_at_once_give_the_value_or_no_quorum_never_nothing(seed: int) -> None:
@@ -297,7 +295,6 @@ def test_write_stored_before_a_ring_change_is_uncertain_if_its_owners_are_gone()
     assert isinstance(result, UncertainError)
 
 
-@pytest.mark.criterion("KV-8", "KV-18")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_no_acknowledged_write_is_lost_and_no_read_goes_back(seed: int) -> None:
@@ -416,7 +413,6 @@ def inject_faults(world: World, chance: random.Random, times: int = 2) -> None:
         world.check()
 
 
-@pytest.mark.criterion("KV-18")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_cancelled_operations_leave_no_state_and_lose_no_write(seed: int) -> None:
@@ -438,7 +434,6 @@ def test_cancelled_operations_leave_no_state_and_lose_no_write(seed: int) -> Non
     assert world.leftovers() == []
 
 
-@pytest.mark.criterion("KV-6")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_no_read_returns_an_expired_value(seed: int) -> None:
@@ -455,7 +450,6 @@ def test_no_read_returns_an_expired_value(seed: int) -> None:
     assert sum(value(o.result) is None for o in ended) > 100
 
 
-@pytest.mark.criterion("KV-2", "KV-18")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_writes_are_lost_only_with_a_majority_of_owners(seed: int) -> None:
@@ -478,7 +472,6 @@ def test_writes_are_lost_only_with_a_majority_of_owners(seed: int) -> None:
     assert judge(world.history, world.losses) == []
 
 
-@pytest.mark.criterion("KV-7")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_late_messages_restore_no_deleted_key_after_a_purge(seed: int) -> None:
@@ -497,7 +490,6 @@ def test_late_messages_restore_no_deleted_key_after_a_purge(seed: int) -> None:
     assert judge(world.history) == []
 
 
-@pytest.mark.criterion("KV-7")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_tombstones_of_deleted_keys_are_purged_everywhere(seed: int) -> None:
@@ -524,7 +516,6 @@ def test_tombstones_of_deleted_keys_are_purged_everywhere(seed: int) -> None:
         assert world.entries(key) == [None] * 3
 
 
-@pytest.mark.criterion("KV-7")
 @pytest.mark.slow
 @pytest.mark.seeds(1)
 def test_node_away_for_longer_than_tombstones_restores_no_deleted_key(seed: int) -> None:

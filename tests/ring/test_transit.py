@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from microos._base.types import NodeId
 from microos.ring.entry import end_of, pack, version_bytes
 from microos.ring.messages import Accept, Answer, Did, Entries, Found, Listing, Write, WriteMany
 from microos.ring.transit import TransitClock
 from microos.ring.version_clock import VersionClock
-from microos.types import NodeId
 from tests.ring.harness import Harness
 from tests.ring.log import owner
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
+from microos._base.types import BootId, Incarnation, NodeId
 from microos.ring.core import MembersUp, RingChanged, StoreCore
 from microos.ring.planner import View
 from microos.ring.ring import SLOTS, Owner
-from microos.types import BootId, Incarnation, NodeId
 from tests.ring.log import Log, owner
 from tests.ring.world import SETTINGS
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from microos._base.hlc import COUNTER_BITS
 from microos.errors import RemoteProtocolError
-from microos.hlc import COUNTER_BITS
 from microos.ring.version_clock import STAMP_MAX, VersionClock
 
 steps = st.lists(

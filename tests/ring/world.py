@@ -14,7 +14,8 @@ from math import inf
 
 import msgspec
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.types import BootId, Incarnation, NodeId, Revision, Version
 from microos.errors import ConflictError, MicroosError, UnavailableError
 from microos.ring.core import (
     AnswerMissing,
@@ -33,11 +34,10 @@ from microos.ring.quorum import wanted
 from microos.ring.ring import Owner, seed_of, slot_of, slot_set
 from microos.ring.store import name_of
 from microos.settings import KvSettings, RingSettings
-from microos.sim.checkers.kv import steps_of
-from microos.sim.checkers.linearizability import first_impossible
-from microos.sim.store_history import KvOperation
-from microos.sim.world import SECOND
-from microos.types import BootId, Incarnation, NodeId, Revision, Version
+from microos.testing._sim.world import SECOND
+from tests.sim.checkers.kv import steps_of
+from tests.sim.checkers.linearizability import first_impossible
+from tests.sim.workloads.store_history import KvOperation
 
 BUCKET = "b"
 LATE_MAX = 0.06

@@ -9,23 +9,23 @@ from typing import Any, cast
 import msgspec
 import trio
 
-from microos.access import Access
-from microos.clock import SystemClock
-from microos.codec import encode
-from microos.discovery.discovery import Discovery
-from microos.discovery.record import ServiceRecord
+from microos._base.clock import SystemClock
+from microos._base.codec import encode
+from microos._base.types import Address, BootId, Incarnation, NodeId
+from microos._cluster.calls.driver import Outcome
+from microos._cluster.kernel import Kernel
+from microos._cluster.runtime import Runtime
+from microos._security.access import Access
+from microos._telemetry.metric_registry import Registry
+from microos.discovery._discovery import Discovery
+from microos.discovery._record import ServiceRecord
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.gossip.members import Member, State
-from microos.metrics.registry import Registry
-from microos.node.calls import Outcome
-from microos.node.kernel import Kernel
-from microos.node.runtime import Runtime
-from microos.router.middleware import CallMiddleware
-from microos.router.policy import Policy
-from microos.router.router import Router
+from microos.router._middleware import CallMiddleware
+from microos.router._policy import Policy
+from microos.router._router import Router
 from microos.rpc.messages import Answer, Load
 from microos.settings import Settings
-from microos.types import Address, BootId, Incarnation, NodeId
 from tests.spans import new_recorder
 
 LOAD = Load(0, 10_000)

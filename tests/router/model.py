@@ -20,10 +20,10 @@ from collections import Counter, deque
 from collections.abc import Callable
 from itertools import count
 
-from microos.discovery.discovery import Instance
+from microos.discovery._discovery import Instance
 from microos.errors import CircuitOpenError, UnavailableError, UncertainError
-from microos.router.policy import Policy
-from microos.router.view import Attempt, EndpointView, View
+from microos.router._policy import Policy
+from microos.router._view import Attempt, EndpointView, View
 from microos.rpc.messages import Load
 
 DEMAND = 0.010

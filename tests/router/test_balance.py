@@ -5,13 +5,12 @@ from __future__ import annotations
 import pytest
 
 from microos.router import Policy, RoundRobin
-from microos.router.breaker import BreakerMoved
+from microos.router._breaker import BreakerMoved
 from tests.router.model import DEADLINE, Model
 
 pytestmark = pytest.mark.sim
 
 
-@pytest.mark.criterion("ROUT-2")
 @pytest.mark.slow
 @pytest.mark.parametrize("callers", [1, 3, 10, 30])
 @pytest.mark.seeds(1)
@@ -31,7 +30,6 @@ def test_a_slow_instance_gets_fewer_calls_until_it_recovers(callers: int, seed: 
     assert model.share(0) >= 0.15
 
 
-@pytest.mark.criterion("ROUT-2")
 @pytest.mark.slow
 def test_a_slow_instance_hardly_raises_the_tail_latency() -> None:
     model = Model(1, instances=5, callers=10, load=0.5, workers=4)
@@ -44,7 +42,6 @@ def test_a_slow_instance_hardly_raises_the_tail_latency() -> None:
     assert model.quantile(0.99) <= 1.5 * model.quantile(0.99, without=0)
 
 
-@pytest.mark.criterion("ROUT-5")
 @pytest.mark.slow
 @pytest.mark.parametrize("load", [0.3, 0.7, 0.9])
 @pytest.mark.seeds(1)

@@ -9,15 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.router.breaker import (
-    SLOW_START,
-    BreakerMoved,
-    Circuits,
-    Permit,
-    State,
-)
-from microos.router.pick import Candidate
-from microos.router.policy import Breaker
+from microos.router._breaker import SLOW_START, BreakerMoved, Circuits, Permit, State
+from microos.router._pick import Candidate
+from microos.router._policy import Breaker
 
 
 class WithoutJitter(random.Random):
@@ -67,7 +61,6 @@ class Service:
         return self.begin(number)
 
 
-@pytest.mark.criterion("ROUT-6")
 def test_five_failures_in_a_row_open_a_circuit() -> None:
     service = Service()
 
@@ -149,7 +142,6 @@ def test_calls_in_the_previous_half_of_the_window_count() -> None:
     assert service.state() == State.OPEN
 
 
-@pytest.mark.criterion("ROUT-6")
 @pytest.mark.parametrize("probes", [1, 3])
 def test_a_half_open_circuit_lets_exactly_its_probes_through(probes: int) -> None:
     service = Service(settings=Breaker(probes=probes))
@@ -177,7 +169,6 @@ def test_a_probe_without_a_result_is_replaced() -> None:
     service.circuits.check()
 
 
-@pytest.mark.criterion("ROUT-6")
 def test_three_successes_close_a_circuit_and_begin_a_slow_start() -> None:
     service = Service()
     service.half_open().succeeded(service.now)
@@ -196,7 +187,6 @@ def test_three_successes_close_a_circuit_and_begin_a_slow_start() -> None:
     assert [note.after for note in service.notes] == ["open", "half_open", "closed"]
 
 
-@pytest.mark.criterion("ROUT-6")
 def test_each_failed_probe_doubles_the_cooldown_up_to_30_seconds() -> None:
     service = Service()
     service.fail(5)
@@ -293,7 +283,6 @@ def test_calls_in_panic_mode_do_not_change_open_circuits() -> None:
     assert len(service.notes) == 2
 
 
-@pytest.mark.criterion("ROUT-6")
 def test_the_last_healthy_instance_is_never_excluded() -> None:
     service = Service(3, Breaker(eject_max=1.0))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.router.budget import RESERVE, Budget
+from microos.router._budget import RESERVE, Budget
 
 
 def spend(budget: Budget, now: float, share: float) -> int:

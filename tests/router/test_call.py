@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos.access import Identity, acting_as
+from microos._security.access import Identity, acting_as
 from microos.errors import (
     CircuitOpenError,
     MicroosError,
@@ -23,12 +23,12 @@ from microos.errors import (
 )
 from microos.gossip.members import State
 from microos.router import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
-from microos.router.breaker import BreakerMoved
-from microos.router.budget import RESERVE
-from microos.router.call import HandlerDeadline, current_deadline
-from microos.router.middleware import Call, middleware
-from microos.router.router import Router
-from microos.router.view import COMPARED_MAX
+from microos.router._breaker import BreakerMoved
+from microos.router._budget import RESERVE
+from microos.router._call import HandlerDeadline, current_deadline
+from microos.router._middleware import Call, middleware
+from microos.router._router import Router
+from microos.router._view import COMPARED_MAX
 from microos.rpc.messages import Answer, Load
 from tests.router.fake import (
     LOAD,

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from microos.errors import UnavailableError
 from microos.router import Call, compose, middleware
-from microos.router.middleware import CallMiddleware, Proceed, of_kind
+from microos.router._middleware import CallMiddleware, Proceed, of_kind
 from microos.rpc.messages import Answer
 from tests.router.fake import LOAD, Endpoint, FakeKernel, Sent, raises, refused, router_on
 
@@ -54,7 +54,6 @@ def test_without_middleware_compose_returns_the_function_itself() -> None:
     assert compose([], innermost) is innermost
 
 
-@pytest.mark.criterion("RPC-4")
 def test_the_decorator_restricts_the_kinds() -> None:
     @middleware("attempt", "handler")
     def marked(call: object) -> None: ...
@@ -72,7 +71,6 @@ def test_an_unknown_kind_is_refused(kinds: tuple[str, ...]) -> None:
         middleware(*kinds)
 
 
-@pytest.mark.criterion("RPC-4")
 async def test_call_middleware_runs_once_and_attempt_middleware_per_attempt(
     autojump_clock: MockClock,
 ) -> None:

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.router.breaker import NO_PENALTIES
-from microos.router.pick import (
+from microos.router._breaker import NO_PENALTIES
+from microos.router._pick import (
     CANDIDATES_MAX,
     DRAIN_WAIT,
     RECENT,
@@ -417,7 +417,6 @@ def test_the_random_pick_is_uniform() -> None:
     assert all(900 < count < 1100 for count in found.values())
 
 
-@pytest.mark.criterion("ROUT-17")
 def test_only_the_keys_of_an_instance_that_leaves_move() -> None:
     ten, nine = Instances(10), Instances(9)
 
@@ -433,7 +432,6 @@ def test_only_the_keys_of_an_instance_that_leaves_move() -> None:
     assert 50 < len(moved) <= 120
 
 
-@pytest.mark.criterion("ROUT-17")
 def test_a_popular_key_does_not_overload_its_instance() -> None:
     instances = Instances(10)
     candidates = instances.pool.candidates
@@ -514,7 +512,6 @@ def test_picks_are_valid_in_random_schedules(
 
 
 @pytest.mark.bench
-@pytest.mark.criterion("ROUT-1")
 def test_picking_one_of_fifty_takes_microseconds() -> None:
     instances = Instances(50, callers=10)
     for number in range(50):

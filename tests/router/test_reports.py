@@ -12,17 +12,22 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos.codec import encode
-from microos.node.health import STATE_HEALTH, HealthAdvert, OwnHealth, health_of, name_hash
-from microos.router.pick import Pool
-from microos.router.reports import FailureReports
+from microos._base.codec import encode
+from microos._cluster.membership.health import (
+    STATE_HEALTH,
+    HealthAdvert,
+    OwnHealth,
+    health_of,
+    name_hash,
+)
+from microos.router._pick import Pool
+from microos.router._reports import FailureReports
 from tests.gossip.network import Process, World
 from tests.router.fake import Endpoint, FakeKernel, node, raises, refused, router_on
 
 BUY = Endpoint()
 
 
-@pytest.mark.criterion("ROUT-19")
 async def test_a_report_ends_after_the_last_failure(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 4))
     kernel.scripts[node(1)] = raises(refused)
@@ -102,7 +107,6 @@ class Caller:
 
 
 @pytest.mark.sim
-@pytest.mark.criterion("ROUT-20")
 def test_reports_cost_at_most_a_kilobyte_per_second_if_an_instance_of_each_service_fails() -> None:
     world = World(20)
     world.checked = False

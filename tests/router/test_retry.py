@@ -21,9 +21,9 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router.budget import RESERVE, Budget
-from microos.router.policy import Retry
-from microos.router.retry import Tries
+from microos.router._budget import RESERVE, Budget
+from microos.router._policy import Retry
+from microos.router._retry import Tries
 
 PATIENT = Retry(attempts=5, budget=1.0)
 

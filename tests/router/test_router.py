@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos import limits
+from microos._base import limits
 from microos.errors import LimitError, NoMemberError, UnavailableError
 from microos.gossip.members import State
 from microos.router import Breaker, Policy, Retry

@@ -6,9 +6,9 @@ import pytest
 
 import microos
 from microos.errors import NoMemberError
-from microos.service.service import Service
-from microos.sim.cluster import Cluster, run_cluster
+from microos.service._service import Service
 from tests.acceptance.work import names
+from tests.sim.scenario import Cluster, run_cluster
 
 WHERE = microos.remote("shop.where", returns=str)
 

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.discovery.discovery import Instance
+from microos.discovery._discovery import Instance
 from microos.errors import NoMemberError
-from microos.router.explain import rank
-from microos.router.policy import Policy
-from microos.router.selection import ANY, Selection
-from microos.router.split import Split
-from microos.router.view import EndpointView, View
+from microos.router._explain import rank
+from microos.router._policy import Policy
+from microos.router._selection import ANY, Selection
+from microos.router._split import Split
+from microos.router._view import EndpointView, View
 from tests.router.model import instance
 
 KEYS = [f"user-{number}" for number in range(10_000)]
@@ -43,7 +43,6 @@ def keys_of(share: float, version: str = "2") -> set[str]:
     return {k for k in KEYS if split.choose(k, random.Random(0)).version == version}
 
 
-@pytest.mark.criterion("ROUT-8")
 def test_a_version_gets_its_exact_share_and_keeps_its_keys() -> None:
     found = {percent: keys_of(percent / 100) for percent in (0, 1, 50, 60, 99, 100)}
 
@@ -58,7 +57,6 @@ def test_a_version_gets_its_exact_share_and_keeps_its_keys() -> None:
     assert 4850 <= sum(plain.choose(None, generator).version == "2" for _ in KEYS) <= 5150
 
 
-@pytest.mark.criterion("ROUT-10")
 @given(
     st.lists(
         st.builds(

@@ -17,11 +17,11 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.router import Breaker, Policy
-from microos.router.breaker import State
-from microos.router.explain import rank
-from microos.router.pick import DRAIN_WAIT
-from microos.router.policy import LeastLoad, Random, RoundRobin
-from microos.router.view import Attempt, EndpointView, View
+from microos.router._breaker import State
+from microos.router._explain import rank
+from microos.router._pick import DRAIN_WAIT
+from microos.router._policy import LeastLoad, Random, RoundRobin
+from microos.router._view import Attempt, EndpointView, View
 from microos.rpc.messages import Load
 from tests.router.model import instance
 

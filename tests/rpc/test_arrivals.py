@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos import limits
+from microos._base import limits
 from microos.errors import RemoteProtocolError
 from microos.rpc.arrivals import Arrivals, ArrivingTotal, Progress
 from microos.rpc.messages import Answer, Chunk

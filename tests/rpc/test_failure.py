@@ -8,8 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos import errors, limits
-from microos.codec import encode
+from microos import errors
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Address
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -18,10 +20,9 @@ from microos.errors import (
     RemoteError,
     SettingsError,
 )
-from microos.router.subclasses import capture, restore
+from microos.router._subclasses import capture, restore
 from microos.rpc.failure import error_of, failure_of
 from microos.rpc.messages import CAUSES_MAX, FACT_BYTES, Failure, Load, Subclass, decode_frame
-from microos.types import Address
 
 
 def sent_and_decoded(error: MicroosError) -> MicroosError:

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -9,7 +8,6 @@ from microos.rpc.metadata import Metadata
 keys = st.text("aAbB-", max_size=2)
 
 
-@pytest.mark.criterion("RPC-6")
 @given(st.lists(st.tuples(keys, st.booleans())))
 def test_metadata_behaves_as_a_dictionary_of_lower_case_keys(
     changes: list[tuple[str, bool]],

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
 from microos.errors import (
     LimitError,
     OverloadedError,

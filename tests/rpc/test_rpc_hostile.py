@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
 from microos.errors import RejectedError, RemoteProtocolError
 from microos.rpc.core import Connection
 from microos.rpc.effects import CallArrived
@@ -27,8 +27,8 @@ from microos.rpc.messages import (
     Frame,
     Load,
 )
-from microos.sim.nonsense import Nonsense
 from tests.rpc.pair import in_flight
+from tests.sim.nonsense import Nonsense
 
 ids = st.integers(1, 6)
 small = st.binary(max_size=9)
@@ -80,7 +80,6 @@ def test_nonsense_raises_only_protocol_errors(seed: int) -> None:
         victim.act(rng.randrange(9))
 
 
-@pytest.mark.criterion("RPC-13")
 @settings(max_examples=80)
 @given(st.lists(st.tuples(frames, st.integers(0, 9)), max_size=60))
 def test_random_valid_frames_raise_only_protocol_errors(
@@ -93,7 +92,6 @@ def test_random_valid_frames_raise_only_protocol_errors(
         victim.receive(encode(frame))
 
 
-@pytest.mark.criterion("RPC-13")
 @settings(max_examples=80)
 @given(
     frame=frames,
@@ -115,7 +113,6 @@ def test_damaged_and_arbitrary_bytes_raise_only_protocol_errors(
         victim.act(1)
 
 
-@pytest.mark.criterion("RPC-13")
 @settings(max_examples=60)
 @given(frame=frames, place=st.integers(0, 7), value=st.integers() | st.text() | small | st.none())
 def test_fields_of_wrong_types_raise_only_protocol_errors(

@@ -10,7 +10,7 @@ from zlib import crc32
 
 import pytest
 
-from microos import limits
+from microos._base import limits
 from microos.errors import RemoteError, UnavailableError, UncertainError
 from microos.rpc.effects import CallArrived, Cancelled, Event, Failed
 from microos.rpc.messages import DEPTH_SHIFT, Answer, Load

@@ -15,14 +15,14 @@ from math import ceil, log2
 
 import msgspec
 
-from microos.codec import encode
+from microos._base.codec import encode
+from microos._base.limits import DATAGRAM_HEAD, DATAGRAM_TAIL
+from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip
 from microos.gossip.members import Entry, LocalMember, State, Table
 from microos.gossip.messages import Dialled, LinkMessage, Sender, decode_datagram
 from microos.gossip.reconnect import full_sync_stretch
-from microos.limits import DATAGRAM_HEAD, DATAGRAM_TAIL
 from microos.settings import GossipSettings
-from microos.types import Address, BootId, NodeId
 
 SETTINGS = GossipSettings()
 """The preset `lan`."""

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 
 import microos
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
 from tests.scale.whole import PRICE, shop
+from tests.sim.scenario import Cluster, run_cluster
 
 ZONES = ("eu/a", "eu/b", "eu/a", "us/a", "us/b", "us/a")
 ROUNDS = 50

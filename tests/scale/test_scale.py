@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from microos.node import lifecycle
-from microos.sim.cluster import Cluster, run_cluster
+from microos._cluster import lifecycle
 from tests.scale import gossip, whole
 from tests.scale.gossip import Figures
 from tests.scale.picture import parse, render
+from tests.sim.scenario import Cluster, run_cluster
 
 ROOT = Path(__file__).parents[2]
 TABLE = ROOT / "benchmarks" / "results" / "scale.txt"

@@ -18,7 +18,7 @@ import microos
 from microos.errors import MicroosError
 from microos.ring.placement import Scores
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 PRICE = microos.remote("shop.price", returns=int, idempotent=True)
 

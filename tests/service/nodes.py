@@ -7,17 +7,17 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar, TypeVarTuple
 
-from microos.access import Access
-from microos.clock import SystemClock
-from microos.node.calls import Incoming
-from microos.portal.proxy import OwnLoop
+from microos._base.clock import SystemClock
+from microos._base.types import NodeId
+from microos._cluster.calls.driver import Incoming
+from microos._portal.proxy import OwnLoop
+from microos._security.access import Access
 from microos.rpc.messages import Reply
-from microos.service.current import closed, opened
-from microos.service.remote import contract_of
-from microos.service.service import Service
-from microos.service.serving import Middleware, Runner, serve_endpoints
+from microos.service._current import closed, opened
+from microos.service._remote import contract_of
+from microos.service._service import Service
+from microos.service._serving import Middleware, Runner, serve_endpoints
 from microos.settings import RpcSettings
-from microos.types import NodeId
 
 A = TypeVarTuple("A")
 R = TypeVar("R")

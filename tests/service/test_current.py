@@ -6,8 +6,8 @@ from math import inf
 
 import pytest
 
-from microos.router.call import current_deadline
-from microos.service.current import Call, call_context, current_call, current_node
+from microos.router._call import current_deadline
+from microos.service._current import Call, call_context, current_call, current_node
 from tests.service.nodes import open_now
 
 CALL = Call("a", 7.0, {}, 1, "orders.place")

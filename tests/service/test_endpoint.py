@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.codec import encode
+from microos._base.codec import encode
 from microos.errors import RejectedError, RemoteProtocolError
-from microos.service.endpoint import Endpoint
+from microos.service._endpoint import Endpoint
 from tests.service.contract import Order, Receipt
 
 

@@ -8,10 +8,10 @@ from typing import Any, assert_type, cast
 import pytest
 
 from microos.errors import RejectedError, UnavailableError, UncertainError
-from microos.service.current import current_call
-from microos.service.current import current_node as untyped_current_node
-from microos.service.remote import Remote, remote
-from microos.service.service import Service
+from microos.service._current import current_call
+from microos.service._current import current_node as untyped_current_node
+from microos.service._remote import Remote, remote
+from microos.service._service import Service
 from tests.service import contract
 from tests.service.contract import Order, Receipt
 from tests.service.nodes import Node, open_now

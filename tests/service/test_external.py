@@ -10,7 +10,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos.testing.daemons import eventually
+from microos.testing._daemons import eventually
 
 
 class Billing(BaseHTTPRequestHandler):
@@ -36,7 +36,6 @@ def port() -> Iterator[int]:
 
 
 @pytest.mark.proc
-@pytest.mark.criterion("NODE-3")
 def test_external_service_is_listed_with_its_address_and_health(port: int) -> None:
     url = f"http://127.0.0.1:{port}/v1/"
     billing = microos.Service.external("billing", url, health="/healthz", labels={"zone": "a"})

@@ -10,10 +10,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from microos._values import codec_of
 from microos.errors import RemoteProtocolError
-from microos.service.remote import contract_of, remote
-from microos.service.service import Service
-from microos.values import codec_of
+from microos.service._remote import contract_of, remote
+from microos.service._service import Service
 from tests.service.contract import Order, Receipt, charge
 from tests.service.nodes import Contract
 

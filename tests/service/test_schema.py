@@ -9,11 +9,10 @@ from dataclasses import dataclass, make_dataclass
 from typing import Any
 
 import msgspec
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.service.endpoint import Endpoint
+from microos.service._endpoint import Endpoint
 
 
 @dataclass(frozen=True)
@@ -39,7 +38,6 @@ def schema(handler: Any) -> Any:
     return msgspec.json.decode(Endpoint("shop", handler).schema)
 
 
-@pytest.mark.criterion("RPC-14")
 def test_the_schema_of_nested_dataclasses_equals_their_declaration() -> None:
     async def total(basket: Basket, discount: float = 0.5) -> dict[str, Line]:
         raise AssertionError
@@ -76,7 +74,6 @@ def test_the_schema_of_nested_dataclasses_equals_their_declaration() -> None:
     }
 
 
-@pytest.mark.criterion("RPC-14")
 def test_the_schema_of_a_recursive_type_is_finite() -> None:
     async def grow(tree: Tree) -> None:
         raise AssertionError
@@ -185,7 +182,6 @@ def declared(fields: list[list[Kind]], prefix: str) -> Iterator[None]:
             del globals()[f"{prefix}{number}"]
 
 
-@pytest.mark.criterion("RPC-14")
 @settings(max_examples=60)
 @given(classes, kinds, kinds)
 def test_the_schema_of_random_types_equals_their_declaration(

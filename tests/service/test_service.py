@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from microos import Event
-from microos.discovery.record import decode_record
-from microos.service.remote import contract_of
-from microos.service.service import Service, records
-from microos.sync.lock import Lease
+from microos.discovery._record import decode_record
+from microos.service._remote import contract_of
+from microos.service._service import Service, records
+from microos.sync._lock import Lease
 from tests.service.contract import Order, Receipt
 
 
@@ -137,7 +137,6 @@ def test_invalid_subscriptions_are_refused_when_declared() -> None:
         service.on("order.*", durable=True, group="g" * 129)(two_texts)
 
 
-@pytest.mark.criterion("MON-4")
 def test_invalid_checks_are_refused_when_declared() -> None:
     service = Service("shop")
 

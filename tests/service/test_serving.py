@@ -8,13 +8,13 @@ import msgspec
 import pytest
 import trio
 
-from microos import limits
+from microos._base import limits
 from microos.errors import ConflictError, NoQuorumError, RejectedError, RemoteError
-from microos.router.call import current_deadline
-from microos.service.current import Call, current_call, current_node
-from microos.service.remote import contract_of
-from microos.service.service import Service
-from microos.service.serving import HandlerCall, HandlerFailed, Middleware, Proceed
+from microos.router._call import current_deadline
+from microos.service._current import Call, current_call, current_node
+from microos.service._remote import contract_of
+from microos.service._service import Service
+from microos.service._serving import HandlerCall, HandlerFailed, Middleware, Proceed
 from tests.service.nodes import Node, Sent
 
 shop = Service("shop")
@@ -265,7 +265,6 @@ def recording(name: str) -> Middleware:
     return middleware
 
 
-@pytest.mark.criterion("RPC-4")
 async def test_the_first_middleware_is_the_outermost() -> None:
     node = Node(shop, middleware=(recording("a"), recording("b")))
 
@@ -274,7 +273,6 @@ async def test_the_first_middleware_is_the_outermost() -> None:
     assert [*seen[:2], *seen[3:]] == ["a in", "b in", "b out", "a out"]
 
 
-@pytest.mark.criterion("RPC-4")
 async def test_middleware_sees_the_call_and_may_change_it() -> None:
     async def change(call: HandlerCall, proceed: Proceed) -> Any:
         assert (call.endpoint, call.arguments, call.caller) == ("shop.echo", ("ab",), "b")
@@ -297,7 +295,6 @@ async def test_middleware_sees_the_call_and_may_change_it() -> None:
     assert metadata == {"tenant": "t"}
 
 
-@pytest.mark.criterion("RPC-4")
 async def test_middleware_may_return_raise_or_proceed_twice() -> None:
     async def answer(call: HandlerCall, proceed: Proceed) -> Any:
         match call.arguments[0]:

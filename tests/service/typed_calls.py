@@ -11,7 +11,7 @@ from typing import assert_type
 
 import microos
 from microos import blocking
-from microos.service.stream import Stream
+from microos.service._stream import Stream
 
 shop = microos.Service("shop")
 

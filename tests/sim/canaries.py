@@ -85,7 +85,7 @@ CANARIES = (
     Canary(
         name="writes-without-a-sync",
         breaks="A batch is reported durable after the write, without an fsync.",
-        module="microos.storage.wal",
+        module="microos._storage.wal",
         text="        await self._file.write([batch], self._offset, sync=True)\n",
         replacement="        await self._file.write([batch], self._offset)\n",
         world="swarm",
@@ -95,7 +95,7 @@ CANARIES = (
     Canary(
         name="retries-a-failed-sync",
         breaks="After a failed fsync a second one succeeds, but the kernel has dropped the pages.",
-        module="microos.storage.wal",
+        module="microos._storage.wal",
         text="        await self._file.write([batch], self._offset, sync=True)\n",
         replacement=(
             "        try:\n"
@@ -110,7 +110,7 @@ CANARIES = (
     Canary(
         name="believes-rotten-records",
         breaks="The checksum of a record is ignored.",
-        module="microos.storage.records",
+        module="microos._storage.records",
         text=(
             "    if crc != _crc(length, kind, flags, check, number, payload, salt):\n"
             "        return None\n"
@@ -123,7 +123,7 @@ CANARIES = (
     Canary(
         name="forgets-its-vote-over-a-restart",
         breaks="The log stores the term without the vote.",
-        module="microos.storage.recovery",
+        module="microos._storage.recovery",
         text="return Record(RecordKind.HARD_STATE, encode(hard_state))",
         replacement=(
             "return Record(RecordKind.HARD_STATE, "
@@ -198,7 +198,7 @@ CANARIES = (
     Canary(
         name="reuses-a-fencing-token",
         breaks="Tokens are made from the term, so all grants of one leader have the same token.",
-        module="microos.sync.machine",
+        module="microos.sync._machine",
         text="max(packed(stamp.epoch, stamp.index), self._last_token + 1)",
         replacement="packed(stamp.epoch, stamp.term)",
         world="swarm",
@@ -208,7 +208,7 @@ CANARIES = (
     Canary(
         name="grants-two-locks-under-one-token",
         breaks="All locks granted by one log entry have the same token.",
-        module="microos.sync.machine",
+        module="microos.sync._machine",
         text="max(packed(stamp.epoch, stamp.index), self._last_token + 1)",
         replacement="packed(stamp.epoch, stamp.index)",
         world="swarm",
@@ -218,7 +218,7 @@ CANARIES = (
     Canary(
         name="keeps-a-lock-that-nobody-waits-for",
         breaks="A waiter that gives up stays in the queue and gets the lock later.",
-        module="microos.sync.lock",
+        module="microos.sync._lock",
         text="            if self._asked:\n",
         replacement="            if False:\n",
         world="nodes",
@@ -228,7 +228,7 @@ CANARIES = (
     Canary(
         name="owner-outlives-its-lease",
         breaks="A lock owner is not cancelled before another one can get the lock.",
-        module="microos.node.sessions",
+        module="microos._cluster.consensus.sessions",
         text="return sent + ttl * (1.0 - self._settings.clock_drift_max) - MARGIN",
         replacement="return sent + ttl * 2.0",
         world="parted",
@@ -238,7 +238,7 @@ CANARIES = (
     Canary(
         name="renews-leases-only-over-the-direct-link",
         breaks="A client that can't reach the leader loses its leases.",
-        module="microos.node.sessions",
+        module="microos._cluster.consensus.sessions",
         text="                self._send_keep_alive(forwarder, ids)",
         replacement="                pass",
         world="broken_link",
@@ -258,7 +258,7 @@ CANARIES = (
     Canary(
         name="deposed-leader-keeps-sessions-alive",
         breaks="A leader acknowledges keep-alives without confirming its leadership.",
-        module="microos.node.sessions",
+        module="microos._cluster.consensus.sessions",
         text="        if not await self._confirm(term):\n            return\n        known =",
         replacement="        known =",
         world="usurped",
@@ -268,7 +268,7 @@ CANARIES = (
     Canary(
         name="reports-what-was-handed-out-during-the-write",
         breaks="Batches that arrive during a write are reported durable with it (a race).",
-        module="microos.node.consensus",
+        module="microos._cluster.consensus.driver",
         text="for batch in batches:\n            self._pass_on(Persisted(batch.token))",
         replacement=(
             "for batch in (*batches, *self._unwritten):\n"
@@ -281,7 +281,7 @@ CANARIES = (
     Canary(
         name="drains-for-a-fixed-time",
         breaks="A stopping node gives up its handover after 15 s, although it makes progress.",
-        module="microos.node.handover",
+        module="microos._cluster.shutdown.handover",
         text="now >= self._advanced_at + self._settings.stall_timeout",
         replacement="now >= self._began + 15.0",
         world="rollout",
@@ -291,7 +291,7 @@ CANARIES = (
     Canary(
         name="is-ready-without-its-replicas",
         breaks="The readiness probe passes while the node is still filling its replicas.",
-        module="microos.kv.rollout",
+        module="microos.kv._rollout",
         text="if not all(map(anti_entropy.is_beyond_repair, unsynced)):",
         replacement="if False:",
         world="rollout",
@@ -301,7 +301,7 @@ CANARIES = (
     Canary(
         name="never-fetches-the-events-that-a-snapshot-names",
         breaks="A new node takes the names of chunks in a snapshot for the events themselves.",
-        module="microos.event.chunk_store",
+        module="microos.event._chunk_store",
         text="return closed.file in self._files or self._machine.is_unsaved(closed.file)",
         replacement="return True",
         world="event_rollout",
@@ -540,7 +540,7 @@ CANARIES = (
     Canary(
         name="answers-a-stream-before-its-items-have-arrived",
         breaks="A handler that has yielded its last item ends its call, and the rest is lost.",
-        module="microos.service.serving",
+        module="microos.service._serving",
         text="            await results.wait_arrived()\n",
         replacement="            pass\n",
         world="streams",
@@ -550,7 +550,7 @@ CANARIES = (
     Canary(
         name="repeats-a-message-with-an-unknown-outcome",
         breaks="A message that may have arrived is sent to another member of its group.",
-        module="microos.event.messages",
+        module="microos.event._messages",
         text="elif isinstance(outcome, UnavailableError):\n            failed = batch",
         replacement="elif outcome:\n            failed = batch",
         world="streams",
@@ -560,7 +560,7 @@ CANARIES = (
     Canary(
         name="counts-an-event-as-handled-while-its-handler-runs",
         breaks="A report acknowledges events whose handlers have not returned.",
-        module="microos.event.consumer",
+        module="microos.event._consumer",
         text="            attempts = event.attempts\n",
         replacement=(
             "            if event.is_running:\n"
@@ -574,7 +574,7 @@ CANARIES = (
     Canary(
         name="resigns-while-the-thread-of-a-leader-task-runs",
         breaks="A graceful stop runs a leader task on two nodes.",
-        module="microos.sync.leader_task",
+        module="microos.sync._leader_task",
         text="else run())\n                        await activity.wait_ended()\n",
         replacement="else run())\n",
         world="deployed",
@@ -584,7 +584,7 @@ CANARIES = (
     Canary(
         name="renews-leases-while-the-event-loop-is-hung",
         breaks="A process that can't do any work keeps its leadership and its partitions.",
-        module="microos.node.sessions",
+        module="microos._cluster.consensus.sessions",
         text="return [session for session in own if not session.has_leases]",
         replacement="return own",
         world="hung",
@@ -594,7 +594,7 @@ CANARIES = (
     Canary(
         name="gives-a-partition-away-before-its-owner-has-given-it-back",
         breaks="Two members of a group handle the events of one partition.",
-        module="microos.event.group_machine",
+        module="microos.event._group_machine",
         text="        if partition.owner is None:\n            partition.owner = member",
         replacement="        if True:\n            partition.owner = member",
         world="events",
@@ -604,7 +604,7 @@ CANARIES = (
     Canary(
         name="removes-events-by-its-own-clock",
         breaks="Each node decides by its own clock which events are too old.",
-        module="microos.event.log",
+        module="microos.event._log",
         text="        self.machine = EventMachine()\n",
         replacement=(
             "        self.machine = EventMachine()\n"
@@ -623,7 +623,7 @@ CANARIES = (
     Canary(
         name="accepts-an-event-again",
         breaks="An event that is published again with the same id is stored twice.",
-        module="microos.event.machine",
+        module="microos.event._machine",
         text="known = self._ids.find(event.topic, event.id) if event.id else None",
         replacement="known = None",
         world="events",
@@ -633,7 +633,7 @@ CANARIES = (
     Canary(
         name="writes-a-snapshot-before-the-files-that-it-names",
         breaks="After a crash, a node has a snapshot, but not the events that it refers to.",
-        module="microos.node.consensus",
+        module="microos._cluster.consensus.driver",
         text=(
             "        if self._save_files is not None:\n"
             "            await self._save_files()\n"
@@ -653,7 +653,7 @@ CANARIES = (
     Canary(
         name="accepts-a-refresh-token-again",
         breaks="An old refresh token, which a thief may have, still works.",
-        module="microos.auth.machine",
+        module="microos.auth._machine",
         text="        if command.refresh != login.refresh and not is_repetition:\n",
         replacement="        if False:\n",
         world="logins",
@@ -663,7 +663,7 @@ CANARIES = (
     Canary(
         name="keeps-ended-tokens-in-its-cache",
         breaks="A node accepts a token that it has checked before, although its login has ended.",
-        module="microos.auth.tokens",
+        module="microos.auth._tokens",
         text="        self._known.clear()\n",
         replacement="",
         world="logins",
@@ -673,7 +673,7 @@ CANARIES = (
     Canary(
         name="forgets-revocations-in-snapshots",
         breaks="A node that continues from a snapshot accepts tokens that were revoked before it.",
-        module="microos.auth.machine",
+        module="microos.auth._machine",
         text="                tuple(self.revoked.items()),\n",
         replacement="                (),\n",
         world="logins",
@@ -683,7 +683,7 @@ CANARIES = (
     Canary(
         name="grants-a-semaphore-above-its-limit",
         breaks="A waiter gets a lock that has as many owners as its limit allows.",
-        module="microos.sync.machine",
+        module="microos.sync._machine",
         text="            if len(lock.owners) >= limit:\n",
         replacement="            if len(lock.owners) > limit:\n",
         world="shared_locks",
@@ -693,7 +693,7 @@ CANARIES = (
     Canary(
         name="shares-a-lock-that-is-held-exclusively",
         breaks="A reader gets a lock although its owner has locked out all others.",
-        module="microos.sync.machine",
+        module="microos.sync._machine",
         text="    return min((owner.limit for owner in lock.owners.values()), default=",
         replacement="    return max((owner.limit for owner in lock.owners.values()), default=",
         world="shared_locks",
@@ -703,7 +703,7 @@ CANARIES = (
     Canary(
         name="lets-readers-overtake-a-writer",
         breaks="Shared requests are granted first, so an exclusive one may wait for ever.",
-        module="microos.sync.machine",
+        module="microos.sync._machine",
         text="            me, waiter = next(iter(lock.waiters.items()))\n",
         replacement=(
             "            me, waiter = max(lock.waiters.items(), key=lambda item: item[1].limit)\n"
@@ -725,7 +725,7 @@ CANARIES = (
     Canary(
         name="counts-only-the-last-of-several-increments",
         breaks="Increments that are written together are applied to the same old number.",
-        module="microos.node.combiner",
+        module="microos._cluster.combiner",
         text="partial(update.context.run, update.change, after)",
         replacement="partial(update.context.run, update.change, before)",
         world="counted",
@@ -745,7 +745,7 @@ CANARIES = (
     Canary(
         name="forgets-the-version-before-the-last",
         breaks="A config document cannot be rolled back to most of its versions.",
-        module="microos.config.machine",
+        module="microos.config._machine",
         text="if len(revisions) >= limits.HISTORY_VERSIONS:",
         replacement="if len(revisions) >= 1:",
         world="features",
@@ -755,7 +755,7 @@ CANARIES = (
     Canary(
         name="drops-all-instances-at-once",
         breaks="A node that is cut off removes the instances of all services.",
-        module="microos.discovery.guard",
+        module="microos.discovery._guard",
         text="return {node: end for node, end in ends.items() if now < end}",
         replacement="return {}",
         world="vanished",
@@ -765,7 +765,7 @@ CANARIES = (
     Canary(
         name="continues-a-leader-task-without-its-lease",
         breaks="A block with a lock or a leadership is not cancelled when its lease ends.",
-        module="microos.sync.lock",
+        module="microos.sync._lock",
         text="self._stop_watching = lease._session.on_lost(self._scope.cancel)",
         replacement="self._stop_watching = _nothing",
         world="features",
@@ -775,7 +775,7 @@ CANARIES = (
     Canary(
         name="lets-each-instance-accept-the-shared-rate",
         breaks="A rate limit for all instances together is not divided by their number.",
-        module="microos.service.protection",
+        module="microos.service._protection",
         text="        interval = count / limit.rate\n",
         replacement="        interval = 1 / limit.rate\n",
         world="features",
@@ -785,7 +785,7 @@ CANARIES = (
     Canary(
         name="lets-several-callers-load-a-cached-value",
         breaks="A caller gets the claim to load a value although another one has it.",
-        module="microos.kv.cache",
+        module="microos.kv._cache",
         text="token, if_version=replaced, ttl=",
         replacement="token, ttl=",
         world="features",
@@ -795,7 +795,7 @@ CANARIES = (
     Canary(
         name="shows-a-watch-no-value-that-was-written-before-it-waits",
         breaks="A watch ignores what the owners reported while it was not waiting.",
-        module="microos.kv.watches",
+        module="microos.kv._watches",
         text="        key.waiters += 1\n",
         replacement="        key.waiters += 1\n        key.heads.clear()\n",
         world="features",
@@ -805,7 +805,7 @@ CANARIES = (
     Canary(
         name="writes-an-override-to-the-cluster",
         breaks="An update of a config value begins with the value that only its own node reads.",
-        module="microos.config.config",
+        module="microos.config._config",
         text="        documents = [] if document is None else [document.document]\n        data",
         replacement="        documents = config._documents_of(path, namespace)\n        data",
         world="features",
@@ -815,7 +815,7 @@ CANARIES = (
     Canary(
         name="leaves-deletes-out-of-the-history",
         breaks="The history of a config document lacks the versions that were deletes.",
-        module="microos.config.machine",
+        module="microos.config._machine",
         text="        if before.version:\n            self._add",
         replacement="        if before.document:\n            self._add",
         world="features",
@@ -825,7 +825,7 @@ CANARIES = (
     Canary(
         name="reports-only-changes-of-the-state-of-an-instance",
         breaks="A subscription to a service does not report that an instance has a new version.",
-        module="microos.discovery.discovery",
+        module="microos.discovery._discovery",
         text="        elif old[node] != i:\n",
         replacement="        elif old[node].state != i.state:\n",
         world="features",
@@ -835,7 +835,7 @@ CANARIES = (
     Canary(
         name="avoids-an-instance-that-fails-one-caller",
         breaks="A caller with a broken network keeps all others from an instance.",
-        module="microos.router.reports",
+        module="microos.router._reports",
         text="if n >= REPORTERS_MIN",
         replacement="if n >= 1",
         world="reported",
@@ -845,7 +845,7 @@ CANARIES = (
     Canary(
         name="reads-a-durable-bucket-without-a-barrier",
         breaks="A member that is cut off returns values that have been replaced.",
-        module="microos.node.queries",
+        module="microos._cluster.consensus.queries",
         text="        await self._kernel.member_barrier(deadline)\n",
         replacement="",
         world="features",

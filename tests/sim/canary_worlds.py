@@ -13,6 +13,10 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from microos._storage.files import DamagedError
+from microos._storage.memory import MemoryDisk
+from microos._storage.recovery import SUFFIX
+from microos._storage.wal import Wal
 from microos.raft.composite import Done
 from microos.raft.core import Raft
 from microos.raft.election import Role
@@ -20,22 +24,18 @@ from microos.raft.entry import Change, Entry
 from microos.ring.placement import table
 from microos.ring.ring import Row
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
-from microos.sim import swarm as swarms
-from microos.sim.cores import CoresWorld
-from microos.sim.host import node_id
-from microos.sim.layer import Layer
-from microos.sim.network import Weather
-from microos.sim.nodes import NodesWorld
-from microos.sim.store_history import place_of
-from microos.sim.streams import StreamsWorld
-from microos.sim.swarm import FOLLOWED, LEADER, Config, Events, Fault, Store
-from microos.sim.world import MILLISECOND, SECOND
-from microos.storage.files import DamagedError
-from microos.storage.memory import MemoryDisk
-from microos.storage.recovery import SUFFIX
-from microos.storage.wal import Wal
+from microos.testing._sim.network import Weather
+from microos.testing._sim.world import MILLISECOND, SECOND
 from tests.acceptance import test_kv_operations, test_routes
 from tests.discovery import test_guard
+from tests.sim import swarm as swarms
+from tests.sim.cores import CoresWorld
+from tests.sim.host import node_id
+from tests.sim.layer import Layer
+from tests.sim.nodes import NodesWorld
+from tests.sim.streams import StreamsWorld
+from tests.sim.swarm import FOLLOWED, LEADER, Config, Events, Fault, Store
+from tests.sim.workloads.store_history import place_of
 from tests.storage.history import IDENTITY, ME, SEGMENT, entry, persist
 
 

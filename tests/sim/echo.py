@@ -6,14 +6,14 @@ from collections import Counter
 
 import trio
 
-from microos.net.memory import MemoryNetwork
-from microos.net.network import Stream
-from microos.sim.clock import Line
-from microos.sim.loop import simulate
-from microos.sim.network import SimulatedNetwork, Weather
-from microos.sim.process import Process
-from microos.sim.world import SECOND, World
-from microos.types import Address
+from microos._base.types import Address
+from microos._net.memory import MemoryNetwork
+from microos._net.network import Stream
+from microos.testing._sim.clock import Line
+from microos.testing._sim.loop import simulate
+from microos.testing._sim.network import SimulatedNetwork, Weather
+from microos.testing._sim.process import Process
+from microos.testing._sim.world import SECOND, World
 
 NODES = 5
 LENGTH = 20 * SECOND

@@ -10,8 +10,8 @@ import pytest
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import State
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.process import Process
+from microos.testing._sim.process import Process
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

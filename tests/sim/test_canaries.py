@@ -30,7 +30,6 @@ def test_planted_bug_is_found(canary: Canary) -> None:
         assert_unchanged_code_passes(canary, found["number"])
 
 
-@pytest.mark.criterion("KV-8", "KV-18")
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.prop

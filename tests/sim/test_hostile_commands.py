@@ -9,30 +9,30 @@ from typing import Any
 
 import pytest
 
-from microos.auth import messages as accounts
-from microos.auth.machine import AuthMachine
-from microos.codec import encode
-from microos.config import messages as config
-from microos.config.machine import ConfigMachine
-from microos.event import group_machine as groups
-from microos.event import machine as events
-from microos.event.group_machine import GroupMachine
-from microos.event.machine import EventMachine
-from microos.event.record import Record
-from microos.kv import durable_machine as durable
-from microos.kv import losses
-from microos.node import registry
-from microos.node.ownership import OwnershipMachine
+from microos._base.codec import encode
+from microos._base.types import Address, BootId, Incarnation, Index, NodeId, Term, packed
+from microos._cluster.admission import registry
+from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos.auth import _messages as accounts
+from microos.auth._machine import AuthMachine
+from microos.config import _messages as config
+from microos.config._machine import ConfigMachine
+from microos.event import _group_machine as groups
+from microos.event import _machine as events
+from microos.event._group_machine import GroupMachine
+from microos.event._machine import EventMachine
+from microos.event._record import Record
+from microos.kv import _durable_machine as durable
+from microos.kv import _losses as losses
 from microos.raft.composite import Machines
 from microos.raft.entry import Command, Entry, Kind
 from microos.raft.sessions import Open, SystemCommand
 from microos.ring import epochs
 from microos.ring.placement import digest
 from microos.ring.ring import Member, Owner
-from microos.sim.nonsense import Nonsense
-from microos.sync import messages as locks
-from microos.sync.machine import LockMachine
-from microos.types import Address, BootId, Incarnation, Index, NodeId, Term, packed
+from microos.sync import _messages as locks
+from microos.sync._machine import LockMachine
+from tests.sim.nonsense import Nonsense
 
 COMMANDS: dict[int, Any] = {
     0: SystemCommand,

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from microos.sim.checkers.linearizability import ANY, SAME, Step, first_impossible
+from tests.sim.checkers.linearizability import ANY, SAME, Step, first_impossible
 
 
 def read(begun: float, ended: float, found: object) -> Step:

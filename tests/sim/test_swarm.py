@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from msgspec.structs import asdict, fields
 
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings, Settings
-from microos.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring
-from microos.sim.swarm import TAIL_MIN, Config, Fault, draw
-from microos.sim.world import SECOND
+from microos.testing._sim.world import SECOND
+from tests.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring
+from tests.sim.swarm import TAIL_MIN, Config, Fault, draw
 
 SEEDS = st.integers(0, 2**32)
 

@@ -10,14 +10,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from microos.node.consensus import Consensus
+from microos._cluster.consensus.driver import Consensus
 from microos.raft.entry import Persist, Persisted
-from microos.sim import seed_runner
-from microos.sim.__main__ import main
-from microos.sim.cores import CoresWorld
-from microos.sim.report import load, run, run_seed
-from microos.sim.seed_runner import size_of
-from microos.sim.swarm import draw, has_fault
+from tests.sim import seed_runner
+from tests.sim.__main__ import main
+from tests.sim.cores import CoresWorld
+from tests.sim.report import load, run, run_seed
+from tests.sim.seed_runner import size_of
+from tests.sim.swarm import draw, has_fault
 
 ROOT = Path(__file__).parents[2]
 SECONDS = 16
@@ -28,7 +28,6 @@ def _in_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.criterion("SYNC-2")
 @pytest.mark.sim
 @pytest.mark.prop
 @pytest.mark.slow
@@ -40,7 +39,6 @@ def test_cores_pass_the_world_of_seed(seed: int) -> None:
     assert verdict.operations > 0
 
 
-@pytest.mark.criterion("SYNC-2", "SYNC-16")
 @pytest.mark.sim
 @pytest.mark.prop
 @pytest.mark.slow
@@ -108,7 +106,7 @@ def test_streams_and_messages_pass_the_world_of_seed(seed: int, nodes: int) -> N
 @pytest.mark.parametrize(("layer", "seconds"), [("cores", SECONDS)])
 def test_world_replays_in_another_process_with_another_hash_seed(layer: str, seconds: int) -> None:
     here = run_seed(5, 3, seconds, layer).trace_hash
-    command = [sys.executable, "-m", "microos.sim", "--seed", "5", "--nodes", "3", "--trace-hash"]
+    command = [sys.executable, "-m", "tests.sim", "--seed", "5", "--nodes", "3", "--trace-hash"]
     command += ["--seconds", str(seconds), "--layer", layer]
 
     done = subprocess.run(
@@ -167,7 +165,7 @@ def test_failed_world_writes_a_plan_file_that_fails_equally(
     assert code == again == 10
     assert (file.kind, file.invariant) == ("safety", "raft.durability")
     assert file.columns
-    assert line == "python -m microos.sim --plan sim-failures/safety-cores-3.json"
+    assert line == "python -m tests.sim --plan sim-failures/safety-cores-3.json"
 
 
 @pytest.mark.sim

@@ -6,6 +6,12 @@ from collections.abc import Sequence
 
 import msgspec
 
+from microos._base.types import Index, NodeId, Random, Term
+from microos._storage.disk import Disk
+from microos._storage.files import Identity
+from microos._storage.recovery import Recovered
+from microos._storage.snapshot import drop_older, read_snapshot, write_snapshot
+from microos._storage.wal import Wal
 from microos.raft.entry import (
     Configuration,
     Entry,
@@ -15,12 +21,6 @@ from microos.raft.entry import (
     SnapshotMark,
     Token,
 )
-from microos.storage.disk import Disk
-from microos.storage.files import Identity
-from microos.storage.recovery import Recovered
-from microos.storage.snapshot import drop_older, read_snapshot, write_snapshot
-from microos.storage.wal import Wal
-from microos.types import Index, NodeId, Random, Term
 
 ME = NodeId("1" * 32)
 OTHER = NodeId("2" * 32)

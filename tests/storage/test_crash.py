@@ -7,10 +7,10 @@ from contextlib import suppress
 
 import pytest
 
-from microos.sim.nonsense import changed
-from microos.storage.files import DamagedError
-from microos.storage.memory import MemoryDisk
-from microos.storage.recovery import segment_name
+from microos._storage.files import DamagedError
+from microos._storage.memory import MemoryDisk
+from microos._storage.recovery import segment_name
+from tests.sim.nonsense import changed
 from tests.storage.history import (
     State,
     Step,

@@ -7,9 +7,8 @@ import random
 import msgspec
 import pytest
 
-from microos.codec import encode
-from microos.errors import StorageError
-from microos.storage.files import (
+from microos._base.codec import encode
+from microos._storage.files import (
     DamagedError,
     Identity,
     is_quarantined,
@@ -19,7 +18,8 @@ from microos.storage.files import (
     save_identity,
     write_small,
 )
-from microos.storage.memory import MemoryDisk
+from microos._storage.memory import MemoryDisk
+from microos.errors import StorageError
 from tests.storage.history import IDENTITY, OTHER
 from tests.storage.test_crash import PowerLoss, PowerLossAfter
 

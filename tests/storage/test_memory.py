@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._storage.memory import MemoryDisk
 from microos.errors import StorageError
-from microos.storage.memory import MemoryDisk
 
 
 async def write_file(platter: MemoryDisk, data: bytes) -> None:

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.storage.memory import MemoryDisk
-from microos.storage.records import (
+from microos._storage.memory import MemoryDisk
+from microos._storage.records import (
     HEADER_SIZE,
     Record,
     RecordKind,

@@ -8,10 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.errors import StorageError
-from microos.storage.files import DamagedError
-from microos.storage.memory import MemoryDisk
-from microos.storage.snapshot import (
+from microos._storage.files import DamagedError
+from microos._storage.memory import MemoryDisk
+from microos._storage.snapshot import (
     decode_snapshot,
     drop_older,
     drop_others,
@@ -21,6 +20,7 @@ from microos.storage.snapshot import (
     snapshot_name,
     write_snapshot,
 )
+from microos.errors import StorageError
 from tests.storage.history import mark_of
 from tests.storage.test_crash import PowerLoss, PowerLossAfter
 

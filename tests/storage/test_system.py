@@ -13,9 +13,9 @@ import pytest
 import trio
 import trio.testing
 
+from microos._storage import system
+from microos._storage.system import SystemDisk
 from microos.errors import StorageError
-from microos.storage import system
-from microos.storage.system import SystemDisk
 
 
 async def test_locked_directory_error_names_the_process(tmp_path: Path) -> None:

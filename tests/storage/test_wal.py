@@ -11,14 +11,14 @@ import pytest
 import trio
 import trio.testing
 
+from microos._base.types import Index, NodeId, Term
+from microos._storage.files import DamagedError, quarantine, save_identity
+from microos._storage.memory import MemoryDisk
+from microos._storage.recovery import Recovered, segment_name
+from microos._storage.snapshot import write_snapshot
+from microos._storage.wal import Wal
 from microos.errors import StorageError
 from microos.raft.entry import HardState
-from microos.storage.files import DamagedError, quarantine, save_identity
-from microos.storage.memory import MemoryDisk
-from microos.storage.recovery import Recovered, segment_name
-from microos.storage.snapshot import write_snapshot
-from microos.storage.wal import Wal
-from microos.types import Index, NodeId, Term
 from tests.storage.history import (
     IDENTITY,
     ME,

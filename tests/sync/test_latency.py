@@ -14,7 +14,6 @@ BENCHMARK = Path(__file__).parents[2] / "benchmarks" / "lock_latency.py"
 
 @pytest.mark.bench
 @pytest.mark.slow
-@pytest.mark.criterion("SYNC-18")
 @pytest.mark.system
 def test_a_free_lock_is_acquired_and_released_quickly() -> None:
     ended = subprocess.run(

@@ -11,15 +11,15 @@ import pytest
 import trio
 
 from microos.errors import UnavailableError
-from microos.service.current import current_node
-from microos.service.service import Service
+from microos.service._current import current_node
+from microos.service._service import Service
 from microos.settings import Settings
-from microos.sim.clock import Line
-from microos.sim.cluster import Cluster, run_cluster
-from microos.sim.world import SECOND
-from microos.sync.leader_task import LeaderTaskEnded, LeaderTaskStarted
-from microos.sync.lock import Lease
+from microos.sync._leader_task import LeaderTaskEnded, LeaderTaskStarted
+from microos.sync._lock import Lease
+from microos.testing._sim.clock import Line
+from microos.testing._sim.world import SECOND
 from tests.acceptance.test_client import start_client
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -27,7 +27,6 @@ TTL = 1.0
 SETTINGS = Settings.local().replace(sync={"ttl": TTL})
 
 
-@pytest.mark.criterion("SYNC-8", "SYNC-10")
 def test_a_leader_that_resigns_is_followed_by_the_next_candidate() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -110,7 +109,6 @@ class Ledger:
         return (service,)
 
 
-@pytest.mark.criterion("SYNC-9", "SYNC-10", "SYNC-11", "SYNC-17")
 @pytest.mark.seeds(1)
 def test_a_leader_task_runs_on_one_node_at_a_time_whatever_fails(seed: int) -> None:
     ledger, random = Ledger(), Random(seed)

@@ -10,13 +10,13 @@ import msgspec
 import pytest
 
 from microos import Event, LeaseLostError, NoQuorumError, Service, Settings
-from microos.event.record import PARTITIONS, key_hash
-from microos.node.leases import GracePeriodExceeded
-from microos.node.sessions import EventLoopHung
-from microos.sim.application import FrontEnd, SimulatedApplication
-from microos.sim.cluster import Cluster
-from microos.sync.lock import Lease
+from microos._cluster.consensus.sessions import EventLoopHung
+from microos._cluster.shutdown.leases import GracePeriodExceeded
+from microos.event._record import PARTITIONS, key_hash
+from microos.sync._lock import Lease
+from microos.testing._sim.application import FrontEnd, SimulatedApplication
 from tests.acceptance.test_client import start_client
+from tests.sim.scenario import Cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

@@ -7,10 +7,10 @@ from contextlib import suppress
 import pytest
 import trio
 
-from microos import limits
+from microos._base import limits
 from microos.errors import LeaseLostError, NoQuorumError
 from microos.settings import Settings
-from microos.sim.cluster import Cluster, run_cluster
+from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
 
@@ -57,7 +57,6 @@ def test_a_cancelled_block_ends_as_cancelled() -> None:
 # Holding a lock.
 
 
-@pytest.mark.criterion("SYNC-6")
 @pytest.mark.parametrize(("preset", "loss"), [("local", 0.0), ("lan", 0.05)])
 @pytest.mark.seeds(2)
 def test_a_lock_with_the_shortest_ttl_survives_lost_messages_and_an_election(
@@ -79,7 +78,6 @@ def test_a_lock_with_the_shortest_ttl_survives_lost_messages_and_an_election(
     run_cluster(scenario, 3, seed=seed, settings=getattr(Settings, preset)())
 
 
-@pytest.mark.criterion("SYNC-6")
 def test_a_process_that_was_suspended_for_longer_than_its_lease_is_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

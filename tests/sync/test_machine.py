@@ -8,12 +8,13 @@ from random import Random
 import msgspec
 import pytest
 
-from microos import limits
-from microos.codec import encode
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import FencingToken, Index, SessionId, Term, packed
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
-from microos.sync.machine import LockMachine
-from microos.sync.messages import (
+from microos.sync._machine import LockMachine
+from microos.sync._messages import (
     Acquire,
     Cancel,
     Cancelled,
@@ -28,7 +29,6 @@ from microos.sync.messages import (
     Taken,
     decode_answer,
 )
-from microos.types import FencingToken, Index, SessionId, Term, packed
 
 A, B, C, D = (SessionId(n) for n in (101, 102, 103, 104))
 READER = limits.LOCK_OWNERS_MAX
@@ -75,7 +75,6 @@ def test_a_free_lock_is_granted_by_the_entry_that_requests_it() -> None:
     assert log.token(A) == packed(1, 1)
 
 
-@pytest.mark.criterion("SYNC-5")
 def test_a_request_without_waiting_is_answered_with_the_owner() -> None:
     log = Log()
     log.acquire(A, owner=4)
@@ -117,7 +116,6 @@ def test_two_owners_of_one_session_exclude_each_other() -> None:
     assert log.acquire(A, owner=2) == Queued(1)
 
 
-@pytest.mark.criterion("SYNC-7")
 def test_a_late_repeated_or_foreign_release_has_no_effect() -> None:
     log = Log()
     log.acquire(A)
@@ -132,7 +130,6 @@ def test_a_late_repeated_or_foreign_release_has_no_effect() -> None:
     assert log.token(B) == mine
 
 
-@pytest.mark.criterion("SYNC-8")
 def test_namespaces_are_independent() -> None:
     log = Log()
 
@@ -328,7 +325,6 @@ def draw_command(random: Random) -> Command:
 
 
 @pytest.mark.prop
-@pytest.mark.criterion("SYNC-7")
 @pytest.mark.seeds(10)
 def test_locks_agree_with_a_simple_model_and_tokens_increase(seed: int) -> None:
     log, model, random = Log(), Model(), Random(seed)

@@ -21,10 +21,11 @@ from opentelemetry.trace import get_current_span
 
 import microos
 from microos import blocking
+from microos._telemetry import span_recorder as recorder
+from microos._telemetry.span import Event, Span
 from microos.settings import TraceSettings
-from microos.trace import otel, recorder
-from microos.trace.export import ATTEMPTS_MAX, Exporter, ExportFailed, exporters_of
-from microos.trace.span import Event, Span
+from microos.trace import _otel as otel
+from microos.trace._export import ATTEMPTS_MAX, Exporter, ExportFailed, exporters_of
 from tests.proc.processes import Processes, eventually
 
 shop = microos.Service("shop")
@@ -174,7 +175,6 @@ def _texts(attributes: Iterable[KeyValue]) -> dict[str, str]:
     return {a.key: a.value.string_value or str(a.value.int_value) for a in attributes}
 
 
-@pytest.mark.criterion("TRC-12", "GEN-10")
 @pytest.mark.parametrize(
     ("settings_for", "read"),
     [
@@ -217,7 +217,6 @@ def failed_order(**urls: str) -> None:
 
 
 @pytest.mark.proc
-@pytest.mark.criterion("TRC-12")
 def test_zipkin_receives_a_failed_trace_once(server: Server) -> None:
     failed_order(zipkin=f"{server.address}/api/v2/spans")
 
@@ -239,7 +238,6 @@ def test_zipkin_receives_a_failed_trace_once(server: Server) -> None:
 
 
 @pytest.mark.proc
-@pytest.mark.criterion("TRC-12")
 def test_an_opentelemetry_collector_receives_a_failed_trace(server: Server) -> None:
     server.refused = 1
     failed_order(otlp=f"{server.address}/v1/traces")
@@ -329,7 +327,6 @@ def test_a_trace_that_the_server_refuses_does_not_stop_the_others(
 
 
 @pytest.mark.proc
-@pytest.mark.criterion("TRC-8")
 def test_the_spans_of_a_short_script_are_stored(tmp_path: Path) -> None:
     with Processes(tmp_path) as nodes:
         nodes.form(1)

@@ -10,8 +10,8 @@ from flask import Flask
 from starlette.testclient import TestClient
 
 from microos import trace
-from microos.trace.recorder import Recorder, own_work, recorders
-from microos.trace.web import AsgiTraces, WsgiTraces
+from microos._telemetry.span_recorder import Recorder, own_work, recorders
+from microos.trace._web import AsgiTraces, WsgiTraces
 from tests.spans import new_recorder
 
 PARENT = {"traceparent": f"00-{'12' * 16}-{'34' * 8}-01"}

@@ -1,0 +1,446 @@
+"""A client for control connections. It uses a blocking socket and does not need trio.
+
+    with Client("127.0.0.1:7946", cluster="local", timeout=5.0) as client:
+        members = client.call("members")
+        with client.stream("config.watch", path="orders") as states:
+            for state in states: ...
+
+A client sends one request at a time. Every wait has a deadline. While a stream runs, the node
+sends a `Beat` regularly, and the client gives up if none arrives. An error that the node raises
+is raised here as well. With a secret the connection uses TLS, and the node must prove that it
+knows the secret.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Protocol, Self
+
+import msgspec
+
+from microos._admin.messages import (
+    CHANGING,
+    SILENCE,
+    Answer,
+    Beat,
+    Cancel,
+    End,
+    Failure,
+    Item,
+    Request,
+    decode_reply,
+)
+from microos._base import limits
+from microos._base.codec import encode_in_order
+from microos._base.hashing import label_hash
+from microos._base.types import parse_address
+from microos._net import wire
+from microos._net.local import NAME, sockets
+from microos._net.wire import Channel, FrameReader
+from microos.errors import (
+    LimitError,
+    MicroosError,
+    RejectedError,
+    RemoteProtocolError,
+    SettingsError,
+    UnauthorizedError,
+    UnavailableError,
+    UncertainError,
+    by_name,
+)
+from microos.settings import DEFAULT_NODE
+
+GRACE = 1.0
+"""Extra time that the client waits, so that the more precise error of the node arrives [s]."""
+
+Reply = Answer | Failure | Item | End | Beat
+
+
+class Socket(Protocol):
+    """A connected socket, with or without TLS."""
+
+    def sendall(self, data: bytes, /) -> None: ...
+    def recv(self, size_max: int, /) -> bytes: ...
+    def settimeout(self, timeout: float, /) -> None: ...
+    def close(self) -> None: ...
+
+
+class Client:
+    """One connection to one node. A context manager."""
+
+    def __init__(
+        self,
+        address: str,
+        *,
+        cluster: str,
+        timeout: float,
+        secret: str | None = None,
+        token: str = "",
+    ) -> None:
+        """Connect.
+
+        Args:
+            address: HOST:PORT of any node, or the path of its Unix socket or data directory.
+                Empty: a node of this user on this machine, else the one at `DEFAULT_NODE`.
+            cluster: Label of the cluster.
+            timeout: Longest wait for the connection and for each answer [s].
+            secret: The cluster secret. None: do not encrypt. Then a node that has a secret serves
+                only its own user, through its Unix socket.
+            token: Of the account for which the requests are made.
+
+        Raises:
+            RejectedError: The address has another form.
+            SettingsError: The secret is not valid.
+            UnauthorizedError: The node has another secret.
+            UnavailableError: No node answers at the address.
+        """
+        self.address = address or DEFAULT_NODE
+        self.timeout = timeout
+        self._token = token
+        self._last_id = 0
+        self._replies: deque[Reply] = deque()
+        self._reader = FrameReader()
+        self._head: bytes | None = b""
+        plain = _connected(address, cluster, timeout, has_secret=secret is not None)
+        self._socket: Socket = plain
+        if secret is not None and plain.family != socket.AF_UNIX:
+            self._socket = _sealed(plain, address, cluster, secret)
+        self._send(wire.pack_preface(label_hash(cluster), wire.FLAG_CONTROL))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection. The node releases the locks held through it."""
+        self._socket.close()
+
+    def call(self, verb: str, **arguments: Any) -> Any:
+        """Return the node's answer to `verb`.
+
+        Raises:
+            UnavailableError, UncertainError: The node did not answer within the timeout.
+            MicroosError: The error that the node raised.
+        """
+        request = self._ask(verb, self.timeout, arguments)
+        try:
+            deadline = time.monotonic() + self.timeout + GRACE
+            while isinstance(reply := self._reply(request, deadline), Beat):
+                pass
+        except UnavailableError as error:
+            _raise_if_uncertain(verb, error)
+            raise
+        if isinstance(reply, Failure):
+            raise _error_of(reply)
+        if not isinstance(reply, Answer):
+            raise RemoteProtocolError(
+                f"the node at {self.address} sent {type(reply).__name__} instead of an answer; "
+                "it may run another version of microos"
+            )
+        return reply.result
+
+    def stream(
+        self, verb: str, *, first_item_timeout: float | None = None, **arguments: Any
+    ) -> Stream:
+        """Start a stream.
+
+        Args:
+            first_item_timeout: Longest wait of the node for the first item [s]. Default: the
+                timeout of the client.
+        """
+        request = self._ask(verb, first_item_timeout or self.timeout, arguments)
+        return Stream(self, verb, request)
+
+    # Also used by `Stream`.
+
+    def _ask(self, verb: str, timeout: float, arguments: dict[str, Any]) -> int:
+        self._last_id += 1
+        self._send_message(Request(self._last_id, verb, timeout, arguments, self._token))
+        return self._last_id
+
+    def _send_message(self, message: Request | Cancel) -> None:
+        try:
+            body = encode_in_order(message)
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise RejectedError(
+                f"the request cannot be encoded as MessagePack ({error}); "
+                "use numbers of at most 64 bits and text in UTF-8"
+            ) from error
+        if len(body) > limits.CONTROL_FRAME_MAX:
+            raise LimitError(
+                f"the request has {len(body)} bytes, and at most {limits.CONTROL_FRAME_MAX} are "
+                "allowed; send a smaller value"
+            )
+        self._send(wire.pack_frame(Channel.CONTROL, body))
+
+    def _send(self, data: bytes) -> None:
+        try:
+            self._socket.settimeout(self.timeout)
+            self._socket.sendall(data)
+        except OSError as error:
+            # The node may have sent a reason before it closed the connection.
+            raise self._pending_error() or self._closed(error) from error
+
+    def _reply(self, request: int, deadline: float) -> Reply:
+        """Return the next reply to `request`, a `Failure` of the connection, or a `Beat`.
+
+        Raises:
+            UnavailableError: No reply arrived before the deadline, or the connection was closed.
+        """
+        while True:
+            reply = self._next_reply(deadline)
+            match reply:
+                case Failure(id=id) if id in (0, request):
+                    return reply
+                case Beat():
+                    return reply
+                case Answer(id=id) | Item(id=id) | End(id=id) if id == request:
+                    return reply
+
+    def _next_reply(self, deadline: float) -> Reply:
+        while not self._replies:
+            left = deadline - time.monotonic()
+            if left <= 0:
+                raise self._timed_out()
+            # The operating system refuses very long timeouts.
+            self._socket.settimeout(min(left, 3600.0))
+            try:
+                data = self._socket.recv(64 * limits.KIB)
+            except TimeoutError:
+                continue
+            except OSError as error:
+                raise self._closed(error) from error
+            if not data:
+                raise self._closed(None)
+            self._take(data)
+        return self._replies.popleft()
+
+    def _take(self, data: bytes) -> None:
+        """Decode frames. A node that refuses the connection sends a preface first."""
+        if self._head is not None:
+            self._head += data
+            if len(self._head) < wire.PREFACE_SIZE:
+                return
+            data, self._head = self._head, None
+            if data[:2] == wire.MAGIC:
+                data = data[wire.PREFACE_SIZE :]
+        for channel, body in self._reader.feed(data):
+            if channel is Channel.LINK:
+                raise _refused(self.address, body)
+            if channel is Channel.CONTROL:
+                self._replies.append(decode_reply(body))
+
+    def _pending_error(self) -> MicroosError | None:
+        try:
+            reply = self._next_reply(time.monotonic() + GRACE)
+        except MicroosError as error:
+            return error
+        return _error_of(reply) if isinstance(reply, Failure) else None
+
+    def _timed_out(self) -> UnavailableError:
+        return UnavailableError(
+            f"the node at {self.address} did not answer within {self.timeout:g} s; "
+            "try another with --node or wait longer with --timeout"
+        )
+
+    def _closed(self, error: OSError | None) -> UnavailableError:
+        why = f": {error.strerror or error}" if error else ""
+        return UnavailableError(
+            f"the node at {self.address} closed the connection{why}; try again or another node"
+        )
+
+
+class Stream:
+    """The values of a running request: a context manager and an iterator."""
+
+    def __init__(self, client: Client, verb: str, request: int) -> None:
+        self._client = client
+        self._verb = verb
+        self._request = request
+        self._over = False
+        self.silence_max = SILENCE
+        """Time without any message after which the node is given up [s]."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        try:
+            self.close()
+        except MicroosError:
+            if error is None:
+                raise
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        """Return the next value. A single answer is the only one.
+
+        Raises:
+            UnavailableError: The connection was closed, or nothing arrived for `silence_max`.
+            MicroosError: The error that ended the stream, such as `LeaseLostError`.
+        """
+        while not self._over:
+            try:
+                reply = self._client._reply(self._request, time.monotonic() + self.silence_max)
+            except MicroosError as error:
+                self._over = True
+                _raise_if_uncertain(self._verb, error)
+                raise
+            match reply:
+                case Item(value=value):
+                    return value
+                case End():
+                    self._over = True
+                case Failure():
+                    self._over = True
+                    raise _error_of(reply)
+                case Answer(result=value):
+                    self._over = True
+                    return value
+        raise StopIteration
+
+    def cancel(self) -> None:
+        """Ask the node to end the stream. Iteration then stops. Callable from any thread."""
+        if not self._over:
+            self._client._send_message(Cancel(self._request))
+
+    def close(self) -> None:
+        """End the stream and wait until the node has released its locks.
+
+        Raises:
+            MicroosError: The error that ended the stream.
+        """
+        self.cancel()
+        for _ in self:
+            pass
+
+
+def _raise_if_uncertain(verb: str, error: MicroosError) -> None:
+    """Raise an UncertainError if a request has no answer, but may have changed something."""
+    if verb in CHANGING and isinstance(error, UnavailableError):
+        raise UncertainError(
+            f"{error}; the change may have happened, so check before repeating it",
+            reason=error.reason,
+        ) from error
+
+
+def _error_of(failure: Failure) -> MicroosError:
+    """Return the error that the node raised."""
+    error = by_name(failure.error, failure.message, failure.reason)
+    if failure.cause is not None:
+        error.__cause__ = by_name(*failure.cause)
+    return error
+
+
+def _connected(address: str, cluster: str, timeout: float, *, has_secret: bool) -> socket.socket:
+    """Return a socket connected to the node, through its Unix socket if possible.
+
+    With a secret, HOST:PORT always uses TCP, so that the secret is checked.
+    """
+    if "/" in address:
+        path = Path(address)
+        return _connected_locally(path / NAME if path.is_dir() else path, timeout)
+    if not (address and has_secret):
+        for path in sockets(cluster, address):
+            with suppress(UnavailableError):
+                return _connected_locally(path, timeout)
+    address = address or DEFAULT_NODE
+    try:
+        parsed = parse_address(address)
+    except ValueError as error:
+        raise RejectedError(f"--node: {error}") from error
+    if has_secret:
+        # Before the connection, because the node waits only briefly for the handshake.
+        import_module("microos._admin.sealed")
+    try:
+        return socket.create_connection((parsed.host, parsed.port), timeout)
+    except OSError as error:
+        raise UnavailableError(
+            f"no node answers at {address}: {error.strerror or error}; "
+            "start one with microos-node, or pass the address of another with --node HOST:PORT"
+        ) from error
+
+
+def _connected_locally(path: Path, timeout: float) -> socket.socket:
+    connected = socket.socket(socket.AF_UNIX)
+    try:
+        connected.settimeout(timeout)
+        connected.connect(str(path))
+        return connected
+    except OSError as error:
+        connected.close()
+        raise UnavailableError(
+            f"no node answers at {path}: {error.strerror or error}; only the user who runs the "
+            "node can use its socket, and others need --node HOST:PORT"
+        ) from error
+
+
+def _sealed(plain: socket.socket, address: str, cluster: str, secret: str) -> Socket:
+    """Return the socket with TLS, after verifying that the node knows the secret."""
+    # Imported here because OpenSSL takes long to import and only a secret needs it.
+    from microos._admin.sealed import SealedSocket
+    from microos._security.keyring import SealError
+
+    try:
+        return SealedSocket(plain, cluster=cluster, secret=secret)
+    except SealError as error:
+        plain.close()
+        raise UnauthorizedError(
+            f"the node at {address} does not belong to cluster {cluster!r} or has another secret; "
+            "pass its label with --cluster LABEL, or its secret with --secret-file FILE",
+            reason="unauthenticated",
+        ) from error
+    except OSError as error:
+        plain.close()
+        raise UnavailableError(
+            f"the node at {address} closed the connection during the TLS handshake "
+            f"({error.strerror or error}); try again, and if it has no secret, pass none here"
+        ) from error
+    except ValueError as error:
+        plain.close()
+        raise SettingsError([f"secret: {error}"]) from error
+
+
+def _refused(address: str, body: bytes) -> MicroosError:
+    """Return the error for a refused connection: `[kind, reason]` on the link channel."""
+    try:
+        _, reason = msgspec.msgpack.decode(body, type=tuple[int, str])
+    except msgspec.MsgspecError:
+        reason = "unreadable"
+    if reason == "cluster":
+        return RejectedError(
+            f"the node at {address} belongs to a cluster with another label; "
+            "pass its label with --cluster LABEL",
+            reason="cluster",
+        )
+    if reason == "plain":
+        return UnauthorizedError(
+            f"the node at {address} requires the cluster secret; "
+            "pass --secret-file FILE or set MICROOS_SECRET, or run the command without --node as "
+            "the user who runs the node",
+            reason="unauthenticated",
+        )
+    return UnavailableError(
+        f"the node at {address} refused the connection ({reason}); try again or another node"
+    )

@@ -1,0 +1,53 @@
+"""The control connections of one node. Every node answers the command line."""
+
+from __future__ import annotations
+
+from microos._admin.view import NodeView
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._cluster.statistics import QueueStatistics
+from microos._net import network
+from microos._security.access import Access
+
+
+class ControlConnections:
+    """All control connections of one node.
+
+    Args:
+        access: Decides who may run which verb.
+    """
+
+    def __init__(self, node: NodeView, clock: Clock, access: Access) -> None:
+        self._node = node
+        self._clock = clock
+        self._access = access
+        self._clients = 0
+        self._refused = 0
+
+    async def serve(self, stream: network.Stream) -> None:
+        """Serve one connection until either side closes it. Its preface has been read.
+
+        Raises:
+            trio.BrokenResourceError: The connection broke.
+        """
+        # Most nodes never get one. The verbs take a tenth of the time to import a node.
+        from microos._admin.server import Connection
+
+        connection = Connection(stream, self._node, self._clock, self._access)
+        if self._clients >= limits.CONTROL_CLIENTS:
+            self._refused += 1
+            await connection.refuse(
+                f"node {self._node.name!r} already has {limits.CONTROL_CLIENTS} control "
+                "connections; try another node"
+            )
+            return
+        self._clients += 1
+        try:
+            await connection.run()
+        finally:
+            self._clients -= 1
+
+    def queues(self) -> tuple[QueueStatistics, ...]:
+        """Return the number of connections and its bound."""
+        bound = limits.CONTROL_CLIENTS
+        return (QueueStatistics("control.clients", self._clients, bound, "refuse", self._refused),)

@@ -1,0 +1,532 @@
+"""Finds problems and risks in the whole cluster, for `microos doctor`.
+
+    members, ring, figures of all nodes ─▶ Picture ─▶ rules ─▶ findings, most urgent first
+
+Each rule is a pure function of the picture. The rules are listed in the order of their urgency.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import Literal
+
+import msgspec
+
+from microos._admin.view import NodeView
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.hlc import AHEAD_MAX
+from microos._base.types import NodeId, region_of
+from microos._cluster.membership.ring_membership import RingAdvert, advert_of
+from microos._cluster.statistics import NodeStatistics
+from microos._telemetry.log_record import LogRecord
+from microos.errors import MicroosError
+from microos.event._events import GroupInfo
+from microos.event._log import SPACE_KEPT, SPACE_KEPT_SHARE
+from microos.gossip.members import State, listed_members
+from microos.kv._durable import DurableUsage
+from microos.kv._losses import DataLoss
+from microos.log._recent import Line
+from microos.monitor._monitor import ServiceHealth, Usage
+from microos.raft.sessions import LEVEL
+from microos.ring.ring import SLOTS
+
+BEHIND = 1000
+"""A group of subscribers with more events to handle is too slow."""
+
+FILES_SHARE = 0.8
+"""More open files, as a share of the limit, are a risk."""
+
+NAMES = 5
+"""Names in a list. The others are counted."""
+
+MEMORY_SHARE = 0.9
+"""A store that uses more of its memory is nearly full."""
+
+RECENT = 600.0
+"""How long logged problems and restarts of services are reported [s]."""
+
+LOSS_SHOWN = 24 * 3600.0
+"""Seconds for which a loss of in-memory data is reported."""
+
+RESTARTS = 5
+"""A service that has started so often in this time, and twice as often as it has instances,
+restarts again and again."""
+
+LOGGED = ("links.files_exhausted", "node.loop_blocked", "node.threads_stuck")
+"""Log lines about problems that the figures of the nodes do not show."""
+
+Level = Literal["critical", "warning"]
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """Something that needs an operator."""
+
+    level: Level
+    """`critical`: something does not work, or one more failure can stop changes or lose data."""
+    problem: str
+    advice: str
+    """The remedy. It nearly always contains a command."""
+
+
+class NodePicture(msgspec.Struct, frozen=True):
+    """One member."""
+
+    name: str
+    address: str
+    state: Literal["alive", "suspect", "dead"]
+    advert: RingAdvert
+    """Its announcement: zone, data directory, whether it can write."""
+    owns_keys: bool = False
+    """Whether keys of the store wait for it: it owns them, and is not declared gone."""
+    usage: Usage | None = None
+    """None: it did not answer."""
+    ahead: float = 0.0
+    """How far its wall clock is ahead of that of the asked node, at least [s]."""
+
+
+class Picture(msgspec.Struct, frozen=True):
+    """The cluster as one node sees it."""
+
+    own: NodeStatistics
+    """Of the asked node."""
+    nodes: tuple[NodePicture, ...]
+    lacking: int = 0
+    """Slots of the store that may lack a copy."""
+    is_paused: bool = False
+    """Whether too many owners of keys have died at once, so that none is replaced."""
+    services: tuple[ServiceHealth, ...] = ()
+    groups: tuple[GroupInfo, ...] = ()
+    events_fault: str = ""
+    """Why the groups are unknown."""
+    has_tokens: bool = False
+    """Whether machines join with tokens."""
+    memory: float = 0.0
+    """The share of its memory that the store of the asked node uses."""
+    logged: tuple[Line, ...] = ()
+    """The newest line of each node about each of `LOGGED`."""
+    starts: dict[str, int] = {}
+    """How often instances of a service have started lately."""
+    durable: DurableUsage = DurableUsage()
+    loss: DataLoss | None = None
+    """The last loss of in-memory data, if it was recent."""
+
+    @property
+    def start(self) -> str:
+        """The command that starts another node of the cluster."""
+        if self.has_tokens:
+            return (
+                "`microos-node --join-token TOKEN --data-dir DIR`, with a new token of "
+                "`microos cluster token`"
+            )
+        return f"`microos-node --join {self.own.address} --data-dir DIR`"
+
+
+async def look(node: NodeView, clock: Clock, timeout: float) -> Picture:
+    """Ask all nodes for their figures.
+
+    Args:
+        timeout: Nodes that answer later count as silent [s].
+    """
+    began = clock.wall()
+    usages = {usage.node: usage for usage in (await node.monitor.statistics(timeout=timeout)).nodes}
+    ended = clock.wall()
+    lacking, is_paused, fault, memory = 0, False, "", 0.0
+    owners: set[NodeId] = set()
+    groups: tuple[GroupInfo, ...] = ()
+    try:
+        ring, store = node.kv.ring(), node.kv.statistics()
+        lacking, memory = store.under_replicated, store.bytes_kept / store.bytes_max
+        is_paused = bool(ring.paused)
+        owners = {owner.node for owner in ring.holdings if owner not in ring.gone}
+        groups = tuple(await node.event.groups())
+    except MicroosError as error:
+        fault = str(error)
+    durable, loss = DurableUsage(), node.kv.last_loss()
+    if node.statistics().leader:
+        with suppress(MicroosError):  # Other rules report why no majority responds.
+            durable = await node.kv.durable_usage(timeout=timeout)
+    nodes = []
+    for member in listed_members(node.members()):
+        if member.state is not State.LEFT:
+            usage = usages.get(member.name)
+            # The node has read its clock between these two times.
+            ahead = usage.time - min(max(usage.time, began), ended) if usage and usage.time else 0.0
+            nodes.append(
+                NodePicture(
+                    member.name,
+                    str(member.address),
+                    ("alive", "suspect", "dead")[member.state],
+                    advert_of(member),
+                    member.node in owners,
+                    usage,
+                    ahead,
+                )
+            )
+    since = began - RECENT
+    lines = (await node.logs.read(level="warning", limit=1000, timeout=timeout)).lines
+    logged = {(line.node, line.text): line for line in lines if line.time > since}
+    changes = node.discovery.history("", after=since, limit=limits.CHANGES_KEPT, offset=0)
+    starts = Counter(change.service for change in changes if change.kind == "created")
+    # After a recovery, a node knows lost owners only by their ids.
+    unknown = owners - {member.node for member in node.members()}
+    lost = RingAdvert(participate=True, durable=True)
+    nodes += [NodePicture(owner, "", "dead", lost, True) for owner in sorted(unknown)]
+    return Picture(
+        node.statistics(),
+        tuple(nodes),
+        lacking,
+        is_paused,
+        node.monitor.services(),
+        groups,
+        fault,
+        bool(node.auth.machines()),
+        memory,
+        tuple(line for (_, event), line in logged.items() if event in LOGGED),
+        dict(starts),
+        durable,
+        loss if loss is not None and began - loss.time < LOSS_SHOWN else None,
+    )
+
+
+def findings(seen: Picture) -> list[Finding]:
+    """Return what needs an operator, most urgent first."""
+    found = [
+        Finding(level, problem, advice) for rule in RULES for level, problem, advice in rule(seen)
+    ]
+    return sorted(found, key=lambda finding: finding.level != "critical")
+
+
+Found = Iterator[tuple[Level, str, str]]
+
+
+def _leader(seen: Picture) -> Found:
+    own = seen.own
+    living = {node.name: node for node in seen.nodes if node.state != "dead"}
+    down = [name for name in own.voters if name not in living]
+    voters = [living[name] for name in own.voters if name in living]
+    remedies = [f"start {_list(down)}"] if down else []
+    remedies += [_disk_remedy(node) for node in voters if not node.advert.writable]
+    advice = " and ".join(remedies) or "start the voters that are down"
+    if not own.leader:
+        yield (
+            "critical",
+            f"{own.name} knows no leader, so it cannot change config, locks and events: "
+            f"{own.reason}",
+            f"{advice}; if more than half of the voters are lost for good, run "
+            "`microos-node recover --data-dir DIR` on the others"
+            if any(node.advert.has_log for node in living.values())
+            else f"{advice}; if all nodes with a copy of the log are lost for good, run `microos "
+            "backup --stale FILE` before you stop another node, because only running nodes have "
+            "the config",
+        )
+    elif len(own.voters) > 2 and not own.voters_may_fail:
+        yield (
+            "critical",
+            f"one more failure among the voters {_list(own.voters)} stops config, locks and events"
+            + (f", because {_list(down)} cannot be reached" if down else ""),
+            f"{advice}, and stop no other one",
+        )
+
+
+def _dead(seen: Picture) -> Found:
+    """A dead node that has been replaced needs no operator."""
+    group = {*seen.own.voters, *seen.own.learners}
+    has_observers = any(not node.advert.has_log and node.state == "alive" for node in seen.nodes)
+    for node in seen.nodes:
+        if node.state == "dead" and node.owns_keys:
+            yield (
+                "critical",
+                f"{node.name} is dead and has copies of keys",
+                f"start it again; if it is lost, run `microos ring gone {node.name} --yes`",
+            )
+        elif node.state == "dead" and node.name in group:
+            yield (
+                "critical",
+                f"{node.name} is dead and belongs to the Raft group",
+                "start it again, or wait until an observer takes its place (`raft.dead_after`)"
+                if has_observers
+                else f"start it again, or start a new node that takes its place: {seen.start}",
+            )
+
+
+def _store(seen: Picture) -> Found:
+    if seen.is_paused:
+        yield (
+            "critical",
+            "too many owners of keys have died at once, so none of them is replaced",
+            "start the dead nodes again, or run `microos ring gone NAME --yes` for each lost one",
+        )
+    elif seen.lacking:
+        yield (
+            "critical",
+            f"{seen.lacking} of {SLOTS} slots of the store may lack a copy",
+            "stop no other node until `microos ring show` shows 0 `under_replicated`",
+        )
+
+
+def _memory(seen: Picture) -> Found:
+    if seen.memory > MEMORY_SHARE:
+        yield (
+            "warning",
+            f"the store is nearly full: {seen.own.name} uses {seen.memory:.0%} of its memory",
+            "delete keys, raise `kv.memory` on all nodes, or start more nodes",
+        )
+
+
+def _durable_quota(seen: Picture) -> Found:
+    used, quota = seen.durable.size, seen.durable.quota
+    if used > MEMORY_SHARE * quota > 0:
+        yield (
+            "warning",
+            f"the durable buckets use {used / quota:.0%} of their quota of "
+            f"{quota / limits.MIB:.3g} MiB",
+            "delete keys, or raise `kv.durable_quota` on the voters",
+        )
+
+
+def _data_loss(seen: Picture) -> Found:
+    if seen.loss is not None:
+        yield (
+            "warning",
+            f"in-memory data was lost, detected at {_utc(seen.loss.time)}: all replicas of "
+            f"{seen.loss.slots} of the {SLOTS} slots had stopped",
+            "write the missing keys again; keep data that must survive in a bucket with "
+            "`durable=True`, and restart nodes one at a time, waiting until each is ready",
+        )
+
+
+def _silent(seen: Picture) -> Found:
+    for node in seen.nodes:
+        if node.state != "dead" and node.usage is None:
+            yield (
+                "critical",
+                f"{node.name} does not answer",
+                f"run `microos status --node {node.address}`; if that fails, restart the node",
+            )
+        # Without a leader, all nodes give the same reason.
+        elif node.usage and node.usage.reason and node.advert.writable and seen.own.leader:
+            yield (
+                "critical",
+                f"{node.name} cannot serve: {node.usage.reason}",
+                f"run `microos status --node {node.address}`",
+            )
+
+
+def _disks(seen: Picture) -> Found:
+    for node in seen.nodes:
+        free, needed = _space(node)
+        if node.state != "dead" and not node.advert.writable:
+            why = f": {node.usage.reason}" if node.usage and node.usage.reason else ""
+            yield "critical", f"{node.name} cannot write to its disk{why}", _disk_remedy(node)
+        elif free < 2 * needed:
+            yield (
+                "critical" if free < needed else "warning",
+                f"the disk of {node.name} is nearly full: {free / limits.MIB:.0f} MiB are free",
+                f"{_disk_remedy(node)}, or keep fewer events: `microos event keep --size 500MB`",
+            )
+
+
+def _space(node: NodePicture) -> tuple[float, float]:
+    """Return the free space on the disk of a node, and how much the cluster needs [bytes]."""
+    if node.usage is None:
+        return 0.0, 0.0
+    return node.usage.disk_free, min(SPACE_KEPT, node.usage.disk_size * SPACE_KEPT_SHARE)
+
+
+def _disk_remedy(node: NodePicture) -> str:
+    free, needed = _space(node)
+    if node.advert.writable or free <= needed:
+        return f"free disk space on {node.name}"
+    return f"repair the disk of {node.name} and restart the node"
+
+
+def _services(seen: Picture) -> Found:
+    for service in seen.services:
+        if service.critical:
+            yield (
+                "critical",
+                f"the service {service.service} is critical on {_count(service.critical, 'node')}",
+                f"run `microos health {service.service}`",
+            )
+
+
+def _restarts(seen: Picture) -> Found:
+    present = {each.service: each.passing + each.warning + each.critical for each in seen.services}
+    for service, count in seen.starts.items():
+        if count >= RESTARTS and count > 2 * present.get(service, 0):
+            yield (
+                "warning",
+                f"{service} has started {count} times in the last {RECENT / 60:.0f} minutes",
+                f"see why its processes end; `microos services {service} --history` names them",
+            )
+
+
+def _logged(seen: Picture) -> Found:
+    for line in seen.logged:
+        yield (
+            "warning",
+            f"{line.node} has logged: {LogRecord(line.level, line.text, line.fields)}",
+            "run `microos logs --level warning` for more",
+        )
+
+
+def _voters(seen: Picture) -> Found:
+    voters = [node for node in seen.nodes if node.name in seen.own.voters]
+    if seen.own.leader and len(seen.own.voters) < 3:
+        yield (
+            "warning",
+            f"one failure can stop config and locks: only {_list(seen.own.voters)} can vote",
+            f"start nodes until there are three: {seen.start}",
+        )
+    if names := [node.name for node in voters if not node.advert.durable]:
+        # Durable buckets get here through a restore, or when the nodes with a directory leave.
+        buckets = "durable buckets, " if seen.durable.keys else ""
+        yield (
+            "critical" if buckets and seen.durable.requires_data_dir else "warning",
+            f"these voters have no data directory: {_list(names)}; {buckets}config, locks and "
+            "events are lost if most voters stop",
+            f"start nodes with a data directory, which take over the votes: {seen.start}",
+        )
+    zones = [node.advert.zone for node in voters]
+    regions = [region_of(zone) for zone in zones if "/" in zone]
+    if len({region_of(node.advert.zone) for node in seen.nodes}) == 1:
+        regions = []  # The cluster is not meant to survive the loss of its only region.
+    for kind, places in (("region", regions), ("zone", zones)):
+        for place, count in Counter(filter(None, places)).most_common(1):
+            if len(voters) > 2 and 2 * count > len(voters):
+                yield (
+                    "warning",
+                    f"{kind} {place} has {count} of {len(voters)} voters, so its failure stops "
+                    "config, locks and events",
+                    f"start nodes in at least three {kind}s; one small node in the third is "
+                    f"enough: `MICROOS_RING__ZONE=OTHER {seen.start[1:]}",
+                )
+                return  # Nodes in other regions are in other zones, too.
+
+
+def _other_clusters(seen: Picture) -> Found:
+    for node in seen.own.other_clusters:
+        yield (
+            "warning",
+            f"{node} has the same label and secret, but belongs to another cluster",
+            "keep one of the clusters: stop the nodes of the other one, empty their data "
+            f"directories, and start them with `microos-node --join {seen.own.address}`",
+        )
+
+
+def _clocks(seen: Picture) -> Found:
+    clocks = {node.name: node.ahead for node in seen.nodes if node.usage}
+    usual = sorted(clocks.values())[(len(clocks) - 1) // 2] if clocks else 0.0  # The median.
+    for name, ahead in clocks.items():
+        if abs(ahead - usual) > AHEAD_MAX:
+            direction = "ahead of" if ahead > usual else "behind"
+            yield (
+                "warning",
+                f"the clock of {name} is {abs(ahead - usual):.1f} s {direction} the others",
+                f"synchronize it: run `timedatectl set-ntp true` on the machine of {name}",
+            )
+
+
+def _links(seen: Picture) -> Found:
+    addresses = {node.name: node.address for node in seen.nodes}
+    pairs = {
+        tuple(sorted((node.name, other)))
+        for node in seen.nodes
+        if node.usage
+        for other in node.usage.unheard
+    }
+    for one, other in sorted(pairs):
+        yield (
+            "warning",
+            f"the connection between {one} and {other} fails, but others reach both",
+            f"check the firewall between {addresses[one]} and {addresses.get(other, other)}, for "
+            "TCP and UDP",
+        )
+
+
+def _versions(seen: Picture) -> Found:
+    own = seen.own
+    versions = {node.usage.version or "an older one" for node in seen.nodes if node.usage}
+    # The version of a node that has not been heard is unknown. `_dead` reports it.
+    heard = {node.name for node in seen.nodes if node.state != "dead"}
+    held_by = [name for name in own.level_held_by if name in heard]
+    # A replaced node shares its successor's name, and its version may be unknown, but it can't
+    # hold back a cluster that is already at the latest level.
+    if held_by and own.feature_level < LEVEL:
+        yield (
+            "warning",
+            f"new features are refused, because {_list(held_by)} run an older version of microos",
+            "upgrade these nodes, one after the other",
+        )
+    elif len(versions) > 1:
+        yield (
+            "warning",
+            f"nodes run different versions of microos: {_list(sorted(versions))}",
+            "upgrade all nodes to the newest one, one after the other",
+        )
+
+
+def _files(seen: Picture) -> Found:
+    for node in seen.nodes:
+        if node.usage and node.usage.open_files > FILES_SHARE * node.usage.files_max > 0:
+            yield (
+                "warning",
+                f"{node.name} has opened {node.usage.open_files} of at most {node.usage.files_max} "
+                "files",
+                "restart it with a higher limit: `ulimit -n 65536`, or `LimitNOFILE` in systemd",
+            )
+
+
+def _events(seen: Picture) -> Found:
+    if seen.events_fault and seen.own.ready:
+        yield (
+            "warning",
+            f"durable events cannot be read: {seen.events_fault}",
+            "check the server in the setting `event.backend`",
+        )
+    for group in seen.groups:
+        if group.behind and not group.members:
+            yield (
+                "warning",
+                f"the group {group.name} has no members, and {_count(group.behind, 'event')} wait",
+                f"start its service, or run `microos event forget {group.name}`",
+            )
+        elif group.behind > BEHIND:
+            yield (
+                "warning",
+                f"the group {group.name} is {group.behind} events behind",
+                "start more instances of its service",
+            )
+        if group.failing:
+            yield (
+                "warning",
+                f"the group {group.name} fails to handle {_count(group.failing, 'event')}",
+                "run `microos logs --level warning` for the reason",
+            )
+
+
+RULES: tuple[Callable[[Picture], Found], ...] = (
+    *(_leader, _dead, _store, _silent, _disks, _memory, _services, _restarts),
+    *(_data_loss, _durable_quota),
+    *(_voters, _other_clusters, _clocks, _links, _versions, _files, _logged, _events),
+)
+
+
+def _list(names: Iterable[str]) -> str:
+    """Return names as a text, the first ones if there are many."""
+    found = list(names)
+    more = [f"{len(found) - NAMES} others"] if len(found) > NAMES else []
+    return ", ".join([*found[:NAMES], *more])
+
+
+def _utc(unix_time: float) -> str:
+    from datetime import UTC, datetime
+
+    return f"{datetime.fromtimestamp(unix_time, UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _count(number: int, what: str) -> str:
+    return f"{number} {what}{'s' * (number != 1)}"

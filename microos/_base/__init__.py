@@ -1,0 +1,1 @@
+"""Building blocks that know nothing about clusters: clocks, codecs, limits and ids."""

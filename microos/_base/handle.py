@@ -1,0 +1,141 @@
+"""Marks the objects of a node that programs use, so that other threads can use them as well.
+
+A node runs in one thread. Its *handles* (`Node`, `Config`, `Bucket`, `Lease`, …) belong to this
+thread. A program in another thread uses proxies of them (`_portal/proxy.py`), which run each method
+in the node's thread. Methods marked with `any_thread` run in the caller's thread instead.
+
+Encoding and validation run application code, which must never block the node. A coroutine marked
+with `in_caller` therefore runs in the caller's thread, and hands only its I/O to the node:
+
+    @in_caller
+    async def get(self, key):
+        data = await in_node(self._read(key))
+        return self._codec.decode(data)
+
+For a trio application, which shares its thread with the node, these markers have no effect.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextvars import ContextVar
+from types import coroutine
+from typing import Any, TypeVar
+
+F = TypeVar("F", bound=Callable[..., Any])
+R = TypeVar("R")
+
+MARK = "__any_thread__"
+
+
+HANDLES = {
+    "_node/node.py": ("Node",),
+    "discovery/_discovery.py": ("Discovery", "Changes"),
+    "router/_router.py": ("Router",),
+    "auth/_auth.py": ("Auth",),
+    "config/_config.py": ("Config", "Value"),
+    "kv/_kv.py": ("Kv",),
+    "kv/_bucket.py": ("Bucket",),
+    "kv/_iterators.py": ("Scan", "KeyWatch"),
+    "db/_databases.py": ("Databases",),
+    "db/_table.py": ("Table",),
+    "sync/_lock.py": ("Sync", "Lock", "Lease"),
+    "_base/watch.py": ("Watch",),
+    "event/_events.py": ("Events", "Topic", "EventReader"),
+    "event/_messages.py": ("MessageReader",),
+    "router/_routes.py": ("Routes",),
+    "metrics/_history.py": ("History",),
+    "log/_logs.py": ("Logs",),
+    "metrics/_metrics.py": ("Metrics",),
+    "trace/_traces.py": ("Traces",),
+    "monitor/_monitor.py": ("Monitor",),
+    "service/_stream.py": ("Stream",),
+}
+"""The classes that programs use, by their module."""
+
+call_depth: ContextVar[int] = ContextVar("call_depth", default=0)
+"""Number of handlers that wait for the current code. Each depth has its own budgets, so that nested
+calls never wait for capacity that their own callers hold (`rpc/lanes.py`)."""
+
+
+class Handle:
+    """An object whose methods run in the node's thread, unless they are marked `any_thread`."""
+
+    __slots__ = ()
+
+
+def any_thread(method: F) -> F:
+    """Mark a method of a handle that is safe in every thread while the node runs."""
+    setattr(method, MARK, True)
+    return method
+
+
+def is_for_any_thread(method: Callable[..., Any]) -> bool:
+    """Return whether a method was marked with `any_thread`."""
+    return hasattr(method, MARK)
+
+
+Executor = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Runs a function in the application's thread on behalf of a task of the node."""
+
+_in_caller: set[int] = set()
+"""The ids of the marked code objects, because a coroutine does not refer to its function."""
+
+
+class _Caller(threading.local):
+    bridge: Any = None
+    """The bridge of the proxy whose method is executing in this thread right now."""
+
+
+_caller = _Caller()
+
+
+def in_caller(function: F) -> F:
+    """Mark a coroutine function that runs in the caller's thread. It may only await `in_node`."""
+    _in_caller.add(id(function.__code__))
+    return function
+
+
+def runs_in_caller(call: Coroutine[Any, Any, Any]) -> bool:
+    """Return whether a coroutine belongs to a function marked with `in_caller`."""
+    return id(getattr(call, "cr_code", None)) in _in_caller
+
+
+def call_with_bridge(
+    bridge: Any, function: Callable[..., R], /, *arguments: Any, **options: Any
+) -> R:
+    """Call a function in this thread, and let it reach the node through a bridge."""
+    previous, _caller.bridge = _caller.bridge, bridge
+    try:
+        return function(*arguments, **options)
+    finally:
+        _caller.bridge = previous
+
+
+def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
+    """Run a coroutine in the node's thread, from a coroutine marked with `in_caller`."""
+    return call if _caller.bridge is None else _hand_to_bridge(call)
+
+
+@coroutine
+def _hand_to_bridge(call: Coroutine[Any, Any, R]) -> Generator[Any, R, R]:
+    return (yield call)
+
+
+def in_node_now(function: Callable[[], object]) -> None:
+    """Run a short function in the node's thread, and block until it has returned."""
+    if _caller.bridge is None:
+        function()
+    else:
+        _caller.bridge.run_now(function)
+
+
+async def run_here(function: Callable[[], R]) -> R:
+    """The executor of an application that shares its thread with the node."""
+    return function()
+
+
+def caller_executor() -> Executor:
+    """Return the executor for the callbacks of the application that has called this method."""
+    return run_here if _caller.bridge is None else _caller.bridge.run_function

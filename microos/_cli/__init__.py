@@ -1,0 +1,22 @@
+"""The command line: `microos` queries and controls a running node, `microos-node` runs one."""
+
+from __future__ import annotations
+
+import sys
+
+from microos._base.extras import missing_extra
+
+OPTIONAL = ("click", "rich")
+
+
+def main() -> None:
+    """Run `microos`; exit with one of the codes of `_cli/exits.py`."""
+    try:
+        # Imported here because `microos-node` imports this package but needs no optional package.
+        from microos._cli import commands
+    except ImportError as error:
+        if error.name not in OPTIONAL:
+            raise
+        sys.stderr.write(missing_extra("microos: this command", "cli") + "\n")
+        sys.exit(2)
+    sys.exit(commands.run(sys.argv[1:]))

@@ -1,0 +1,135 @@
+"""`microos completion`, and the names that shells complete: `microos config get or<TAB>`.
+
+click completes commands and options. For a name, it calls a function of this module, which asks the
+running node. Without an answer there are no suggestions, and no error.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from microos._admin.client import Client
+from microos._cli.verb import Target, click, completion_script
+from microos.errors import MicroosError
+
+TIMEOUT = 0.3
+"""Longest wait for the node [s]. The user waits for the shell."""
+
+LEADERS = "microos.leader"
+"""The namespace of elections, as in `sync/_lock.py`. That module would import trio."""
+
+EVENTS = 100
+"""Topics are those of the newest events, this many."""
+
+HARMLESS = re.compile(r"[\w./@][\w./@:+=,%-]*")
+"""Names that are suggested. They come from other nodes, and bash does not quote them: it would run
+the command in `$(...)`. One that begins with a hyphen would be an option."""
+
+Complete = Callable[[click.Context, click.Parameter, str], list[str]]
+
+
+def _completer(read: Callable[[Client, dict[str, Any]], Iterable[str]]) -> Complete:
+    """Return a function for `shell_complete`.
+
+    Args:
+        read: Returns all names, given the arguments that are already typed.
+    """
+
+    def complete(context: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+        given = context.params
+        target = Target(given.get("node") or "", given.get("cluster") or "local", TIMEOUT, False)
+        try:
+            with context.scope(cleanup=False), target.client() as client:
+                names = dict.fromkeys(read(client, given))
+        except (MicroosError, OSError):
+            return []
+        return sorted(n for n in names if n.startswith(incomplete) and HARMLESS.fullmatch(n))
+
+    return complete
+
+
+@_completer
+def members(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    return [member["name"] for member in client.call("members")]
+
+
+@_completer
+def services(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    return [found["service"] for found in client.call("services")]
+
+
+@_completer
+def endpoints(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    found = client.call("services")
+    return [f"{each['service']}.{name}" for each in found for name in each["endpoints"]]
+
+
+@_completer
+def documents(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    names: list[str] = client.call("config.list")
+    return names
+
+
+@_completer
+def buckets(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    names: list[str] = client.call("kv.list")
+    return names
+
+
+@_completer
+def topics(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    with client.stream("event.search", limit=EVENTS, reverse=True) as events:
+        return [event["topic"] for event in events]
+
+
+@_completer
+def groups(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    return [group["name"] for group in client.call("event.groups")]
+
+
+@_completer
+def databases(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    return [found["database"] for found in client.call("db")]
+
+
+@_completer
+def tables(client: Client, given: dict[str, Any]) -> Iterable[str]:
+    return [found["table"] for found in client.call("db", database=given["database"])]
+
+
+@_completer
+def locks(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    return [each["name"] for each in client.call("locks") if each["namespace"] != LEADERS]
+
+
+@_completer
+def leaders(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    return [each["name"] for each in client.call("locks") if each["namespace"] == LEADERS]
+
+
+@_completer
+def accounts(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    return [account["name"] for account in client.call("account.list")]
+
+
+@_completer
+def metrics(client: Client, _: dict[str, Any]) -> Iterable[str]:
+    return [metric["name"] for metric in client.call("metrics")]
+
+
+@click.command()
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
+def completion(shell: str) -> None:
+    """Print a script that lets SHELL complete commands, options and names.
+
+    The names of services, config documents, buckets and others come from the running node.
+
+    \b
+    Examples:
+      echo 'eval "$(microos completion bash)"' >> ~/.bashrc
+      echo 'eval "$(microos completion zsh)"' >> ~/.zshrc      # after compinit
+      microos completion fish > ~/.config/fish/completions/microos.fish
+    """
+    click.echo(completion_script(shell))

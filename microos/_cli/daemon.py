@@ -1,0 +1,355 @@
+"""`microos-node`: run one node as a separate process.
+
+Settings come from a file, the environment and the options below. All wrong settings are reported
+together. SIGTERM and SIGINT stop the node gracefully, and a second signal aborts its handover.
+`microos leave` decommissions it. The exit code is 0 unless the node abandoned data that another
+node could have taken. `recover.py` contains `microos-node recover`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from importlib.metadata import version
+from logging import Handler
+from pathlib import Path
+from typing import Any
+
+from microos._base import limits
+from microos._base.extras import missing_extra
+from microos._base.types import Address, parse_address
+from microos._cli.exits import failed, unwritten
+from microos._cli.printer import LINES_MAX, LineWriter, Printer
+from microos._cli.secrets import read_secret
+from microos.errors import MicroosError, SettingsError
+from microos.log._output import node_file
+from microos.settings import PRESETS, Settings
+
+BIND = "127.0.0.1:7946"
+"""The address that `microos` asks by default."""
+
+LOG_FILE = "log.json"
+"""Name of the log file in the data directory."""
+
+NO_FILE = "none"
+
+EXAMPLES = """\
+examples:
+  microos-node                                           start a cluster of one node
+  microos-node --bind 127.0.0.1:0 --join 127.0.0.1:7946  add a node to it
+  microos-node --service orders=1.2 --data-dir /var/lib/microos
+  microos-node --print-settings > microos.toml           write a documented settings file
+  microos-node recover --help                            continue after the loss of a majority
+
+SIGTERM or SIGINT hands the node's data to the other nodes and exits; a second signal aborts that.
+
+exit codes: 0 stopped cleanly, 2 wrong usage or settings, 3 port in use,
+            1 incomplete handover or any other error
+"""
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run `microos-node`; exit with one of the codes of `_cli/exits.py`."""
+    arguments = sys.argv[1:] if arguments is None else arguments
+    if arguments[:1] == ["recover"]:
+        from microos._cli import recover  # Rarely needed.
+
+        sys.exit(recover.main(arguments[1:]))
+    options = parser().parse_args(arguments)
+    try:
+        given = _settings_from(options)
+        settings = Settings.load(options.settings, defaults={"bind": BIND}, **given)
+    except MicroosError as error:
+        sys.exit(failed("microos-node", error))
+    if options.print_settings:
+        try:
+            sys.stdout.write(settings.explain())
+            sys.stdout.flush()
+        except OSError as error:
+            sys.exit(unwritten("microos-node", error))
+        return
+    log, file = LineWriter(sys.stdout), _log_file(options.log_file, settings)
+    try:
+        printer = Printer(log.write, as_json=options.json_log, file=file)
+        code = _run(settings, options.service, options.db, options.http, log, printer)
+    finally:
+        log.close()
+        if file is not None:
+            file.close()
+    sys.exit(code)
+
+
+def _log_file(chosen: str | None, settings: Settings) -> Handler | None:
+    """Return what writes the log to a file, or None if there is none."""
+    if chosen == NO_FILE or (chosen is None and settings.data_dir is None):
+        return None
+    path = Path(chosen) if chosen else Path(settings.data_dir or "") / LOG_FILE
+    return node_file(path, {"service.name": "microos-node", "service.version": version("microos")})
+
+
+def parser() -> argparse.ArgumentParser:
+    """Return the parser of the options."""
+    created = argparse.ArgumentParser(
+        prog="microos-node",
+        description="Run one node of a microos cluster until it is stopped.",
+        epilog=EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = created.add_argument
+    add("--name", help="readable name of the node, unique in the cluster")
+    add(
+        "--bind",
+        metavar="HOST:PORT",
+        help=f"IP address and port to listen on; port 0 picks a free one; default: {BIND}",
+    )
+    add(
+        "--advertise",
+        metavar="HOST:PORT",
+        help="IP address and port at which other nodes reach this one, if not at --bind",
+    )
+    add(
+        "--join",
+        metavar="HOST:PORT[,...]",
+        action="append",
+        default=[],
+        help="seeds: some nodes of the cluster, the same list on every node; may be repeated",
+    )
+    add(
+        "--join-token",
+        metavar="TOKEN",
+        help="token of `microos cluster token`, with which a new machine joins; also "
+        "MICROOS_JOIN_TOKEN",
+    )
+    add("--cluster", metavar="LABEL", help="label of the cluster; other labels are ignored")
+    add("--secret-file", metavar="FILE", help="file with the cluster secret; also MICROOS_SECRET")
+    add(
+        "--data-dir",
+        metavar="DIRECTORY",
+        help="where to store the node's identity and log; default: in memory only",
+    )
+    add(
+        "--leave-on-stop",
+        action="store_const",
+        const=True,
+        help="leave the cluster for good at every stop; for machines that do not come back",
+    )
+    add(
+        "--bootstrap",
+        choices=("seeds", "solo", "join", "tokens"),
+        help="how a new cluster is created: by a majority of the seeds (default), by this node, "
+        "never by it, or by this node so that others join with tokens",
+    )
+    add(
+        "--preset",
+        choices=tuple(PRESETS),
+        help="defaults for one machine, one network or distant sites; "
+        "default: local if bound to loopback, else lan",
+    )
+    add("--settings", metavar="FILE", help="TOML file; default: microos.toml, if it exists")
+    add(
+        "--service",
+        metavar="NAME[=VERSION|=URL[,HEALTH]]",
+        type=_service,
+        action="append",
+        default=[],
+        help="announce a service that runs beside this node, or an HTTP service at URL whose path "
+        "HEALTH is requested every 10 s; may be repeated",
+    )
+    add(
+        "--db",
+        metavar="NAME=URL",
+        type=_database,
+        action="append",
+        default=[],
+        help="let all nodes use this database as NAME, such as shop=sqlite:///shop.db; a path in "
+        "braces in the URL is replaced by its value in the config; may be repeated",
+    )
+    add(
+        "--http",
+        metavar="HOST:PORT",
+        type=_address,
+        help="serve health, metrics, the login page and the API there; needs the extra `http`",
+    )
+    add("--print-settings", action="store_true", help="print all settings with comments and exit")
+    add("--json-log", action="store_true", help="log one JSON object per line")
+    add(
+        "--log-file",
+        metavar="FILE",
+        help="also write the log there, as ECS JSON for Elasticsearch; "
+        f"default: {LOG_FILE} in the data directory; `{NO_FILE}` writes no file",
+    )
+    add("--version", action="version", version=f"microos {version('microos')}")
+    return created
+
+
+def _address(text: str) -> Address:
+    """Return the address of the HTTP server."""
+    try:
+        return parse_address(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+
+
+def _service(text: str) -> tuple[str, str]:
+    """Return (name, version) of a service to announce."""
+    name, _, release = text.partition("=")
+    if not 0 < len(name) <= limits.SERVICE_NAME_TEXT:
+        raise argparse.ArgumentTypeError(
+            f"a service name has 1 to {limits.SERVICE_NAME_TEXT} characters, found {name!r}; "
+            "write NAME or NAME=VERSION"
+        )
+    return name, release
+
+
+def _database(text: str) -> tuple[str, str]:
+    """Return (name, URL) of a database to serve."""
+    name, _, url = text.partition("=")
+    if not name or "://" not in url:
+        raise argparse.ArgumentTypeError("expected NAME=URL, such as shop=sqlite:///shop.db")
+    return name, url
+
+
+def _settings_from(options: argparse.Namespace) -> dict[str, Any]:
+    """Return the settings given as options.
+
+    Raises:
+        SettingsError: The secret file cannot be used.
+    """
+    fields = (
+        "name",
+        "bind",
+        "advertise",
+        "cluster",
+        "data_dir",
+        "leave_on_stop",
+        "bootstrap",
+        "join_token",
+        "preset",
+    )
+    given = {field: value for field in fields if (value := getattr(options, field)) is not None}
+    seeds = [seed for join in options.join for part in join.split(",") if (seed := part.strip())]
+    if options.join:
+        given["seeds"] = tuple(seeds)
+    if options.secret_file is not None:
+        given["secret"] = read_secret(options.secret_file)
+    return given
+
+
+def _run(
+    settings: Settings,
+    services: Sequence[tuple[str, str]],
+    databases: Sequence[tuple[str, str]],
+    http: Address | None,
+    log: LineWriter,
+    printer: Printer,
+) -> int:
+    # Imported here because trio and the node take long to import. Help, version and checking of
+    # settings do not need them.
+    import trio
+
+    from microos._cluster.statistics import QueueStatistics
+    from microos._node.node import in_own_loop
+    from microos._node.open import opener
+    from microos.service._service import Service
+
+    external: list[Service] = []
+    for name, release in services:
+        url, _, health = release.partition(",")
+        if "://" in url:
+            try:
+                external.append(Service.external(name, url, health=health))
+            except ValueError as error:
+                return failed("microos-node", SettingsError([f"--service: {error}"]))
+
+    server = None
+    if http is not None:
+        try:
+            from microos.http._server import Server
+
+            server = Server(http)
+        except ImportError:
+            fault = missing_extra("--http", "http")
+            return failed("microos-node", SettingsError([fault]))
+        except MicroosError as error:
+            return failed("microos-node", error)
+
+    def queues() -> tuple[QueueStatistics, ...]:
+        return (QueueStatistics("log", log.waiting, LINES_MAX, "drop_newest", log.drops),)
+
+    failures: list[str] = []
+
+    async def run_node() -> None:
+        """Run the node until a signal arrives, it leaves, or it fails."""
+        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+            open_node = opener(external, (), settings, (), printer.note, False, may_share=False)
+            async with open_node(in_own_loop) as node:
+                node._lifecycle.add_queues(queues)
+                for name, release in services:
+                    if "://" not in release:
+                        node.discovery.announce(name, version=release)
+                for name, url in databases:
+                    try:
+                        await node.db.serve(name, url)
+                    except (ValueError, ImportError) as error:
+                        raise SettingsError([f"--db {name}: {error}"]) from error
+                # The HTTP server outlives the handover, so that liveness probes keep passing.
+                async with _answering(server, node, printer), trio.open_nursery() as nursery:
+                    stopping = trio.Event()
+
+                    async def fail() -> None:
+                        failures.append(await node.wait_failed())
+                        printer.line("error", "node.failed", {"why": failures[0]})
+                        stopping.set()
+
+                    async def leave() -> None:
+                        await node.wait_left()
+                        stopping.set()
+
+                    async def receive_signals() -> None:
+                        event = "node.leaving"
+                        async for number in signals:
+                            printer.line("info", event, {"signal": signal.Signals(number).name})
+                            if event == "node.aborting":
+                                node.abort_shutdown()
+                            event = "node.aborting"
+                            stopping.set()
+
+                    for task in (fail, leave, receive_signals):
+                        nursery.start_soon(task)
+                    await stopping.wait()
+                    await node._lifecycle.stop()
+                    nursery.cancel_scope.cancel()
+
+    try:
+        trio.run(run_node)
+    except MicroosError as error:
+        return failed("microos-node", error)
+    if failures:
+        return 1
+    printer.line("info", "node.left", {})
+    return 0
+
+
+@asynccontextmanager
+async def _answering(server: Any, node: Any, printer: Printer) -> AsyncIterator[None]:
+    """Let the HTTP server, if there is one, answer while the block runs."""
+    if server is None:
+        yield
+        return
+    import trio
+
+    node.http_address = str(server.address)
+    server.start(node._for_threads)
+    printer.line("info", "http.listening", {"address": str(server.address)})
+    try:
+        yield
+    finally:
+        with trio.CancelScope(shield=True):  # `stop` bounds the wait.
+            await trio.to_thread.run_sync(server.stop)
+
+
+if __name__ == "__main__":
+    main()

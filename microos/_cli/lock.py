@@ -1,0 +1,155 @@
+"""Run a command while holding a lock. If the lock is lost, the command is terminated.
+
+The command finds its fencing token in MICROOS_FENCING_TOKEN and should pass it with every
+write. It does not get the cluster secret. A command may be terminated too late. Only a store that
+compares fencing tokens rejects what such a command still writes.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from types import FrameType
+from typing import Any, Self
+
+from microos._admin.client import Client, Stream
+from microos._admin.messages import BEAT, SILENCE
+from microos._cli.verb import newer
+from microos.errors import LeaseLostError, MicroosError
+
+TERMINATE_TIMEOUT = 5.0
+"""Time between SIGTERM and SIGKILL [s]."""
+
+# Exit codes of a command that cannot be started, as POSIX shells return them.
+NOT_FOUND = 127
+NOT_EXECUTABLE = 126
+
+
+def hold(
+    client: Client,
+    name: str,
+    command: Sequence[str],
+    *,
+    ttl: float | None,
+    wait: float | None,
+    elect: bool = False,
+    limit: int = 1,
+    shared: bool = False,
+    granted: Callable[[Any], None],
+) -> int:
+    """Acquire the lock, run the command, release the lock; return the command's exit code.
+
+    Args:
+        elect: Hold the leadership of that name instead.
+        limit: How many owners may hold the lock at once.
+        shared: Hold it together with all others that share it.
+        granted: Called with the grant, `{"name", "token"}`, before the command starts.
+
+    Raises:
+        UnavailableError: The lock was not free within `wait`.
+        LeaseLostError, UnavailableError: The lock was lost and the command terminated.
+    """
+    options = newer(elect=elect, shared=shared, **({"limit": limit} if limit > 1 else {}))
+    with client.stream("lock", name=name, ttl=ttl, wait=wait, **options) as stream:
+        for grant in stream:
+            if ttl is not None:
+                # A suspended node cannot say that the lock is lost.
+                stream.silence_max = min(SILENCE, max(2 * BEAT, ttl / 2))
+            granted(grant)
+            return _run(command, {"MICROOS_FENCING_TOKEN": str(grant["token"])}, stream)
+    raise MicroosError(f"lock {name!r} was not granted: the node ended the request; try again")
+
+
+def _run(command: Sequence[str], variables: dict[str, str], stream: Stream) -> int:
+    with _Forwarding() as forwarding:
+        try:
+            process = subprocess.Popen(command, env={**_environment(), **variables})
+        except OSError as error:
+            sys.stderr.write(f"microos: cannot run {command[0]}: {error.strerror}\n")
+            return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+        forwarding.start(process)
+        done = threading.Event()
+        lost: list[MicroosError] = []
+        watcher = threading.Thread(target=_watch, args=(stream, process, done, lost), daemon=True)
+        watcher.start()
+        code = process.wait()
+    done.set()
+    # The watcher ends when the node confirms. If the node is gone, the lock is released anyway.
+    with suppress(MicroosError):
+        stream.cancel()
+    watcher.join()
+    if lost:
+        raise lost[0]
+    return 128 - code if code < 0 else code
+
+
+def _environment() -> dict[str, str]:
+    """Return the environment without the cluster secret, which the command must not learn."""
+    return {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
+
+
+def _watch(
+    stream: Stream,
+    process: subprocess.Popen[bytes],
+    done: threading.Event,
+    lost: list[MicroosError],
+) -> None:
+    """Read the stream to its end. Terminate the command if it is still running then."""
+    error: MicroosError = LeaseLostError(
+        "the lock was lost while the command was running, so the command was terminated",
+        reason="revoked",
+    )
+    try:
+        for _ in stream:
+            pass
+    except MicroosError as raised:
+        error = raised
+    if done.is_set() or process.poll() is not None:
+        return
+    lost.append(error)
+    process.terminate()
+    try:
+        process.wait(TERMINATE_TIMEOUT)
+    except subprocess.TimeoutExpired:
+        process.kill()
+
+
+class _Forwarding:
+    """Forwards SIGTERM and SIGHUP to the command.
+
+    SIGINT is ignored here: a terminal sends it to the command as well. The handlers are installed
+    before the command starts. Otherwise a signal in between would end this process only.
+    """
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        self._early: list[int] = []
+
+    def __enter__(self) -> Self:
+        self._previous = [
+            (signal.SIGTERM, signal.signal(signal.SIGTERM, self._forward)),
+            (signal.SIGHUP, signal.signal(signal.SIGHUP, self._forward)),
+            (signal.SIGINT, signal.signal(signal.SIGINT, lambda number, frame: None)),
+        ]
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for number, handler in self._previous:
+            signal.signal(number, handler)
+
+    def start(self, process: subprocess.Popen[bytes]) -> None:
+        """Forward signals to this process, beginning with those received so far."""
+        self._process = process
+        for number in self._early:
+            process.send_signal(number)
+
+    def _forward(self, number: int, frame: FrameType | None) -> None:
+        if self._process is None:
+            self._early.append(number)
+        else:
+            self._process.send_signal(number)

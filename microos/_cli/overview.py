@@ -1,0 +1,60 @@
+"""`microos overview`: the state of the cluster, and what to do next."""
+
+from __future__ import annotations
+
+from microos._cli.exits import UNAVAILABLE
+from microos._cli.verb import Target, click, node_options, print_data
+from microos._telemetry.log_record import shown
+from microos.errors import UnauthorizedError, UnavailableError
+
+PROBLEMS = 3
+"""Problems that are shown. `microos doctor` shows all of them."""
+
+START = """
+microos-node                         start a node here
+microos overview --node HOST:PORT    ask a node on another machine
+microos --help                       list all commands"""
+
+NEXT = """
+microos top       watch calls and nodes
+microos --help    list all commands"""
+
+
+@click.command()
+@node_options
+def overview(target: Target) -> int:
+    """Show the state of the cluster, its most urgent problems, and what to do next.
+
+    `microos` without a command does the same. If no node answers, it shows how to start one.
+    """
+    try:
+        with target.client() as client:
+            status, problems = client.call("status"), client.call("doctor")
+            try:
+                services = len(client.call("services"))
+            except UnauthorizedError:  # The state of the cluster needs no token.
+                services = None
+    except UnavailableError as error:
+        if target.as_json:
+            raise
+        fact, _, _ = str(error).partition("; ")
+        click.echo(f"{shown(fact)}\n{START}")
+        return UNAVAILABLE
+    if target.as_json:
+        found = {name: status[name] for name in ("members_alive", "members_dead", "leader")}
+        print_data({**found, "services": services, "problems": problems})
+        return 0
+    facts = [f"{status['members_alive']} nodes" if status["members_alive"] != 1 else "1 node"]
+    if status["members_dead"]:
+        facts.append(f"{status['members_dead']} dead")
+    if services is not None:
+        facts.append(f"{services} services" if services != 1 else "1 service")
+    facts.append(f"leader {status['leader']}" if status["leader"] else "no leader")
+    click.echo(shown(f"cluster {target.cluster}: {', '.join(facts)}"))
+    for problem in problems[:PROBLEMS]:
+        click.echo(shown(f"{problem['level']}: {problem['problem']}"))
+        click.echo(shown(f"  {problem['advice']}"))
+    if len(problems) > PROBLEMS:
+        click.echo(f"and {len(problems) - PROBLEMS} more: microos doctor")
+    click.echo(NEXT if problems else f"nothing is wrong\n{NEXT}")
+    return 0

@@ -1,0 +1,43 @@
+"""Tables on standard output. The only importer of rich."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from rich.console import Console
+from rich.table import Table
+
+from microos._telemetry.log_record import shown
+
+WIDTH = 200
+"""Width of a table that is not printed to a terminal [columns]."""
+
+
+def show(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    """Print a table with these column headings and rows."""
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for column in columns:
+        table.add_column(column, overflow="fold")
+    for row in rows:
+        table.add_row(*(_cell(value) for value in row))
+    console = Console()
+    if not console.is_terminal:
+        console = Console(width=WIDTH)
+    console.print(table)
+
+
+def _cell(value: object) -> str:
+    match value:
+        case None:
+            text = "-"
+        case bool():
+            text = "yes" if value else "no"
+        case dict():
+            text = " ".join(f"{key}={item}" for key, item in value.items())
+        case list() | tuple():
+            text = " ".join(str(item) for item in value)
+        case _:
+            text = str(value)
+    # Names and labels come from other nodes. Their control characters could command the terminal,
+    # and rich would read brackets as markup.
+    return shown(text).replace("[", "\\[")

@@ -1,0 +1,259 @@
+"""`microos top`: services, nodes and the slowest endpoints of the cluster, in the terminal.
+
+    control connection ─▶ reports of all nodes ─▶ rows ─▶ lines that fit the terminal
+
+The view has a screen of its own, so the earlier output of the terminal is there again at the end.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import sys
+import termios
+import time
+import tty
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import count
+from typing import Any, NamedTuple
+
+import msgspec
+
+from microos._cli.verb import Target
+from microos._telemetry.log_record import shown
+from microos.discovery._record import is_internal
+from microos.metrics._traffic import PERIODS, Reports, Traffic, figures_of, service_of
+
+REFRESH = 1.0
+"""Time between two refreshes [s]."""
+
+SIZE = os.terminal_size((80, 24))
+"""Of a terminal that does not know its size."""
+
+WIDTH = 200
+"""Width of a table that is not printed to a terminal."""
+
+NAME_MIN = 16
+"""Columns on the right are left out, so that names have at least this width."""
+
+# The first switches to another screen, hides the cursor and cuts long lines. The second undoes it.
+ENTER, LEAVE = "\x1b[?1049h\x1b[?25l\x1b[?7l", "\x1b[?7h\x1b[?25h\x1b[?1049l"
+HOME, END_LINE, END_SCREEN = "\x1b[H", "\x1b[K\r\n", "\x1b[K\x1b[J"
+BOLD, PLAIN = "\x1b[1m", "\x1b[m"
+
+Row = dict[str, Any]
+
+
+class Column(NamedTuple):
+    """A column of numbers."""
+
+    heading: str
+    field: str
+    write: Callable[[Any], str]
+
+
+def _seconds(milliseconds: float) -> str:
+    if not milliseconds:
+        return "-"
+    return f"{milliseconds:.3g} ms" if milliseconds < 999.5 else f"{milliseconds / 1000:.3g} s"
+
+
+CALLS = (
+    Column("CALLS/S", "rate", "{:.1f}".format),
+    Column("ERRORS", "error_rate", "{:.1%}".format),
+    Column("P99", "p99_ms", _seconds),
+    Column("P50", "p50_ms", _seconds),
+)
+NODES = (
+    Column("STATE", "state", str),
+    Column("CPU", "cpu", "{:.0%}".format),
+    Column("MEMORY", "memory_bytes", lambda size: f"{size / 2**20:.0f} MiB"),
+    Column("RUNNING", "running", str),
+)
+
+
+def top(target: Target, *, once: bool) -> None:
+    """Show the cluster until `q` is pressed, or print it once."""
+    if target.as_json or once or not (sys.stdin.isatty() and sys.stdout.isatty()):
+        found = read(target)
+        width = _size().columns if sys.stdout.isatty() else WIDTH
+        target.show(found, "\n".join(lines_of(found, None, width)))
+        return
+    sort: int | None = None
+    with _screen() as key:
+        while True:
+            began, found = time.monotonic(), read(target)
+            pressed: str | None = ""
+            while pressed is not None:
+                size = _size()
+                help = f"q quit   1-{len(CALLS) + 1} sort by a column"
+                lines = [
+                    *lines_of(found, sort, size.columns, size.lines - 2),
+                    "",
+                    help[: size.columns],
+                ]
+                sys.stdout.write(HOME + END_LINE.join(lines[: size.lines]) + END_SCREEN)
+                sys.stdout.flush()
+                pressed = key(began + REFRESH - time.monotonic())
+                if pressed == "q":
+                    return
+                if pressed and pressed in "12345":
+                    sort = int(pressed) - 1
+
+
+# The figures.
+
+
+def read(target: Target) -> dict[str, Any]:
+    """Return the rows of all tables."""
+    with target.client() as client:
+        members = client.call("members")
+        known = [found["service"] for found in client.call("services")]
+        reports = msgspec.convert(client.call("history"), Reports)
+    traffic = Traffic(reports, PERIODS[0], is_live=True)
+    endpoints = traffic.by(
+        lambda node, kind, name: (
+            name if kind == "rpc" and not is_internal(service_of(name)) else None
+        )
+    )
+    services = traffic.by(
+        lambda node, kind, name: service_of(name) or None if name in endpoints else None
+    )
+    nodes = []
+    for member in members:
+        row = {"name": member["name"], "state": member["state"]}
+        report = reports.nodes.get(member["name"])
+        if report is not None:
+            row["cpu"] = traffic.cpu(member["name"])[-1]
+            row |= {"memory_bytes": report.memory, "running": sum(report.running.values())}
+        nodes.append(row)
+    return {
+        "services": [
+            {"name": name, **figures_of(services.get(name, traffic.nothing()))}
+            for name in {**dict.fromkeys(known), **services}
+        ],
+        "endpoints": [{"name": name, **figures_of(found)} for name, found in endpoints.items()],
+        "nodes": nodes,
+        "missing": reports.missing,
+    }
+
+
+# The text.
+
+
+def lines_of(
+    found: dict[str, Any], sort: int | None, width: int, height: int | None = None
+) -> list[str]:
+    """Return the lines of all tables.
+
+    Args:
+        sort: Number of the column by which calls are sorted; 0 is the name. Default: the busiest
+            service and the slowest endpoint come first.
+        height: Longer tables are cut. Default: no limit.
+    """
+    tables = (
+        ("SERVICE", _sorted(found["services"], 1 if sort is None else sort), CALLS),
+        ("ENDPOINT", _sorted(found["endpoints"], 3 if sort is None else sort), CALLS),
+        (
+            "NODE",
+            sorted(found["nodes"], key=lambda row: (row["state"] == "alive", row["name"])),
+            NODES,
+        ),
+    )
+    sizes = [len(rows) for _, rows, _ in tables]
+    limit = max(sizes)
+    if height is not None:
+        room = (
+            height - 2 * len(tables) + 1 - 2 * bool(found["missing"])
+        )  # Each table has a heading, and a line before the next.
+        limit = next(n for n in count() if n == limit or sum(min(s, n + 1) for s in sizes) > room)
+    lines: list[str] = []
+    for heading, rows, columns in tables:
+        lines += ["", *_table(heading, rows[:limit], columns, width)]
+    if found["missing"]:
+        lines += ["", f"no answer from {', '.join(found['missing'])}"[:width]]
+    return lines[1:]
+
+
+def _sorted(rows: Sequence[Row], column: int) -> list[Row]:
+    by_name = sorted(rows, key=lambda row: row["name"])
+    if not column:
+        return by_name
+    field = CALLS[column - 1].field
+    return sorted(by_name, key=lambda row: row[field], reverse=True)
+
+
+def _table(heading: str, rows: Sequence[Row], columns: Sequence[Column], width: int) -> list[str]:
+    """Return a heading and rows that fit. Names are cut, and columns on the right left out."""
+    texts = [
+        [
+            column.heading,
+            *(column.write(row[column.field]) if column.field in row else "-" for row in rows),
+        ]
+        for column in columns
+    ]
+    # Names come from other nodes, so they may contain control characters.
+    names = [heading, *(shown(row["name"]).replace("\n", " ") for row in rows)]
+    widths = [max(map(len, column)) + 2 for column in texts]
+    while widths and width - sum(widths) < NAME_MIN:
+        widths.pop()
+    first = min(max(map(len, names)), width - sum(widths))
+    lines = []
+    for number, name in enumerate(names):
+        cut = name if len(name) <= first else f"{name[: first - 1]}…"
+        cells = (text[number].rjust(size) for text, size in zip(texts, widths, strict=False))
+        lines.append(f"{cut:<{first}}{''.join(cells)}")
+    return lines
+
+
+# The terminal.
+
+
+def _size() -> os.terminal_size:
+    with suppress(OSError):
+        size = os.get_terminal_size(sys.stdout.fileno())
+        if size.columns and size.lines:
+            return size
+    return SIZE
+
+
+@contextmanager
+def _screen() -> Iterator[Callable[[float], str | None]]:
+    """Use a screen of its own, and restore the terminal at the end of the block.
+
+    The value is a function that waits for a key. It returns None if none was pressed in time.
+    """
+    terminal = sys.stdin.fileno()
+    before = termios.tcgetattr(terminal)
+    # These signals would end the process at once, without the end of the block.
+    ends = (signal.SIGTERM, signal.SIGHUP)
+    handlers = {number: signal.signal(number, _end) for number in ends}
+
+    def key(timeout: float) -> str | None:
+        if not select.select([terminal], [], [], max(0.0, timeout))[0]:
+            return None
+        # Nothing to read: the terminal was closed.
+        return os.read(terminal, 1).decode("ascii", "replace") or "q"
+
+    try:
+        tty.setcbreak(terminal)
+        # A suspended program would leave its screen behind.
+        changed = termios.tcgetattr(terminal)
+        changed[6][termios.VSUSP] = b"\0"
+        termios.tcsetattr(terminal, termios.TCSANOW, changed)
+        sys.stdout.write(ENTER)
+        yield key
+    finally:
+        interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
+        with suppress(OSError, termios.error):  # The terminal was closed.
+            termios.tcsetattr(terminal, termios.TCSADRAIN, before)
+            sys.stdout.write(LEAVE)
+            sys.stdout.flush()
+        for number, handler in {**handlers, signal.SIGINT: interrupt}.items():
+            signal.signal(number, handler)
+
+
+def _end(number: int, frame: object) -> None:
+    sys.exit(128 + number)

@@ -1,0 +1,1 @@
+"""Admits machines that present a join token, and revokes them."""

@@ -1,0 +1,326 @@
+"""State machine 7: the members of a cluster with join tokens, and its present traffic key.
+
+    Found ─▶ first member      Offer ─▶ token ──Join──▶ member ──Rotate──▶ excluded
+
+The traffic key seals datagrams, and its derived authority signs the certificates of all members
+(`_net/identity.py`). It is in the log only as a copy for each member, which no other node can open.
+So a member that is excluded cannot read the key that replaces it. The secrets that seal stored
+values are sealed with the traffic key.
+
+All ends are log time, so all nodes agree on them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import deque
+from math import inf
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import NodeId, SessionId
+from microos._net.handshake import Registered, is_sound
+from microos._security.access import About, AuditRecord
+from microos.errors import RemoteProtocolError
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, Refused, RefusedError
+
+NUMBER = 7
+
+_Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+_Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
+_Services = Annotated[
+    tuple[Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_TEXT)], ...],
+    msgspec.Meta(max_length=limits.SERVICES_PER_NODE),
+]
+_Secrets = Annotated[bytes, msgspec.Meta(max_length=limits.KIB)]
+_Copies = Annotated[dict[NodeId, bytes], msgspec.Meta(max_length=limits.REGISTERED_MAX)]
+
+
+class Token(msgspec.Struct, frozen=True, array_like=True):
+    """A join token."""
+
+    digest: _Digest
+    """SHA-256 of its secret."""
+    services: _Services
+    """The services that its members may announce. Empty: all."""
+    ends: int
+    """[µs]"""
+    uses: int
+    """How many machines can still join with it."""
+
+    def is_valid(self, now: int) -> bool:
+        return self.uses > 0 and now < self.ends
+
+
+class Found(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Register the first member, or any member of a cluster that still has a shared secret."""
+
+    about: About
+    member: Registered
+    sealed: bytes
+    """The traffic key, sealed for this member."""
+    is_open: bool = False
+    """The traffic key is a shared secret. So nodes register themselves until it is replaced."""
+
+
+class Offer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Create a join token."""
+
+    about: About
+    digest: _Digest
+    services: _Services
+    lifetime: _Count
+    """[µs]"""
+    uses: _Count
+
+
+class Join(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Register a member that knows the secret of a join token.
+
+    Without a secret, it is a member that has got a new id, because its log was damaged.
+    """
+
+    about: About
+    secret: Annotated[bytes, msgspec.Meta(max_length=64)]
+    member: Registered
+
+
+class Rotate(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Replace the traffic key, and exclude a member. That ends all join tokens."""
+
+    about: About
+    number: int
+    """Of the new key. It must be the next one."""
+    copies: _Copies
+    """The new key, sealed for each remaining member."""
+    secrets: _Secrets
+    """The secrets of stored values, sealed with the new key."""
+    excluded: str = ""
+
+
+class Forget(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Remove members that cannot return, because their keys were only in memory."""
+
+    nodes: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=limits.REGISTERED_MAX)]
+
+
+Command = Found | Offer | Join | Rotate | Forget
+
+
+class Done(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The command was applied."""
+
+
+class Changed(msgspec.Struct, frozen=True):
+    """Members or the traffic key have changed."""
+
+
+Answer = Refused | Done
+
+_decode_command: Decoder[Command] = Decoder(Command)
+decode_answer: Decoder[Answer] = Decoder(Answer)
+
+
+class _State(msgspec.Struct, frozen=True, array_like=True):
+    members: tuple[Registered, ...]
+    tokens: tuple[Token, ...]
+    number: int
+    time: int
+    copies: dict[NodeId, bytes]
+    secrets: bytes
+    changes: int
+    is_open: bool
+    audit: tuple[AuditRecord, ...]
+
+
+_decode_state: Decoder[_State] = Decoder(_State)
+
+
+class Registry:
+    """The members, the tokens and the sealed copies of the traffic key."""
+
+    number = NUMBER
+    name = "members"
+    version = 1
+
+    def __init__(self) -> None:
+        self.members: dict[NodeId, Registered] = {}
+        """Those that were excluded remain, so that they are refused by name."""
+        self.tokens: dict[bytes, Token] = {}
+        """By digest. Used and expired ones remain for a while, for the same reason."""
+        self.key_number = 0
+        """Counts the traffic keys from 1; 0: the cluster has no join tokens."""
+        self.key_time = 0
+        """When the present key was made, on the clock of a node [s since 1970]."""
+        self.copies: dict[NodeId, bytes] = {}
+        self.secrets = b""
+        """The secrets of stored values, sealed with the traffic key. Empty: they never changed."""
+        self.changes = 0
+        """Counts the applied commands."""
+        self.time = 0
+        """Log time of the last command that this node has applied [µs]."""
+        self.is_open = False
+        """Whether nodes with the shared secret can still register themselves."""
+        self.audit: deque[AuditRecord] = deque(maxlen=limits.MEMBER_CHANGES)
+        """The last created tokens, admitted and excluded machines, and replaced keys."""
+
+    def remaining(self, without: str = "") -> dict[NodeId, Registered]:
+        """Return the members that are not excluded, except `without` and its former ids."""
+        excluded = self.members.get(NodeId(without))
+        key = excluded.key if excluded is not None else b""
+        return {n: m for n, m in self.members.items() if not m.revoked and m.key != key}
+
+    # The interface of a replicated state machine.
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        """Apply one command. Cost: O(members) for `Rotate`."""
+        self.time = stamp.time
+        try:
+            self._apply(_decode_command(command), stamp.time)
+            self.changes += 1
+        except RefusedError as error:
+            return Outcome(encode(error.refused))
+        except RemoteProtocolError:
+            return Outcome(
+                encode(Refused("RejectedError", "bad_request", "expected a command of the members"))
+            )
+        # Otherwise commands that an excluded member has sent before could still create tokens.
+        excluded = tuple(node for node, member in self.members.items() if member.revoked)
+        return Outcome(encode(Done()), (Changed(),), excluded)
+
+    def _apply(self, command: Command, now: int) -> None:
+        match command:
+            case Found(about, member, sealed, is_open):
+                if self.members and (not self.is_open or member.node in self.members):
+                    return
+                self._add(member, about)
+                if not self.key_number:
+                    self.key_number, self.key_time, self.is_open = 1, _seconds(about), is_open
+                self.copies[member.node] = sealed
+            case Offer() if not self.members:
+                raise RefusedError("RejectedError", "bad_request", "the cluster has no members yet")
+            case Offer(about, digest, services, lifetime, uses):
+                if len(self.tokens) >= limits.JOIN_TOKENS_MAX:
+                    ended = (d for d, token in self.tokens.items() if not token.is_valid(now))
+                    del self.tokens[next(ended, next(iter(self.tokens)))]
+                self.tokens[digest] = Token(digest, services, now + lifetime, uses)
+                self._log(about, "create join token", ", ".join(services))
+            case Join(about, b"", member):
+                former = [m for m in self.members.values() if m.key == member.key]
+                if not former or any(m.revoked for m in former):
+                    raise _refused("unregistered", f"node {member.node} is not a member")
+                self._add(msgspec.structs.replace(former[0], node=member.node), about)
+            case Join():
+                self._join(command, now)
+            case Rotate():
+                self._rotate(command)
+            case Forget(nodes):
+                remaining = self.remaining()
+                for node in nodes:
+                    if remaining.pop(node, None) is not None:
+                        del self.members[node]
+                        self.copies.pop(node, None)
+
+    def _join(self, command: Join, now: int) -> None:
+        digest, member = hashlib.sha256(command.secret).digest(), command.member
+        token, known = self.tokens.get(digest), self.members.get(member.node)
+        if known is not None and known.revoked:
+            raise _refused("revoked", f"node {member.node} was excluded")
+        if known is not None and (known.key, known.token) == (member.key, digest):
+            return  # The node has repeated its request.
+        if token is None:
+            raise _refused("token_unknown", "this cluster does not know the join token")
+        if token.ends <= now:
+            raise _refused("token_expired", "the join token has expired")
+        if not token.uses:
+            raise _refused("token_used", "the join token was used before")
+        member = msgspec.structs.replace(member, services=token.services, token=digest)
+        self._add(member, command.about)
+        self.tokens[digest] = msgspec.structs.replace(token, uses=token.uses - 1)
+        self._log(command.about, "admit machine", member.name, str(member.address))
+
+    def _add(self, member: Registered, about: About) -> None:
+        if member.node in self.members:
+            raise _refused("identity", f"node {member.node} is registered with another key")
+        if not is_sound(member.address):
+            raise RefusedError("RejectedError", "bad_request", "expected a valid address")
+        member = msgspec.structs.replace(member, since=_seconds(about), revoked=0)
+        present = [*self.members.values(), member]
+        while len(present) > limits.REGISTERED_MAX or len(encode(present)) > limits.REGISTERED_SIZE:
+            oldest = min(present, key=lambda each: each.revoked or inf)
+            if not oldest.revoked:
+                raise _refused("full", f"{len(self.members)} members are registered")
+            present.remove(oldest)
+        self.members = {each.node: each for each in present}
+
+    def _rotate(self, command: Rotate) -> None:
+        remaining = self.remaining(without=command.excluded)
+        if command.excluded not in ("", *self.members):
+            raise RefusedError("ConflictError", "absent", f"{command.excluded} is not a member")
+        if not remaining:
+            raise RefusedError("RejectedError", "bad_request", "the last member must remain")
+        if command.number != self.key_number + 1 or command.copies.keys() != remaining.keys():
+            raise RefusedError("ConflictError", "version", "the members have changed; try again")
+        about = command.about
+        if command.excluded:
+            self.tokens.clear()  # The member may have created some for itself.
+            name = self.members[NodeId(command.excluded)].name
+            self._log(about, "exclude machine", name, command.excluded)
+        else:
+            self._log(about, "replace keys")
+        for node, member in self.members.items():
+            if not (member.revoked or node in remaining):
+                self.members[node] = msgspec.structs.replace(member, revoked=_seconds(about))
+        self.key_number, self.key_time = command.number, _seconds(about)
+        self.copies, self.secrets, self.is_open = command.copies, command.secrets, False
+
+    def _log(self, about: About, action: str, target: str = "", details: str = "") -> None:
+        self.audit.append(AuditRecord(about, action, target, details))
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        return ()  # Members do not belong to sessions.
+
+    # Snapshots and invariants.
+
+    def freeze(self) -> bytes:
+        if not self.key_number:
+            return b""  # Nodes of older versions do not know this machine.
+        members, tokens = tuple(self.members.values()), tuple(self.tokens.values())
+        key = self.key_number, self.key_time, self.copies, self.secrets
+        return encode(_State(members, tokens, *key, self.changes, self.is_open, tuple(self.audit)))
+
+    def restore(self, data: bytes) -> None:
+        """Replace the state.
+
+        Raises:
+            RemoteProtocolError: The data is not a state of this machine.
+        """
+        state = _decode_state(data) if data else _State((), (), 0, 0, {}, b"", 0, False, ())
+        self.members = {member.node: member for member in state.members}
+        self.tokens = {token.digest: token for token in state.tokens}
+        self.key_number, self.key_time = state.number, state.time
+        self.copies, self.secrets = state.copies, state.secrets
+        self.changes, self.is_open = state.changes, state.is_open
+        self.audit = deque(state.audit, limits.MEMBER_CHANGES)
+
+    def check(self) -> None:
+        """Assert all invariants. Cost: O(state)."""
+        assert len(self.members) <= limits.REGISTERED_MAX
+        assert len(self.tokens) <= limits.JOIN_TOKENS_MAX
+        assert bool(self.key_number) == bool(self.members)
+        # Members that have joined since then got the key with their admission.
+        assert self.copies.keys() <= self.members.keys()
+        assert all(token.uses >= 0 for token in self.tokens.values())
+
+
+def _refused(reason: str, message: str) -> RefusedError:
+    return RefusedError("UnauthorizedError", reason, message)
+
+
+def _seconds(about: About) -> int:
+    """Return the time of a command [s since 1970], at least 1."""
+    return max(1, about.time // 1000)

@@ -1,0 +1,1 @@
+"""Drives the RPC core: outgoing calls, handlers and streams."""

@@ -1,0 +1,55 @@
+"""Asks all nodes of the cluster the same question."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import trio
+
+from microos._base.codec import Decoder
+from microos._cluster.kernel import Kernel
+from microos.errors import MicroosError
+from microos.gossip.members import Member, State, listed_members
+
+
+async def call_all(
+    kernel: Kernel,
+    endpoint: str,
+    body: bytes,
+    of: Any,
+    timeout: float,
+    *,
+    nodes: Collection[str] | None = None,
+) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Call an endpoint of every node.
+
+    Args:
+        of: Type of the answers.
+        timeout: Longest wait for an answer [s].
+        nodes: Ids of the nodes to ask. Default: all.
+
+    Returns:
+        The answers by name of the node, and the names of the nodes without one.
+    """
+    decode: Decoder[Any] = Decoder(of)
+    deadline = kernel.runtime.clock.now() + timeout
+    answers: dict[str, Any] = {}
+
+    async def ask(member: Member) -> None:
+        try:
+            reply = await kernel.attempt(member.node, endpoint, body, deadline)
+            answers[member.name] = decode(reply.body)
+        except MicroosError:
+            pass  # It is named in the result.
+
+    members = [
+        member
+        for member in listed_members(kernel.members())
+        if member.state is not State.LEFT and (nodes is None or member.node in nodes)
+    ]
+    async with trio.open_nursery() as nursery:
+        for member in members:
+            if member.state is not State.DEAD:
+                nursery.start_soon(ask, member)
+    return answers, tuple(sorted({member.name for member in members} - answers.keys()))

@@ -1,0 +1,73 @@
+"""A limit on concurrent work whose callers wait their turn, each until its own deadline."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+import trio
+
+from microos._base.clock import Clock
+from microos._cluster.statistics import QueueStatistics
+from microos.errors import OverloadedError
+
+
+class WeightedSemaphore:
+    """A weighted semaphore that serves its callers in order of arrival.
+
+    Args:
+        name: Identifies it in the node's statistics and in errors.
+        total: Units that can be in use at once.
+    """
+
+    def __init__(self, name: str, clock: Clock, total: int) -> None:
+        self._name = name
+        self._clock = clock
+        self._total = total
+        self.used = 0
+        self._waiting: OrderedDict[trio.Event, int] = OrderedDict()
+        self._timeouts = 0
+
+    async def acquire(self, deadline: float, units: int = 1) -> None:
+        """Take units, waiting for them if necessary. This is a checkpoint only if it waits.
+
+        A request for more than the total is granted once nothing else is in use.
+
+        Raises:
+            OverloadedError: The deadline passed first.
+        """
+        if not self._waiting and self._fits(units):
+            self.used += units
+            return
+        granted = trio.Event()
+        self._waiting[granted] = units
+        try:
+            with self._clock.timeout_at(deadline):
+                await granted.wait()
+            if not granted.is_set() or self._clock.now() >= deadline:
+                self._timeouts += 1
+                raise OverloadedError(
+                    f"the operation was not started: it waited in this node's {self._name} queue "
+                    "until its deadline; run fewer operations concurrently or use a longer timeout",
+                    reason="pending",
+                )
+        except BaseException:
+            self._waiting.pop(granted, None)
+            self.release(units if granted.is_set() else 0)
+            raise
+
+    def release(self, units: int = 1) -> None:
+        """Return units, and pass them on to the callers that have waited longest."""
+        self.used -= units
+        waiting = self._waiting
+        while waiting and self._fits(next(iter(waiting.values()))):
+            granted, wanted = waiting.popitem(last=False)
+            self.used += wanted
+            granted.set()
+
+    def _fits(self, units: int) -> bool:
+        return self.used + units <= self._total or not self.used
+
+    def statistics(self) -> QueueStatistics:
+        """Return its state. Callers that gave up at their deadline count as drops."""
+        size = self.used + len(self._waiting)
+        return QueueStatistics(self._name, size, self._total, "wait", self._timeouts)

@@ -1,0 +1,273 @@
+"""Combine the updates that one node makes of one key into few reads and writes.
+
+    update ─▶ queue of the key ─▶ read ─▶ change, change, change, … ─▶ write ─▶ results
+
+An update replaces a value by a function of it. One task serves each queue: it reads the value
+once, applies the functions that wait, one to the result of the other, and writes the last result
+on condition that the value has not changed since. So the updates of one node never conflict with
+each other, and 200 at once cost a few writes instead of thousands of tries.
+
+Another node may still change the value in between. Then the functions are applied again, after a
+random pause: full jitter, as in Brooker, "Exponential Backoff And Jitter" (AWS, 2015).
+
+Source: Hendler, Incze, Shavit, Tzafrir, "Flat Combining and the Synchronization-Parallelism
+Tradeoff" (SPAA 2010).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Hashable
+from contextvars import Context, copy_context
+from copy import copy
+from functools import partial
+from typing import Generic, Protocol, TypeVar
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.handle import run_here
+from microos._base.types import Random
+from microos._cluster.calls.capacity import WeightedSemaphore
+from microos._cluster.statistics import QueueStatistics
+from microos.errors import (
+    ConflictError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
+
+S = TypeVar("S")
+
+PAUSE_MIN = 0.002
+PAUSE_MAX = 0.2
+"""Bounds of the longest random pause after a conflict: it doubles from one to the other [s]."""
+
+APPLY_MAX = 0.01
+"""After this time the results so far are written, and other tasks run [s]."""
+
+GRACE = 0.01
+"""A read or write that ends at an update's deadline gets this time to report its own error [s]."""
+
+
+class Target(Protocol[S]):
+    """Reads and writes one key. The state must be immutable."""
+
+    async def read(self, deadline: float) -> S:
+        """Return the state, including every change acknowledged before the call."""
+
+    async def write(self, before: S, after: S, deadline: float) -> None:
+        """Replace the state.
+
+        Raises:
+            ConflictError: The state is no longer `before`.
+        """
+
+    async def release(self) -> None:
+        """End what `read` began without writing."""
+
+
+class _Update(msgspec.Struct, Generic[S], eq=False):
+    """One caller's update."""
+
+    change: Callable[[S], S]
+    run: Callable[[Callable[[], S]], Awaitable[S]]
+    """Runs a function in the right thread."""
+    deadline: float
+    context: Context = msgspec.field(default_factory=copy_context)
+    """The caller's context variables, because the function runs in the queue's task."""
+    done: trio.Event = msgspec.field(default_factory=trio.Event)
+    error: Exception | None = None
+    is_alone: bool = False
+    """Whether it must be written by itself."""
+    is_applied: bool = False
+    """Whether its result may have been written."""
+    is_gone: bool = False
+    """Whether its caller has stopped waiting."""
+
+
+class Combiner(Generic[S]):
+    """The updates of one feature on one node.
+
+    Args:
+        name: Of its queue in the node's statistics.
+        spawn: Runs a task beside the node.
+        interval: Shortest time from one write of a key to the next [s]. It does not delay callers
+            that make one update after the other.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        clock: Clock,
+        random: Random,
+        spawn: Callable[[Callable[[], Awaitable[None]]], object],
+        interval: float = 0.0,
+    ) -> None:
+        self._clock = clock
+        self._random = random
+        self._spawn = spawn
+        self._interval = interval
+        self._queues: dict[Hashable, deque[_Update[S]]] = {}
+        self._commits: dict[Hashable, tuple[list[_Update[S]], trio.CancelScope]] = {}
+        """By key: the batch that is being read and written, and what ends it."""
+        self._capacity = WeightedSemaphore(name, clock, limits.UPDATES_MAX)
+
+    async def update(
+        self,
+        key: Hashable,
+        target: Target[S],
+        change: Callable[[S], S],
+        timeout: float,
+        *,
+        run: Callable[[Callable[[], S]], Awaitable[S]] = run_here,
+    ) -> None:
+        """Replace the state of a key by `change` of it, exactly once.
+
+        Args:
+            key: Updates of equal keys share a queue.
+            change: May be called several times; the last call is the one that counts. If it
+                raises, its caller gets the exception and the state stays as it is.
+            timeout: Longest wait for everything together [s].
+            run: Runs `change` in the right thread (`handle.Executor`).
+
+        Raises:
+            OverloadedError: Earlier updates on this node left no room until the deadline.
+            UnavailableError: Nothing was changed by the deadline.
+            UncertainError: The write was not acknowledged by the deadline; it may have happened.
+        """
+        update = _Update(change, run, self._clock.now() + timeout)
+        await self._capacity.acquire(update.deadline)
+        queue = self._queues.get(key)
+        if queue is None:
+            queue = self._queues[key] = deque()
+            self._spawn(partial(self._serve, key, target))
+        queue.append(update)
+        try:
+            with self._clock.timeout_at(update.deadline + GRACE):
+                await update.done.wait()
+        finally:
+            self._capacity.release()
+            update.is_gone = True
+            if not update.done.is_set():
+                self._cancel_if_abandoned(key)
+        if not update.done.is_set():
+            raise _late(update, timeout)
+        if update.error is not None:
+            raise update.error
+
+    def _cancel_if_abandoned(self, key: Hashable) -> None:
+        """End the write of a batch that no caller waits for any more.
+
+        A read is not ended: its target would keep the turn that it has given to this node.
+        """
+        if key in self._commits:
+            batch, scope = self._commits[key]
+            if all(update.is_gone for update in batch) and batch[-1].is_applied:
+                scope.cancel()
+
+    async def _serve(self, key: Hashable, target: Target[S]) -> None:
+        """Apply and write what waits in one queue, until it is empty."""
+        queue = self._queues[key]
+        pause = PAUSE_MIN
+        while batch := _next_batch(queue):
+            began = self._clock.now()
+            try:
+                with trio.CancelScope() as scope:
+                    self._commits[key] = batch, scope
+                    await self._commit(target, queue, batch)
+                pause = PAUSE_MIN
+                waiting = len(queue)
+                if waiting or self._interval:
+                    # The callers may continue with further updates. Let these join the next batch.
+                    await trio.lowlevel.checkpoint()
+                    await trio.lowlevel.checkpoint()
+                if self._interval and len(queue) - waiting < len(batch) / 2:
+                    # Most callers do not continue at once. Let more updates join.
+                    await self._clock.sleep_until(began + self._interval)
+            except ConflictError:
+                _put_back(queue, batch)
+                await self._clock.sleep_until(self._clock.now() + self._random.random() * pause)
+                pause = min(2 * pause, PAUSE_MAX)
+            except Exception as error:
+                if isinstance(error, RejectedError) and len(batch) > 1:
+                    # For example, one result is too large: only its own caller gets the error.
+                    _put_back(queue, batch, alone=True)
+                    continue
+                for update in batch:
+                    if not update.done.is_set():
+                        update.error = copy(error)
+                        update.done.set()
+            finally:
+                self._commits.pop(key, None)
+        del self._queues[key]
+
+    async def _commit(
+        self, target: Target[S], queue: deque[_Update[S]], batch: list[_Update[S]]
+    ) -> None:
+        """Apply a batch, write the result, and wake the callers.
+
+        Updates that do not fit into the time limit return to the queue.
+        """
+        deadline = max([update.deadline for update in batch])
+        before = after = await target.read(deadline)
+        until = self._clock.now() + APPLY_MAX
+        for index, update in enumerate(batch):
+            if index and self._clock.now() > until:
+                _put_back(queue, batch[index:])
+                del batch[index:]
+                break
+            if update.is_gone:
+                continue
+            try:
+                after = await update.run(partial(update.context.run, update.change, after))
+                update.is_applied = True
+            except Exception as error:
+                update.error = error
+        is_changed = any(update.is_applied for update in batch)
+        if is_changed:
+            await target.write(before, after, deadline)
+        # An error of a function is reported only now: it may depend on a result of this batch.
+        for update in batch:
+            update.done.set()
+        if not is_changed:
+            await target.release()
+
+    def queues(self) -> tuple[QueueStatistics, ...]:
+        return (self._capacity.statistics(),)
+
+
+def _next_batch(queue: deque[_Update[S]]) -> list[_Update[S]]:
+    """Remove and return the updates that are written together; none if the queue is empty."""
+    batch: list[_Update[S]] = []
+    while queue:
+        if queue[0].is_gone:
+            queue.popleft()
+        elif batch and (batch[0].is_alone or queue[0].is_alone):
+            break
+        else:
+            batch.append(queue.popleft())
+    return batch
+
+
+def _put_back(queue: deque[_Update[S]], batch: list[_Update[S]], *, alone: bool = False) -> None:
+    """Return an unwritten batch to the head of the queue."""
+    for update in batch:
+        update.error = None
+        update.is_applied = False
+        update.is_alone = alone
+    queue.extendleft(reversed(batch))
+
+
+def _late(update: _Update[S], timeout: float) -> Exception:
+    if update.is_applied:
+        return UncertainError(
+            f"the update was sent and not acknowledged within {timeout:g} s; read the value to see "
+            "whether it was written"
+        )
+    return UnavailableError(
+        f"nothing was written within {timeout:g} s: earlier changes, or the nodes that keep the "
+        "data, took too long; try again later"
+    )

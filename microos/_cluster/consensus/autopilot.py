@@ -1,0 +1,130 @@
+"""Changes the voters when nodes come, go or fail. Works on the leader only.
+
+`raft/autopilot.py` decides which change is due, as a pure function of the leader's view. This
+module calls it regularly and proposes the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal
+
+import trio
+
+from microos._base.clock import Clock
+from microos._base.codec import encode
+from microos._base.types import NodeId
+from microos._cluster.consensus.driver import Consensus
+from microos.gossip.members import State
+from microos.raft.autopilot import (
+    MemberView,
+    ProgressView,
+    Transfer,
+    View,
+    common_level,
+    due,
+)
+from microos.raft.entry import Change, Command
+from microos.raft.sessions import RaiseLevel
+from microos.settings import RaftSettings
+
+STATES: dict[State, Literal["alive", "suspect", "dead", "left"]] = {
+    State.ALIVE: "alive",
+    State.SUSPECT: "suspect",
+    State.DEAD: "dead",
+    State.LEFT: "left",
+}
+
+
+class AutopilotDriver:
+    """Runs the autopilot while this node leads."""
+
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        settings: RaftSettings,
+        node: NodeId,
+        consensus: Consensus,
+        members: Callable[[], dict[NodeId, MemberView]],
+    ) -> None:
+        self._clock = clock
+        self._settings = settings
+        self._node = node
+        self._consensus = consensus
+        self._members = members
+        self._notified = trio.Event()
+        self._healthy_since: float | None = None
+
+    def notify(self) -> None:
+        """Run the autopilot now, because the leader or a member has changed."""
+        self._notified.set()
+
+    async def run(self) -> None:
+        """While leading, run the autopilot every election timeout; more often during a change."""
+        while True:
+            self._notified = trio.Event()
+            if not self._consensus.leads():
+                self._healthy_since = None
+                await self._notified.wait()
+                continue
+            settings = self._settings
+            is_changing = self._propose_change()
+            pause = settings.heartbeat_interval if is_changing else settings.election_timeout_max
+            with self._clock.timeout_at(self._clock.now() + pause):
+                await self._notified.wait()
+
+    def _propose_change(self) -> bool:
+        """Propose the change that is due; return whether one is under way."""
+        view = self._view()
+        change = due(view)
+        match change:
+            case Change():
+                self._consensus.change(change)
+            case Transfer(to):
+                self._consensus.transfer(to)
+            case None if not view.pending and view.own_term_committed:
+                level = common_level(view.configuration, view.members)
+                if level > self._consensus.level:
+                    self._consensus.propose_as_leader(
+                        Command(0, 0, 0, 0, encode(RaiseLevel(level)))
+                    )
+        return view.pending or change is not None
+
+    def _view(self) -> View:
+        now, raft = self._clock.now(), self._consensus.raft
+        configuration, leadership = raft.configuration, raft.leadership
+        assert leadership is not None
+        progress = {
+            node: ProgressView(
+                follower.match,
+                now - heard < self._settings.election_timeout_max,
+                heard,
+            )
+            for node, follower in leadership.replication.progress.items()
+            if (heard := self._consensus.last_contact(node)) is not None
+        }
+        answering = [
+            node
+            for node in configuration.voters
+            if node == self._node or (node in progress and progress[node].recent_active)
+        ]
+        healthy = 2 * len(answering) > len(configuration.voters)
+        if not healthy:
+            self._healthy_since = None
+        elif self._healthy_since is None:
+            self._healthy_since = now
+        return View(
+            now=now,
+            me=self._node,
+            configuration=configuration,
+            members=self._members(),
+            progress=progress,
+            commit=raft.commit,
+            own_term_committed=raft.own_term_committed,
+            pending=leadership.transferee is not None or raft.applied < leadership.pending_change,
+            healthy_since=now if self._healthy_since is None else self._healthy_since,
+            dead_after=self._settings.dead_after,
+            wanted=self._settings.voters,
+            copies=self._settings.copies,
+        )

@@ -1,0 +1,73 @@
+"""Explains why the Raft group cannot decide, for the status, the log and errors.
+
+a leader is known                       ─▶ it has not answered
+enough voters are alive and can write   ─▶ they have no leader yet
+too many are missing                    ─▶ their names and addresses
+most have returned without their data   ─▶ the majority is lost: `microos-node recover`
+"""
+
+from collections.abc import Mapping, Sequence
+
+from microos._base.types import NodeId
+from microos.gossip.members import Member, SavedMember, State
+from microos.raft.autopilot import MemberView
+from microos.raft.configuration import voters as all_voters
+from microos.raft.entry import Configuration
+from microos.raft.quorum import tolerated
+
+
+def why_undecided(
+    leader: NodeId | None,
+    configuration: Configuration,
+    members: Sequence[Member],
+    group: Mapping[NodeId, MemberView],
+    former: Sequence[SavedMember],
+) -> str:
+    """Say in one sentence why the group has not answered, and what helps.
+
+    Args:
+        group: The members, as the autopilot sees them.
+        former: The members known before this node was started.
+    """
+    known: dict[NodeId, Member | SavedMember] = {member.node: member for member in former}
+    known |= {member.node: member for member in members}
+    if leader:
+        return f"leader {known[leader].name if leader in known else leader} has not answered"
+    if not configuration.voters:
+        return (
+            "no leader has added this node yet; if that lasts, `microos status` on the other nodes "
+            "gives the reason"
+        )
+    voters = all_voters(configuration)
+    alive = [node for node, view in group.items() if view.state in ("alive", "suspect")]
+    able = [node for node in alive if group[node].writable]
+    if tolerated(configuration, able) >= 0:
+        return f"no majority of the {len(voters)} voters has answered yet"
+
+    def listed(nodes: Sequence[NodeId]) -> str:
+        texts = []
+        for node in nodes:
+            text = f"{known[node].name} ({known[node].address})" if node in known else node
+            texts.append(f"{text}, whose disk is full" if node in alive else text)
+        return "; ".join(texts)
+
+    missing = [node for node in voters if node not in able]
+    # A process without its data is a new member with the old name.
+    names = {member.name for member in members if member.state is State.ALIVE}
+    replaced = [
+        node
+        for node in missing
+        if node not in alive and node in known and known[node].name in names
+    ]
+    if tolerated(configuration, set(voters) - set(replaced)) < 0:
+        return (
+            f"the majority is lost: {len(replaced)} of {len(voters)} voters have returned without "
+            f"their data: {listed(replaced)}. Stop this node and run `microos-node recover`"
+        )
+    is_scaled_in = any(node in group and group[node].state == "stopped" for node in missing)
+    return (
+        f"no majority: {len(missing)} of {len(voters)} voters are missing: {listed(missing)}. "
+        "Start them, or repair the network; if their addresses have changed, name one of them as a "
+        "seed; if their disks are lost, see `microos-node recover --help`"
+        + ("; to scale in, start them and remove each with `microos leave`" if is_scaled_in else "")
+    )

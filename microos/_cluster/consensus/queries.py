@@ -1,0 +1,138 @@
+"""Linearizable reads of replicated state that only the nodes with a log hold.
+
+    node with a log     ask ─▶ read barrier ─▶ its own state machine
+    client, observer    ask ─▶ call to a member ─▶ read barrier ─▶ the member's state machine
+                                 └─ error or silence ─▶ the next member
+
+A state machine that is registered with `members_only=True` stays out of the snapshots and commands
+that clients and observers receive. They change it with `Kernel.submit`, like any other machine, and
+read it through a `Query`. A member that can't confirm its own state, for example because its disk
+is full, falls back to the others in the same way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Generic, TypeVar
+
+import trio
+
+from microos._base.codec import encode
+from microos._base.types import NodeId
+from microos._cluster.calls.driver import Incoming
+from microos._cluster.kernel import Kernel
+from microos.errors import MicroosError, NoQuorumError, UnavailableError
+from microos.rpc.messages import LONG_POLL
+
+Q = TypeVar("Q")
+R = TypeVar("R")
+
+PATIENCE = 1.0
+"""Seconds to wait for the first member. It doubles with each member that stays silent, so that a
+large response also gets through a slow link."""
+
+BACKOFF = 0.05
+"""Seconds between a failure and the next attempt."""
+
+AVOID = 10.0
+"""Seconds during which a member that has failed a query is the last choice."""
+
+
+class Query(Generic[Q, R]):
+    """One endpoint that reads the state of members.
+
+    Args:
+        respond: Computes the response on a node whose state includes every change that was
+            committed before `ask` was called. It may run more than once for one request.
+        wait: The maximum number of seconds that `respond` waits, if it is a long poll.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        endpoint: str,
+        decode_request: Callable[[bytes], Q],
+        decode_response: Callable[[bytes], R],
+        respond: Callable[[Q], Awaitable[R]],
+        *,
+        wait: float = 0.0,
+    ) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._random = kernel.runtime.random("queries")
+        self._endpoint = endpoint
+        self._decode_request = decode_request
+        self._decode_response = decode_response
+        self._respond = respond
+        self._wait = wait
+        self._failed_at: dict[NodeId, float] = {}
+        self._serving: dict[trio.CancelScope, None] = {}
+        if not kernel.settings.client:
+            kernel.serve(endpoint, self._serve)
+            kernel.on_stop(self._interrupt)
+
+    async def ask(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
+        """Return the response of this node, or else of the first member that gives one.
+
+        Args:
+            deadline: In seconds on the node's clock.
+            prefer: The member to try first.
+
+        Raises:
+            NoQuorumError: No member could confirm its state in time, or this node has stopped.
+        """
+        kernel, patience = self._kernel, PATIENCE
+        while True:
+            await kernel.wait_joined(deadline)
+            member = self._choose(prefer)
+            until = min(deadline, self._clock.now() + self._wait + patience)
+            try:
+                if member == kernel.node:
+                    return await self._confirm_and_respond(request, until)
+                flags = LONG_POLL if self._wait else 0
+                body = encode(request)
+                reply = await kernel.attempt(member, self._endpoint, body, until, flags=flags)
+                return self._decode_response(reply.body)
+            except MicroosError as error:
+                now = self._failed_at[member] = self._clock.now()
+                if now + BACKOFF >= deadline:
+                    raise NoQuorumError(
+                        f"no member confirmed the read in time: {kernel.reason() or error}"
+                    ) from error
+                if now >= until:
+                    patience *= 2
+            await self._clock.sleep_until(now + BACKOFF)
+
+    def _choose(self, prefer: NodeId | None) -> NodeId:
+        kernel, failed = self._kernel, self._failed_at
+        for node in [node for node, at in failed.items() if at + AVOID < self._clock.now()]:
+            del failed[node]
+        nearest = kernel.node if kernel.has_log else kernel.followed
+        for choice in (prefer, nearest):
+            if choice is not None and choice not in failed:
+                return choice
+        members = kernel.with_log()
+        self._random.shuffle(members)
+        if kernel.has_log or not members:
+            members.append(kernel.node)
+        return min(members, key=lambda node: failed.get(node, -inf))
+
+    async def _serve(self, call: Incoming) -> bytes:
+        request = self._decode_request(call.body)
+        with trio.CancelScope() as scope:
+            self._serving[scope] = None
+            try:
+                return encode(await self._confirm_and_respond(request, call.deadline))
+            finally:
+                del self._serving[scope]
+        raise UnavailableError("this member is stopping; ask another one", reason="draining")
+
+    async def _interrupt(self, deadline: float) -> None:
+        """Send waiting callers elsewhere, so that they don't delay this node's shutdown."""
+        for scope in self._serving:
+            scope.cancel()
+
+    async def _confirm_and_respond(self, request: Q, deadline: float) -> R:
+        await self._kernel.member_barrier(deadline)
+        return await self._respond(request)

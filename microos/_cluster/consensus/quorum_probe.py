@@ -1,0 +1,165 @@
+"""Tells whether the cluster is gone, so that best-effort cleanup doesn't wait for it.
+
+    a wait lasts ─▶ ping the voters ──────── a majority responds ─┬▶ keep waiting
+                    run a read barrier ───── it succeeds ─────────┘
+                                             neither ──────────────▶ cancel the wait
+
+Gossip needs several seconds to declare a silent member dead, which is too long for a process that
+is trying to exit. The ping covers elections, during which no barrier succeeds, and the barrier
+covers broken links, over which no ping arrives.
+
+The verdict can be wrong, because a stalled cluster looks like a dead one. It must therefore only
+end waits that are safe to abandon: an unreleased lease expires, and an unannounced departure is
+detected like a crash. It never interrupts application code or decides whether data is safe.
+"""
+
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+
+import msgspec
+import trio
+
+from microos._base.clock import Clock
+from microos._base.codec import Decoder, encode
+from microos._base.types import NodeId
+from microos._cluster.calls.driver import Calls, Later
+from microos.errors import MicroosError
+from microos.raft.configuration import voters
+from microos.raft.entry import Configuration
+from microos.raft.quorum import tolerated
+from microos.settings import GossipSettings
+
+PING = "microos.ping"
+"""Endpoint that returns a `Pong`."""
+
+PROBE_INTERVAL = 0.05
+"""Seconds before each probe. Most waits end sooner and cause no traffic."""
+
+PROBE_TIMEOUT = 0.7
+"""Seconds of silence after which a node counts as absent, unless gossip allows a longer delay."""
+
+SEND_TIME = 0.01
+"""Seconds that a block still gets after the verdict, so that its request is sent regardless."""
+
+BARRIER_TIMEOUT = 0.15
+"""Seconds that the barrier gets even if every ping fails immediately."""
+
+
+class Pong(msgspec.Struct, frozen=True, array_like=True):
+    """A node's response to a ping."""
+
+    is_stopping: bool
+    is_departing: bool
+    """Whether its shutdown has reached the point where it gives up its part in the Raft group."""
+    progress: tuple[int, int]
+    """See `Kernel.log_progress`."""
+    counts_on_sender: bool
+    """Whether it leads, and has given the sender a vote or might still do so."""
+
+
+_decode_pong: Decoder[Pong] = Decoder(Pong)
+
+
+class Presence:
+    """Probes the voters while tasks wait for the cluster.
+
+    Args:
+        configuration: Returns the Raft configuration as applied on this node.
+        barrier: Runs a read barrier with a timeout in seconds.
+        progress, counts_on: Return the fields of a `Pong`.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        calls: Calls,
+        settings: GossipSettings,
+        *,
+        configuration: Callable[[], Configuration],
+        barrier: Callable[[float], Awaitable[None]],
+        progress: Callable[[], tuple[int, int]],
+        counts_on: Callable[[NodeId], bool],
+    ) -> None:
+        self._clock = clock
+        self._calls = calls
+        self._timeout = max(PROBE_TIMEOUT, settings.probe_timeout_max)
+        self._configuration = configuration
+        self._barrier = barrier
+        self.progress = progress
+        self._counts_on = counts_on
+        self._waits: dict[trio.CancelScope, None] = {}
+        self._needed = trio.lowlevel.ParkingLot()
+        self.is_cluster_gone = False
+        """The latest verdict. Probing continues for as long as it is true."""
+        self.is_departing = False
+        self.restarts_voter = False
+        """Whether this process restarts the only voter itself, so that an outage is brief."""
+        calls.serve_inline(PING, self._pong)
+
+    def _pong(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+        return encode(
+            Pong(self._calls.draining, self.is_departing, self.progress(), self._counts_on(sender))
+        )
+
+    @contextmanager
+    def until_cluster_gone(self) -> Iterator[trio.CancelScope]:
+        """See `Kernel.until_cluster_gone`."""
+        with trio.CancelScope() as scope:
+            if self.is_cluster_gone:
+                self._clock.call_at(self._clock.now() + SEND_TIME, scope.cancel)
+            self._waits[scope] = None
+            self._needed.unpark()
+            try:
+                yield scope
+            finally:
+                del self._waits[scope]
+
+    async def run(self) -> None:
+        """Probe whenever a wait has lasted for an interval, until cancelled."""
+        while True:
+            while not (self._waits or self.is_cluster_gone):
+                await self._needed.park()
+            oldest = next(iter(self._waits), None)
+            await self._clock.sleep_until(self._clock.now() + PROBE_INTERVAL)
+            if oldest in self._waits or self.is_cluster_gone:
+                self.is_cluster_gone = not (self.restarts_voter or await self._may_have_quorum())
+                if self.is_cluster_gone:
+                    for scope in self._waits:
+                        scope.cancel()
+
+    async def _may_have_quorum(self) -> bool:
+        configuration, began = self._configuration(), self._clock.now()
+        is_confirmed = False
+
+        async def confirm() -> None:
+            nonlocal is_confirmed
+            with suppress(MicroosError):
+                await self._barrier(self._timeout)
+                is_confirmed = True
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(confirm)
+            present = await self.ping(voters(configuration))
+            if configuration.voters and tolerated(configuration, present) >= 0:
+                is_confirmed = True
+            else:
+                await self._clock.sleep_until(began + BARRIER_TIMEOUT)
+            nursery.cancel_scope.cancel()
+        # If this process was stalled itself, the responses may still be in its socket buffers.
+        return is_confirmed or self._clock.now() > began + self._timeout + BARRIER_TIMEOUT
+
+    async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, Pong]:
+        """Ping nodes concurrently, and return the responses that arrive in time."""
+        deadline = self._clock.now() + self._timeout
+        pongs: dict[NodeId, Pong] = {}
+
+        async def ping(node: NodeId) -> None:
+            with suppress(MicroosError):
+                response = await self._calls.attempt(node, PING, b"", deadline)
+                pongs[node] = _decode_pong(response.body)
+
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(ping, node)
+        return pongs

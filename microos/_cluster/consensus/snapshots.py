@@ -1,0 +1,221 @@
+"""Transfer snapshots between nodes, complete and verified or not at all.
+
+    leader                                   follower
+      Offer(transfer, message, size, digest) ─▶
+      Piece(transfer, offset, data) ─▶ …        ◀─ Got(transfer, bytes so far)
+                                                ◀─ Got(transfer, size): complete and verified
+
+At most a window of pieces is in flight, each of at most 64 KiB, so that a snapshot never delays
+Raft's own frames for long. The core learns of a snapshot only when all bytes have arrived and
+their digest is right.
+"""
+
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import xxh3
+from microos._base.types import NodeId, Random
+from microos._cluster.statistics import QueueStatistics
+from microos._net.wire import Channel
+from microos._storage.disk import Disk
+from microos._storage.snapshot import decode_snapshot, read_snapshot_bytes
+from microos.errors import RemoteProtocolError, StorageError
+from microos.raft.messages import Snapshot, check_mark
+
+WINDOW = 8
+"""Pieces in flight; 512 KiB."""
+
+PROGRESS_TIMEOUT = 5.0
+"""Longest wait for progress before a transfer is aborted [s]; Raft starts another."""
+
+_Data = Annotated[bytes, msgspec.Meta(max_length=limits.SNAPSHOT_CHUNK)]
+
+
+class Offer(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Begins a transfer; it replaces the one that was in progress."""
+
+    transfer: int
+    message: Snapshot
+    size: Annotated[int, msgspec.Meta(ge=1, le=limits.SNAPSHOT_MAX)]
+    digest: int
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    transfer: int
+    offset: int
+    data: _Data
+
+
+class Got(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Reports how many bytes have arrived without a gap; -1: the transfer has failed."""
+
+    transfer: int
+    size: int
+
+
+_decode: Decoder[Offer | Piece | Got] = Decoder(Offer | Piece | Got)
+
+
+class ReceivedSnapshot(msgspec.Struct, frozen=True):
+    """A complete snapshot."""
+
+    message: Snapshot
+    sender: NodeId
+    chunks: tuple[bytes, ...]
+    """The state."""
+
+
+class _Incoming:
+    def __init__(self, offer: Offer, sender: NodeId) -> None:
+        self.offer = offer
+        self.sender = sender
+        self.data = bytearray()
+
+
+class _Outgoing:
+    def __init__(self) -> None:
+        self.got = 0
+        self.moved = trio.Event()
+
+
+class Snapshots:
+    """Both ends of all snapshot transfers of one node."""
+
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        random: Random,
+        disk: Disk,
+        send: Callable[[NodeId, Channel, bytes], bool],
+        on_arrived: Callable[[ReceivedSnapshot], None],
+        is_leader: Callable[[NodeId], bool] = lambda node: True,
+    ) -> None:
+        """Begin without a transfer.
+
+        Args:
+            is_leader: Whether this node follows another one. Only its leader may send a snapshot.
+        """
+        self._clock = clock
+        self._random = random
+        self._disk = disk
+        self._send = send
+        self._on_arrived = on_arrived
+        self._is_leader = is_leader
+        self._incoming: _Incoming | None = None
+        self._outgoing: dict[int, _Outgoing] = {}
+
+    @property
+    def received(self) -> int:
+        """The bytes that have arrived of an incomplete snapshot."""
+        return 0 if self._incoming is None else len(self._incoming.data)
+
+    def queues(self) -> tuple[QueueStatistics, ...]:
+        size = self.received
+        return (
+            QueueStatistics("snapshots.incoming_bytes", size, limits.SNAPSHOT_MAX, "latest", 0),
+        )
+
+    async def send(self, node: NodeId, message: Snapshot) -> bool:
+        """Send the snapshot of `message` to `node`; return whether it arrived as a whole."""
+        try:
+            data = await read_snapshot_bytes(self._disk, message.mark)
+        except (StorageError, OSError):
+            return False
+        transfer = self._random.randrange(1 << 62)
+        outgoing = self._outgoing[transfer] = _Outgoing()
+        try:
+            offer = Offer(transfer, message, len(data), xxh3(data))
+            self._send(node, Channel.SNAPSHOT, encode(offer))
+            return await self._stream(node, transfer, data, outgoing)
+        finally:
+            del self._outgoing[transfer]
+
+    async def _stream(self, node: NodeId, transfer: int, data: bytes, outgoing: _Outgoing) -> bool:
+        sent = 0
+        while outgoing.got < len(data):
+            while sent < min(len(data), outgoing.got + WINDOW * limits.SNAPSHOT_CHUNK):
+                piece = Piece(transfer, sent, data[sent : sent + limits.SNAPSHOT_CHUNK])
+                if not self._send(node, Channel.SNAPSHOT, encode(piece)):
+                    return False
+                sent += len(piece.data)
+            outgoing.moved = trio.Event()
+            with self._clock.timeout_at(self._clock.now() + PROGRESS_TIMEOUT) as scope:
+                await outgoing.moved.wait()
+            if scope.cancelled_caught or outgoing.got < 0:
+                return False
+        return True
+
+    def receive(self, body: bytes, sender: NodeId) -> None:
+        """Handle one frame of the snapshot channel.
+
+        Raises:
+            RemoteProtocolError: The frame breaks the protocol.
+        """
+        message = _decode(body)
+        match message:
+            case Offer() if self._is_leader(sender):
+                check_mark(message.message)
+                self._incoming = _Incoming(message, sender)
+                self._drop_if_abandoned(self._incoming, -1)
+            case Got(transfer, size):
+                outgoing = self._outgoing.get(transfer)
+                if outgoing is not None:
+                    outgoing.got = size if size < 0 else max(outgoing.got, size)
+                    outgoing.moved.set()
+            case Piece():
+                self._take(message, sender)
+
+    def _drop_if_abandoned(self, incoming: _Incoming, size: int) -> None:
+        """Free the memory of a transfer if no byte has arrived since it had this size."""
+        if self._incoming is not incoming:
+            return
+        if len(incoming.data) == size:
+            self._incoming = None
+            return
+        size = len(incoming.data)
+        self._clock.call_at(
+            self._clock.now() + 2 * PROGRESS_TIMEOUT,
+            lambda: self._drop_if_abandoned(incoming, size),
+        )
+
+    def _take(self, piece: Piece, sender: NodeId) -> None:
+        incoming = self._incoming
+        if incoming is None or (incoming.offer.transfer, incoming.sender) != (
+            piece.transfer,
+            sender,
+        ):
+            return
+        if piece.offset != len(incoming.data):
+            return  # A piece was lost with its link; the sender's timeout ends the transfer.
+        if len(incoming.data) + len(piece.data) > incoming.offer.size:
+            self._incoming = None
+            raise RemoteProtocolError(
+                f"expected a snapshot of {incoming.offer.size} bytes, found more"
+            )
+        incoming.data += piece.data
+        size = len(incoming.data)
+        if size == incoming.offer.size:
+            self._incoming = None
+            size = self._finish(incoming)
+        self._send(sender, Channel.SNAPSHOT, encode(Got(piece.transfer, size)))
+
+    def _finish(self, incoming: _Incoming) -> int:
+        """Verify the data and report the snapshot; return the size to confirm."""
+        data = bytes(incoming.data)
+        if xxh3(data) != incoming.offer.digest:
+            return -1
+        try:
+            mark, chunks = decode_snapshot(data)
+        except StorageError:
+            return -1
+        if mark != incoming.offer.message.mark:
+            return -1
+        self._on_arrived(ReceivedSnapshot(incoming.offer.message, incoming.sender, chunks))
+        return len(data)

@@ -1,0 +1,1 @@
+"""Bootstraps, joins and recovers clusters."""

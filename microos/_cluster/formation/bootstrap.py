@@ -1,0 +1,120 @@
+"""Drives the bootstrap core (`raft/bootstrap.py`), in which the seeds agree on one cluster.
+
+An acceptor's promise is on disk before its answer is sent. The core's safety rests on that and
+on the fixed list of acceptors.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+import trio
+
+from microos._base.codec import Decoder, encode
+from microos._base.types import Address, NodeId
+from microos._cluster.consensus.disk_retry import retry_while_full
+from microos._cluster.runtime import Runtime
+from microos._cluster.statistics import QueueStatistics
+from microos._net.wire import Channel
+from microos._storage.disk import Disk
+from microos._storage.files import read_small, write_small
+from microos.raft.bootstrap import (
+    Bootstrap,
+    BootstrapMessage,
+    BootstrapState,
+    Cluster,
+    decode_bootstrap_message,
+)
+
+FILE = "founding"
+
+INBOX = 256
+"""Messages that wait for the next turn. The oldest are dropped, and their senders repeat them."""
+
+_decode_state: Decoder[BootstrapState] = Decoder(BootstrapState)
+
+
+async def read_state(disk: Disk) -> BootstrapState | None:
+    """Return this node's promises as an acceptor; None if there are none."""
+    data = await read_small(disk, FILE)
+    return None if data is None else _decode_state(data)
+
+
+class Bootstrapper:
+    """Runs one node's bootstrap core until there is a cluster."""
+
+    def __init__(
+        self,
+        *,
+        runtime: Runtime,
+        core: Bootstrap,
+        seen: Callable[[], tuple[Mapping[Address, NodeId], Sequence[NodeId]]],
+        send: Callable[[NodeId, Channel, bytes], bool],
+        on_note: Callable[[object], None],
+    ) -> None:
+        self._runtime = runtime
+        self._clock = runtime.clock
+        self._core = core
+        self._seen = seen
+        self._send = send
+        self._on_note = on_note
+        self._inbox: deque[tuple[BootstrapMessage, Address]] = deque(maxlen=INBOX)
+        self._drops = 0
+        self._awake = trio.Event()
+        self._found: Cluster | None = None
+
+    def receive(self, body: bytes, sender: Address) -> None:
+        """Process one frame of the bootstrap channel.
+
+        Raises:
+            RemoteProtocolError: The frame breaks the protocol.
+        """
+        message = decode_bootstrap_message(body)
+        self._drops += len(self._inbox) == INBOX
+        self._inbox.append((message, sender))
+        self._awake.set()
+
+    def queues(self) -> tuple[QueueStatistics, ...]:
+        size = len(self._inbox)
+        return (QueueStatistics("bootstrap.inbox", size, INBOX, "drop_oldest", self._drops),)
+
+    def cluster_found(self, cluster: Cluster) -> None:
+        """End the bootstrap, because another member already belongs to a cluster."""
+        self._found = cluster
+        self._awake.set()
+
+    def members_changed(self) -> None:
+        """Take a turn, because other acceptors may be reachable now."""
+        self._awake.set()
+
+    async def run(self) -> Cluster:
+        """Take part until this node belongs to a cluster; return the cluster."""
+        while True:
+            now = self._clock.now()
+            acceptors, eligible = self._seen()
+            self._core.seen(acceptors, eligible, now)
+            if self._found is not None:
+                self._core.heard(self._found, now)
+            while self._inbox:
+                message, sender = self._inbox.popleft()
+                self._core.receive(message, sender, now)
+            self._core.wake(now)
+            effects = self._core.take()
+            if effects.persist is not None:
+                state = encode(effects.persist)
+                write = partial(write_small, self._runtime.disk, FILE, state)
+                await retry_while_full(self._clock, write, self._on_note)
+            for address, answer in effects.messages:
+                if address in acceptors:
+                    self._send(acceptors[address], Channel.BOOTSTRAP, encode(answer))
+            for note in effects.notes:
+                self._on_note(note)
+            if effects.founded is not None:
+                return effects.founded
+            if self._inbox:
+                continue
+            self._awake = trio.Event()
+            with self._clock.timeout_at(self._core.deadline):
+                await self._awake.wait()

@@ -1,0 +1,209 @@
+"""Finds the cluster that a new node belongs to, or creates one with the other seeds.
+
+    bootstrap=solo, no seeds, or this node is the only seed ─▶ create a cluster of one
+    all seeds resolved ─▶ create a cluster with the other seeds (bootstrap.py)
+    until then, or if no seed may vote ─▶ wait until gossip names the cluster of a member
+
+Every member announces its cluster as a user state of gossip. That ends a bootstrap under way.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+import trio
+
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import u64
+from microos._base.types import Address, NodeId
+from microos._cluster.formation.bootstrap import Bootstrapper, read_state
+from microos._cluster.membership.seeds import Seeds
+from microos._cluster.notes import DiskFull, DiskWritable
+from microos._cluster.runtime import Runtime
+from microos._net.wire import Channel
+from microos.errors import RemoteProtocolError
+from microos.gossip.core import Gossip
+from microos.gossip.members import Member, State
+from microos.raft.autopilot import MemberView
+from microos.raft.bootstrap import AcceptorsDiffer, Bootstrap, BootstrapState, Cluster, solo
+from microos.settings import Settings
+
+STATE_CLUSTER = 1
+"""Kind of the user state in which a member announces its `Cluster`, without voters."""
+
+
+class FoundedAlone(msgspec.Struct, frozen=True):
+    """The only seed is this node itself, so it created a cluster of one."""
+
+    seed: Address
+
+
+_decode_cluster: Decoder[Cluster] = Decoder(Cluster)
+
+
+def cluster_tag(id: bytes) -> int:
+    """Return the short hash by which nodes know their own cluster; 0 for none."""
+    return (u64(id) & 0xFFFF_FFFF or 1) if id else 0
+
+
+def announce_cluster(id: bytes, epoch: int) -> Callable[[Gossip, float], None]:
+    """Return a request to gossip that announces this node's cluster."""
+    advert = encode(Cluster(id, epoch))
+
+    def request(gossip: Gossip, now: float) -> None:
+        gossip.set_cluster(cluster_tag(id), now)
+        gossip.set_state(STATE_CLUSTER, advert, now)
+
+    return request
+
+
+class Join:
+    """Finds or creates the cluster of one node.
+
+    Args:
+        address: Of this node.
+        members: Returns the member table.
+        group: Returns the same members as the autopilot sees them.
+        send: Sends a frame to a node.
+        on_disk: Called when the disk is full, and when it has room again.
+    """
+
+    def __init__(
+        self,
+        *,
+        runtime: Runtime,
+        settings: Settings,
+        seeds: Seeds,
+        node: NodeId,
+        address: Address,
+        members: Callable[[], tuple[Member, ...]],
+        group: Callable[[], Mapping[NodeId, MemberView]],
+        send: Callable[[NodeId, Channel, bytes], bool],
+        on_disk: Callable[[DiskFull | DiskWritable], None],
+    ) -> None:
+        self._runtime = runtime
+        self._settings = settings
+        self._seeds = seeds
+        self._node = node
+        self._address = address
+        self._members = members
+        self._group = group
+        self._send = send
+        self._on_disk = on_disk
+        self.bootstrapper: Bootstrapper | None = None
+        """None unless a bootstrap is under way."""
+        self._differing: dict[Address, tuple[Address, ...]] = {}
+        """Seeds whose own list of seeds differs from this node's, with their list."""
+
+    def problems(self) -> list[str]:
+        """Return one sentence for each known reason why the seeds do not agree."""
+        return [
+            f"{sender} has other seeds ({', '.join(map(str, acceptors))}); "
+            "configure the same seeds on all nodes"
+            for sender, acceptors in self._differing.items()
+        ]
+
+    def _on_note(self, note: object) -> None:
+        if isinstance(note, DiskFull | DiskWritable):
+            self._on_disk(note)
+            return
+        if isinstance(note, AcceptorsDiffer):
+            self._differing[note.sender] = note.theirs
+        self._runtime.observe("bootstrap", note)
+
+    async def run(self) -> Cluster:
+        """Return the cluster that this node belongs to from now on."""
+        if self._settings.bootstrap == "solo" or not self._settings.seeds:
+            return solo(self._node, self._runtime.entropy(16))
+        found: list[Cluster] = []
+        if not self._seeds.resolved.is_set():
+            # All nodes must use the same list of acceptors, so wait until all names are resolved.
+            async with trio.open_nursery() as nursery:
+
+                async def listen() -> None:
+                    found.append(await self._bootstrap((), None))
+                    nursery.cancel_scope.cancel()
+
+                nursery.start_soon(listen)
+                await self._seeds.resolved.wait()
+                nursery.cancel_scope.cancel()
+        if found:
+            return found[0]
+        acceptors = self._seeds.acceptors()
+        if acceptors == (self._address,):
+            self._runtime.observe("bootstrap", FoundedAlone(self._address))
+            return solo(self._node, self._runtime.entropy(16))
+        return await self._bootstrap(acceptors, await read_state(self._runtime.disk))
+
+    async def _bootstrap(
+        self, acceptors: tuple[Address, ...], state: BootstrapState | None
+    ) -> Cluster:
+        self.bootstrapper = Bootstrapper(
+            runtime=self._runtime,
+            core=Bootstrap(
+                self._node,
+                self._address if self._address in acceptors else None,
+                acceptors,
+                state,
+                settings=self._settings.raft,
+                random=self._runtime.random("founding"),
+                cluster_id=self._runtime.entropy(16),
+                now=self._runtime.clock.now(),
+            ),
+            seen=lambda: self._seen(acceptors),
+            send=self._send,
+            on_note=self._on_note,
+        )
+        self.members_changed()
+        try:
+            return await self.bootstrapper.run()
+        finally:
+            self.bootstrapper = None
+
+    def _seen(
+        self, acceptors: Sequence[Address]
+    ) -> tuple[Mapping[Address, NodeId], Sequence[NodeId]]:
+        """Return the live node at each acceptor's address, and the nodes that may become voters."""
+        group = self._group()
+        live = {
+            m.address: m.node for m in self._members() if m.state == State.ALIVE and m.node in group
+        }
+        by_acceptor = {acceptor: live[acceptor] for acceptor in acceptors if acceptor in live}
+        durable = [node for node in live.values() if group[node].durable]
+        # Only the acceptors learn the first voters, so one of them must be a voter.
+        has_durable_acceptor = any(node in durable for node in by_acceptor.values())
+        return by_acceptor, durable if has_durable_acceptor else list(live.values())
+
+    def members_changed(self) -> None:
+        """End the bootstrap if a member already belongs to a cluster."""
+        if self.bootstrapper is None:
+            return
+        announced = Counter(
+            cluster
+            for member in self._members()
+            if member.state == State.ALIVE and (cluster := self._announced(member)) is not None
+        )
+        if announced:
+            # A faulty member may announce another cluster than the others.
+            [(found, _)] = announced.most_common(1)
+            self.bootstrapper.cluster_found(found)
+        self.bootstrapper.members_changed()
+
+    def in_later_epoch(self, cluster: Cluster) -> list[NodeId]:
+        """Return the live members that announce a later epoch of this cluster."""
+        found = []
+        for member in self._members():
+            later = self._announced(member) if member.state is State.ALIVE else None
+            if later is not None and later.id == cluster.id and later.epoch > cluster.epoch:
+                found.append(member.node)
+        return found
+
+    def _announced(self, member: Member) -> Cluster | None:
+        for kind, body in member.states:
+            if kind == STATE_CLUSTER:
+                try:
+                    found = _decode_cluster(body)
+                    return Cluster(found.id, found.epoch)
+                except RemoteProtocolError:
+                    self._runtime.counters["gossip.malformed_state"] += 1
+        return None

@@ -1,0 +1,1 @@
+"""Drives the gossip core, and decides which members own slots of the ring."""

@@ -1,0 +1,291 @@
+"""Carry out the effects of the gossip core: send datagrams and frames, dial, report notes.
+
+With a keyring, datagrams are encrypted. Datagrams that cannot be decrypted and replayed ones are
+dropped, counted, and noted once per source and minute. `replay_guard.py` detects replays.
+
+No effect of a turn waits: a datagram is sent or dropped, a frame is queued or dropped. So a
+turn is a plain function, called after every input. Only dials and the member file wait, in
+tasks of their own.
+
+    socket ─▶ up to 64 datagrams ─▶ receive ┐
+    links  ─▶ frame, LinkLost ─────▶ receive├─ turn ─▶ datagrams, frames, dials, notes
+    alarm  ─▶ wake ─────────────────────────┘
+
+The simulator's fast layer runs this class on its event heap (`tests/sim/gossip_driver.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+import trio
+
+from microos._base.alarm import Alarm
+from microos._base.codec import encode
+from microos._base.types import Address, BootId, NodeId
+from microos._cluster.membership.replay_guard import ReplayGuard
+from microos._cluster.runtime import Runtime
+from microos._cluster.statistics import QueueStatistics
+from microos._net.links import Links
+from microos._net.network import Udp
+from microos._net.wire import Channel, Datagram, WrongClusterError, pack_datagram, unpack_datagram
+from microos._security.keyring import Keyring, SealError
+from microos._storage.files import write_small
+from microos.errors import RemoteProtocolError, StorageError
+from microos.gossip.core import Gossip
+from microos.gossip.members import Member, MemberFile
+from microos.gossip.messages import (
+    STATE_KINDS,
+    Dialled,
+    LinkLost,
+    Sender,
+    decode_datagram,
+    decode_link,
+)
+from microos.gossip.outbox import Dial
+from microos.gossip.reconnect import Answer
+
+MEMBER_FILE_INTERVAL = 10.0
+"""Least time between two writes of the member file [s]."""
+
+MANY_MEMBERS = 500
+CHANGE_INTERVAL = 0.25
+"""With more members than that, changes are passed on once in this time [s]. Each one costs up to
+20 ms, and a faulty member can invent thousands of members, which then die one by one."""
+
+
+class Membership:
+    """One node's part in the gossip protocol."""
+
+    def __init__(
+        self,
+        *,
+        runtime: Runtime,
+        gossip: Gossip,
+        boot: BootId,
+        label: int,
+        udp: Udp,
+        links: Links,
+        keyring: Keyring | None = None,
+        on_change: Callable[[], None],
+        on_note: Callable[[object], None],
+        on_error: Callable[[str, Exception], None],
+    ) -> None:
+        self._runtime = runtime
+        self._clock = runtime.clock
+        self._gossip = gossip
+        self._boot = boot
+        self._label = label
+        self._udp = udp
+        self._links = links
+        self._keyring = keyring
+        self._replay_guard = ReplayGuard(boot, runtime.entropy)
+        self._on_change = on_change
+        self._on_note = on_note
+        self._on_error = on_error
+        self._counter = 0
+        self._members: tuple[Member, ...] = gossip.members()
+        self._by_id: dict[NodeId, Member] = {}
+        self._next_change = -inf
+        """When a change of many members may be passed on again [s]."""
+        self._is_change_due = False
+        self._remember: MemberFile | None = None
+        self._remember_awake = trio.Event()
+        self._nursery: trio.Nursery | None = None
+        self._alarm = Alarm(runtime.clock, lambda: gossip.deadline, self.turn)
+        self._counters = runtime.counters
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """Every known member as of the last turn: an immutable snapshot."""
+        return self._members
+
+    def address_of(self, node: NodeId) -> Address | None:
+        member = self._by_id.get(node)
+        return member.address if member is not None else None
+
+    def name_of(self, node: NodeId) -> str:
+        """Return the readable name of a node, or its id if the name is unknown."""
+        member = self._by_id.get(node)
+        return member.name or node if member is not None else node
+
+    def is_linked(self, node: NodeId) -> bool:
+        return self._links.is_linked(node)
+
+    def last_heard(self) -> dict[NodeId, float]:
+        """Return when this node last heard from each other member [s]."""
+        return self._gossip.last_heard()
+
+    def seeds_missing(self) -> dict[Address, Answer]:
+        """Return the seeds without a known live member, each with its last answer."""
+        return self._gossip.seeds_missing()
+
+    def queues(self) -> tuple[QueueStatistics, ...]:
+        bound = len(self._members) * (1 + STATE_KINDS)
+        return (QueueStatistics("gossip.updates", self._gossip.queued, bound, "latest", 0),)
+
+    @property
+    def misses_records(self) -> bool:
+        """Whether the services of a member are announced, but have not arrived yet."""
+        return self._gossip.misses_records
+
+    @property
+    def score(self) -> int:
+        """Local health score (Lifeguard): 0 if this node's timing is reliable."""
+        return self._gossip.score
+
+    async def run(self) -> None:
+        """Write the incarnation to the disk first, then take part until cancelled."""
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                remembered = self._gossip.take()
+                if remembered.persist is not None:
+                    await self._write(remembered.persist)
+                nursery.start_soon(self._keep_file)
+                nursery.start_soon(self._alarm.run)
+                nursery.start_soon(self._listen)
+                self.turn()
+        finally:
+            self._nursery = None  # Timers of other parts may still make requests.
+
+    async def _listen(self) -> None:
+        while True:
+            for data, source in await self._udp.receive():
+                try:
+                    self._datagram(data, source)
+                except Exception as error:
+                    self._on_error("gossip", error)
+            self.turn()
+
+    def _datagram(self, data: bytes, source: Address) -> None:
+        try:
+            packet = unpack_datagram(data, self._label, self._keyring)
+        except WrongClusterError:
+            self._refuse(source, "wrong_cluster")
+            return
+        except SealError as error:
+            self._refuse(source, error.reason)
+            return
+        except RemoteProtocolError:
+            self._refuse(source, "foreign")
+            return
+        if self._keyring is None:
+            self._packet(packet, source)
+            return
+        verdict = self._replay_guard.receive(packet, source)
+        if verdict.is_replay:
+            self._refuse(source, "replayed")
+        if verdict.contact:
+            self._send(verdict.contact, source, is_contact=True)
+        for taken in verdict.accepted:
+            self._packet(*taken)
+
+    def _packet(self, packet: Datagram, source: Address) -> None:
+        """Handle one packet of an authentic sender."""
+        try:
+            messages, skipped = decode_datagram(packet.payload)
+        except RemoteProtocolError:
+            self._refuse(source, "foreign")
+            return
+        self._counters["datagrams.skipped_messages"] += skipped
+        sender = Sender(packet.sender, source, None)
+        self._gossip.receive_batch(messages, sender, self._clock.now())
+
+    def _send(self, payload: bytes, to: Address, *, is_contact: bool = False) -> None:
+        self._counter += 1
+        packet = pack_datagram(
+            self._label, self._boot, self._counter, payload, self._keyring, is_contact=is_contact
+        )
+        self._udp.send(packet, to)
+
+    def _refuse(self, source: Address, what: str) -> None:
+        self._counters[f"datagrams.{what}"] += 1
+        self._links.note_foreign(source, what)
+
+    def receive(self, body: bytes, node: NodeId, boot: BootId, address: Address) -> None:
+        """Handle one gossip frame from a link.
+
+        Raises:
+            RemoteProtocolError: The frame breaks the protocol.
+        """
+        message = decode_link(body)
+        self._gossip.receive(message, Sender(boot, address, node), self._clock.now())
+        self.turn()
+
+    def link_lost(self, node: NodeId, boot: BootId, clean: bool) -> None:
+        address = self.address_of(node) or Address("", 0)
+        lost = LinkLost(node, boot, clean)
+        self._gossip.receive(lost, Sender(boot, address, node), self._clock.now())
+        self.turn()
+
+    def ask(self, request: Callable[[Gossip, float], None]) -> None:
+        """Make a request of the core (`join`, `announce`, …) and carry out its effects."""
+        request(self._gossip, self._clock.now())
+        self.turn()
+
+    def turn(self) -> None:
+        """Wake the core and carry out its effects."""
+        if self._nursery is None:
+            return  # If it has not started, the first turn carries out all requests.
+        self._gossip.wake(self._clock.now())
+        effects = self._gossip.take()
+        self._alarm.moved()
+        if effects.persist is not None:
+            self._remember = effects.persist
+            self._remember_awake.set()
+        self._publish()
+        for address, payload in effects.datagrams:
+            self._send(payload, address)
+        for node, message in effects.streams:
+            self._links.send(node, Channel.GOSSIP, encode(message))
+        for dial in effects.dials:
+            self._nursery.start_soon(self._dial, dial)
+        for note in effects.notes:
+            self._on_note(note)
+
+    def _publish(self) -> None:
+        """Pass on a change of the members, now or later."""
+        if self._is_change_due:
+            return
+        members = self._gossip.members()
+        if members is self._members:
+            return
+        if len(members) > MANY_MEMBERS:
+            now = self._clock.now()
+            if now < self._next_change:
+                self._is_change_due = True
+                self._clock.call_at(self._next_change, self._publish_later)
+                return
+            self._next_change = now + CHANGE_INTERVAL
+        self._members = members
+        self._by_id = {member.node: member for member in members}
+        self._on_change()
+
+    def _publish_later(self) -> None:
+        self._is_change_due = False
+        self.turn()
+
+    async def _dial(self, dial: Dial) -> None:
+        result = await self._links.dial(dial.address, dial.node, dial.timeout)
+        dialled = Dialled(dial.address, result.node, result.boot, result.outcome)
+        sender = Sender(result.boot or BootId(0), dial.address, result.node)
+        self._gossip.receive(dialled, sender, self._clock.now())
+        self.turn()
+
+    async def _keep_file(self) -> None:
+        while True:
+            while self._remember is None:
+                self._remember_awake = trio.Event()
+                await self._remember_awake.wait()
+            remember, self._remember = self._remember, None
+            await self._write(remember)
+            await self._clock.sleep_until(self._clock.now() + MEMBER_FILE_INTERVAL)
+
+    async def _write(self, remembered: MemberFile) -> None:
+        """Write the member file. If that fails, the node continues without it."""
+        try:
+            await write_small(self._runtime.disk, "members", encode(remembered))
+        except (StorageError, OSError):
+            self._counters["members.not_written"] += 1

@@ -1,0 +1,238 @@
+"""How nodes announce their part in the ring and in the Raft group, and read it of each other.
+
+    settings, leaving ─▶ user state of gossip ─▶ member table of every node
+    member table ─▶ Proposer (on the leader; `ring_ownership.py`)
+    member table ─▶ AutopilotDriver (on the leader), Leaving
+
+A leaving node first announces that it gives up its slots. It answers requests until other nodes
+have copied and taken over all of them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Annotated, Literal
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import NodeId
+from microos._cluster.consensus.autopilot import STATES
+from microos._cluster.membership.driver import Membership
+from microos._cluster.membership.health import health_of
+from microos.errors import RemoteProtocolError
+from microos.gossip.members import OBSERVER, Member, State
+from microos.raft.autopilot import MemberView
+from microos.raft.sessions import LEVEL
+from microos.ring.planner import MemberTable, View
+from microos.settings import RingSettings
+
+REGIONS = 4
+"""The feature level from which on all nodes know regions."""
+
+STATE_RING = 2
+"""Kind of the user state that holds a `RingAdvert`."""
+
+Departure = Literal["", "stop", "leave"]
+"""`stop`: the node will return with its data. `leave`: it will not, and gives up its vote."""
+
+
+class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
+    """A node's announcement about itself."""
+
+    participate: bool
+    """Whether it owns slots of the ring."""
+    weight: Annotated[int, msgspec.Meta(ge=1, le=limits.RING_WEIGHT_MAX)] = 1
+    zone: Annotated[str, msgspec.Meta(max_length=limits.NAME_TEXT)] = ""
+    whole_epoch: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The newest ring epoch in which all copies on the node were complete."""
+    durable: bool = False
+    """Whether it has a data directory."""
+    departure: Departure = ""
+    writable: bool = True
+    """Whether its disk accepts writes. A voter that cannot write acknowledges nothing."""
+    level: Annotated[int, msgspec.Meta(ge=1)] = 1
+    """The newest feature level that it supports."""
+    has_log: bool = True
+    """Whether it holds a copy of the log, or expects one. Observers do not."""
+    entries_filled: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """How many entries it has pulled into new replicas. Updated only while an owner is draining."""
+    is_full: bool = False
+    """Whether it lacks the memory to fill its replicas."""
+
+
+_decode_advert: Decoder[RingAdvert] = Decoder(RingAdvert)
+
+NO_ADVERT = RingAdvert(participate=False)
+"""Stands for an announcement that is missing or does not decode."""
+
+
+def advert_of(member: Member) -> RingAdvert:
+    """Return what a member announces about itself, or `NO_ADVERT`."""
+    for kind, body in member.states:
+        if kind == STATE_RING:
+            try:
+                return _decode_advert(body)
+            except RemoteProtocolError:
+                break
+    return NO_ADVERT
+
+
+def _may_hold_log(member: Member) -> bool:
+    return not member.is_client and OBSERVER not in member.labels
+
+
+class RingMembership:
+    """This node's announcements, and those of all members.
+
+    Args:
+        durable: Whether this node has a data directory.
+        is_excluded: Returns whether the cluster has excluded a node, so that it loses its vote.
+    """
+
+    def __init__(
+        self,
+        settings: RingSettings,
+        membership: Membership,
+        *,
+        durable: bool,
+        is_excluded: Callable[[NodeId], bool] = lambda node: False,
+    ) -> None:
+        self._own = RingAdvert(
+            settings.participate, settings.weight, settings.zone, durable=durable, level=LEVEL
+        )
+        self._membership = membership
+        self._is_excluded = is_excluded
+        self._adverts: dict[bytes, RingAdvert] = {}
+
+    def begin(self) -> None:
+        """Announce this node as its settings describe it."""
+        self._announce(self._own)
+
+    def end(self, departure: Departure = "") -> None:
+        """Announce that this node gives up its slots, and how it leaves the Raft group."""
+        self._announce(msgspec.structs.replace(self._own, participate=False, departure=departure))
+
+    def copies_are_whole(self, epoch: int) -> None:
+        """Announce that all copies on this node are complete in a ring epoch."""
+        self._announce(msgspec.structs.replace(self._own, whole_epoch=epoch))
+
+    def set_fill_progress(self, entries: int, is_full: bool) -> None:
+        """Announce how far this node has filled its replicas, for owners that are draining."""
+        self._announce(msgspec.structs.replace(self._own, entries_filled=entries, is_full=is_full))
+
+    def set_writable(self, writable: bool) -> None:
+        """Announce whether the disk of this node accepts writes."""
+        self._announce(msgspec.structs.replace(self._own, writable=writable))
+
+    def set_has_log(self, has_log: bool) -> None:
+        """Announce whether this node holds a copy of the log."""
+        if has_log != self._own.has_log:
+            self._announce(msgspec.structs.replace(self._own, has_log=has_log))
+
+    def _announce(self, advert: RingAdvert) -> None:
+        self._own = advert
+        body = encode(advert)
+        self._membership.ask(lambda gossip, now: gossip.set_state(STATE_RING, body, now))
+
+    def with_log(self) -> list[NodeId]:
+        """Return the live members with a copy of the log. Cost: O(members).
+
+        Those that are still starting are returned only if there are no others.
+        """
+        able = [
+            member
+            for member in self._membership.members
+            if member.state is State.ALIVE
+            and _may_hold_log(member)
+            and self._advert(member).has_log
+        ]
+        ready = [member.node for member in able if health_of(member).phase == "ready"]
+        return ready or [member.node for member in able]
+
+    def lacks_log(self, node: NodeId) -> bool:
+        """Return whether a member announces that it has no copy of the log. Cost: O(members)."""
+        return any(m.node == node and not self._advert(m).has_log for m in self._membership.members)
+
+    def group(self) -> dict[NodeId, MemberView]:
+        """Return all members as the choice of voters sees them. Cost: O(members)."""
+        return {
+            member.node: self._group_view(member)
+            for member in self._membership.members
+            if _may_hold_log(member)
+        }
+
+    def _group_view(self, member: Member) -> MemberView:
+        advert = self._advert(member)
+        departure = advert.departure
+        # A node that gives up its vote announces that, and waits, before it leaves gossip.
+        has_stopped = departure == "stop" or (departure == "" and member.state is State.LEFT)
+        has_left = departure == "leave" or self._is_excluded(member.node)
+        return MemberView(
+            "left" if has_left else "stopped" if has_stopped else STATES[member.state],
+            member.since,
+            None if advert is NO_ADVERT else advert.durable,
+            advert.zone,
+            member.address.host,
+            advert.writable,
+            advert.level,
+            self._membership.is_linked(member.node),
+            health_of(member).phase == "draining",
+        )
+
+    def table(self, level: int) -> MemberTable:
+        """Return the members and this node's own health score, for the planner of the ring.
+
+        Args:
+            level: The feature level of the cluster.
+        """
+        return MemberTable(self.views(), self._membership.score, has_regions=level >= REGIONS)
+
+    def views(self) -> tuple[View, ...]:
+        """Return all members as the planner of the ring sees them.
+
+        A dead member counts as left if a newer one has its name and its address. Only one process
+        can use the address, so the old one has ended, and its copies with it.
+        """
+        members = self._membership.members
+        newest = {(m.name, m.address): m.incarnation for m in members if m.state is State.ALIVE}
+        dead = [member for member in members if member.state is State.DEAD]
+        names = Counter(member.name for member in dead)
+        addresses = Counter(member.address for member in dead)
+        views = []
+        for member in members:
+            advert = self._advert(member)
+            is_replaced = (
+                member.state is State.DEAD
+                and newest.get((member.name, member.address), 0) > member.incarnation
+            )
+            views.append(
+                View(
+                    member.node,
+                    member.boot,
+                    member.incarnation,
+                    "left" if is_replaced else STATES[member.state],
+                    member.since,
+                    advert.participate,
+                    advert.weight,
+                    advert.zone,
+                    advert.whole_epoch,
+                    max(names[member.name], addresses[member.address]),
+                    advert.entries_filled,
+                    advert.is_full,
+                )
+            )
+        return tuple(views)
+
+    def _advert(self, member: Member) -> RingAdvert:
+        """Return a member's announcement. Each one is decoded only once."""
+        for kind, body in member.states:
+            if kind == STATE_RING:
+                if body not in self._adverts:
+                    if len(self._adverts) >= 4 * limits.RING_MEMBERS_MAX:
+                        self._adverts.clear()
+                    self._adverts[body] = advert_of(member)
+                return self._adverts[body]
+        return NO_ADVERT

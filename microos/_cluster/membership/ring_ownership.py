@@ -1,0 +1,230 @@
+"""The replicated machine that assigns ring slots to nodes, and the leader's proposals for it.
+
+    log ──▶ OwnershipMachine ──▶ Ring: an immutable snapshot for look-ups
+                  │
+                  ▼ state
+    Proposer ── Planner (a core) ──▶ submit ──▶ log
+                  ▲
+                  └ member table, reports of owners
+
+`ring/epochs.py` applies the commands, `ring/planner.py` decides which one is due. This module
+connects them with the log, the clock and the leadership.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from microos._base.clock import Clock, next_second
+from microos._base.codec import Decoder, encode
+from microos._base.types import NodeId, Revision, SessionId, packed
+from microos._cluster.calls.driver import Later
+from microos.errors import MicroosError, RemoteProtocolError
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, Refused, refused
+from microos.ring.epochs import (
+    Applied,
+    Command,
+    Denied,
+    Done,
+    RingState,
+    apply,
+    decode_command,
+    decode_state,
+    encode_state,
+)
+from microos.ring.notes import PlannerNote
+from microos.ring.placement import Scores
+from microos.ring.planner import Answered, MemberTable, Planner, Report
+from microos.ring.ring import Ring
+from microos.settings import RingSettings
+
+NUMBER = 5
+
+REPORT = "microos.ring.report"
+"""Endpoint on the leader that receives the reports of owners."""
+
+Result = Refused | Done
+decode_answer: Decoder[Result] = Decoder(Result)
+decode_report: Decoder[Report] = Decoder(Report)
+
+
+class OwnershipMachine:
+    """The owners of each slot, replicated on every member of the Raft group."""
+
+    number = NUMBER
+    name = "ring"
+    version = 1
+
+    def __init__(self, on_change: Callable[[Ring], None] = lambda ring: None) -> None:
+        """Create an empty ring.
+
+        Args:
+            on_change: Called with each new snapshot, in the turn that applies the command.
+        """
+        self._on_change = on_change
+        self._scores = Scores()
+        self._state = RingState()
+        self._ring = Ring()
+        self._frozen = b""
+
+    # The machine.
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        """Apply one command. Cost: 5 to 20 ms for `Propose`, 2 ms for others."""
+        try:
+            body = decode_command(command)
+        except RemoteProtocolError:
+            return Outcome(
+                refused("RejectedError", "bad_request", "expected a command of the ring machine")
+            )
+        revision = Revision(packed(stamp.epoch, stamp.index))
+        applied = self._apply(self._state, body, revision)
+        if applied.state is not self._state:
+            self._become(applied.state)
+        match applied.result:
+            case Denied(error, reason, message):
+                return Outcome(refused(error, reason, message))
+            case Done() as done:
+                return Outcome(encode(done), applied.notes)
+
+    def _apply(self, state: RingState, command: Command, revision: Revision) -> Applied:
+        return apply(state, command, revision, self._scores)
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        return ()  # The ring holds nothing that belongs to a session.
+
+    # Local reads.
+
+    def ring(self) -> Ring:
+        """Return an immutable snapshot for look-ups, as applied by this member."""
+        return self._ring
+
+    @property
+    def state(self) -> RingState:
+        """The whole state; immutable."""
+        return self._state
+
+    # Snapshots and invariants.
+
+    def freeze(self) -> bytes:
+        return self._frozen
+
+    def restore(self, data: bytes) -> None:
+        self._become(decode_state(data) if data else RingState())
+
+    def _become(self, state: RingState) -> None:
+        self._state = state
+        self._ring = state.ring(self._ring)
+        self._frozen = _frozen(state)
+        self._on_change(self._ring)
+
+    def check(self) -> None:
+        """Assert all invariants. Cost: O(slots), and a table."""
+        self._state.check()
+        self._ring.check()
+        assert self._ring == self._state.ring()
+        assert self._frozen == _frozen(self._state)
+
+
+def _frozen(state: RingState) -> bytes:
+    return encode_state(state) if state.revision else b""
+
+
+class Proposer:
+    """Submits the planner's commands while this node leads the Raft group.
+
+    Args:
+        state: Returns the machine's state, as applied here.
+        seen: Returns the members and this node's own health score.
+        leads: Whether this node leads the Raft group.
+        submit: Commits one command of the machine and returns its answer; raises the errors of
+            `Kernel.submit`.
+        observe: Called with each note of the planner.
+    """
+
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        settings: RingSettings,
+        state: Callable[[], RingState],
+        seen: Callable[[], MemberTable],
+        leads: Callable[[], bool],
+        submit: Callable[[bytes], Awaitable[bytes]],
+        observe: Callable[[PlannerNote], None],
+    ) -> None:
+        self._clock = clock
+        self._settings = settings
+        self._state = state
+        self._seen = seen
+        self._leads = leads
+        self._submit = submit
+        self._observe = observe
+        self._planner: Planner | None = None
+        self._notified = trio.Event()
+
+    def notify(self) -> None:
+        """Run the planner now, because leader, members or ring have changed."""
+        self._notified.set()
+
+    def report(self, report: Report) -> None:
+        """Process an owner's report of its copies; ignored unless this node leads.
+
+        Owners repeat their reports while one of their slots is joint, so a new leader gets them.
+        """
+        if self._planner is not None:
+            self._planner.receive(report, self._clock.now())
+            self.notify()
+
+    def reported(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+        """Process a call with an owner's report.
+
+        Raises:
+            RemoteProtocolError: The body is not a report.
+        """
+        report = decode_report(body)
+        if report.owner.node == sender:
+            self.report(report)
+        return b"\xc0"
+
+    async def run(self) -> None:
+        """While leading, run the planner after each change, at each deadline and every second."""
+        while True:
+            self._notified = trio.Event()
+            if not self._leads():
+                self._planner = None
+                await self._notified.wait()
+                continue
+            if self._planner is None:
+                self._planner = Planner(self._settings)
+            if not await self._plan(self._planner):
+                pause = min(self._planner.deadline, next_second(self._clock.now()))
+                with self._clock.timeout_at(pause):
+                    await self._notified.wait()
+
+    async def _plan(self, planner: Planner) -> bool:
+        """Submit the command that the planner finds due; return whether there was one."""
+        now = self._clock.now()
+        planner.receive(self._state(), now)
+        planner.receive(self._seen(), now)
+        planner.wake(now)
+        effects = planner.take()
+        for note in effects.notes:
+            self._observe(note)
+        if effects.command is None:
+            return False
+        is_accepted = await self._is_accepted(effects.command)
+        now = self._clock.now()
+        planner.receive(self._state(), now)
+        planner.receive(Answered(is_accepted), now)
+        return True
+
+    async def _is_accepted(self, command: Command) -> bool:
+        try:
+            answer = decode_answer(await self._submit(encode(command)))
+        except MicroosError:
+            return False  # If the command did commit, the planner sees it in the state.
+        return isinstance(answer, Done)

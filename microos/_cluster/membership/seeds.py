@@ -1,0 +1,204 @@
+"""The configured seeds: their addresses, their problems, and their role in bootstrap.
+
+A seed is HOST:PORT. The host may be a name that does not resolve yet, or that has several
+addresses. Gossip joins at every address found. While no member is known at one of them, the names
+are resolved again, because the seeds may have moved. Bootstrap waits until all names are resolved,
+because every node must use the same list of acceptors.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
+
+import trio
+
+from microos._base.types import Address, parse_address
+from microos._cluster.runtime import Runtime
+from microos.gossip.reconnect import Answer
+from microos.settings import Settings, is_loopback
+
+
+class Seeds:
+    """The seeds of one node.
+
+    Args:
+        join: Called with the new addresses of a seed, and with those that it no longer has.
+        missing: Returns whether no living member is known at some address of the seeds.
+        leaving: Whether this node is leaving, so that it must not join again.
+    """
+
+    def __init__(
+        self,
+        *,
+        runtime: Runtime,
+        settings: Settings,
+        join: Callable[[Sequence[Address], Sequence[Address]], None],
+        missing: Callable[[], bool],
+        leaving: Callable[[], bool],
+    ) -> None:
+        self._clock = runtime.clock
+        self._network = runtime.network
+        self._counters = runtime.counters
+        self._settings = settings
+        self._join = join
+        self._missing = missing
+        self._leaving = leaving
+        self._found: dict[str, tuple[Address, ...]] = {}
+        """Addresses of the seeds whose names have been resolved."""
+        self.resolved = trio.Event()
+        """Set once all names are resolved."""
+
+    async def resolve(self) -> None:
+        """Resolve all names, and join at new addresses."""
+        for seed in self._settings.seeds:
+            before = self._found.get(seed, ())
+            if before and is_literal(seed):
+                continue
+            address = parse_address(seed)
+            try:
+                found = tuple(await self._network.resolve(address.host, address.port))
+            except OSError:
+                self._counters["seeds.unresolved"] += 1
+                continue
+            if self._leaving():
+                return  # Joining now would announce this node as alive again.
+            self._found[seed] = found
+            known = dict.fromkeys(chain.from_iterable(self._found.values()))
+            self._join(
+                [each for each in found if each not in before],
+                [each for each in before if each not in known],
+            )
+        if len(self._found) == len(self._settings.seeds):
+            self.resolved.set()
+
+    async def keep_resolving(self) -> None:
+        """Repeat `resolve` while a name is unresolved or a seed is missing."""
+        while not self._leaving():
+            pause = self._settings.gossip.reconnect_interval
+            await self._clock.sleep_until(self._clock.now() + pause)
+            if not self.resolved.is_set() or self._missing():
+                await self.resolve()
+
+    @property
+    def has_names(self) -> bool:
+        """Whether some seeds are names, whose addresses may change."""
+        return not all(map(is_literal, self._settings.seeds))
+
+    def acceptors(self) -> tuple[Address, ...]:
+        """Return the addresses that vote in bootstrap, sorted; empty if this node only joins."""
+        if self._settings.bootstrap != "seeds" or self._is_only_a_name():
+            return ()
+        return tuple(sorted({each for found in self._found.values() for each in found}))
+
+    def problems(self, me: Address, name: str, missing: Mapping[Address, Answer]) -> list[str]:
+        """Return one sentence for each known problem of the seeds.
+
+        Args:
+            me: Address of this node.
+            name: Name of this node.
+            missing: Seeds without a live member, each with its last answer.
+        """
+        unresolved = [seed for seed in self._settings.seeds if seed not in self._found]
+        found = [f"{seed} does not resolve to an address" for seed in unresolved]
+        # Seeds with the same problem share a sentence. Refusals come first.
+        alike: dict[str, list[str]] = {}
+        for address, answer in sorted(missing.items(), key=lambda each: not each[1].is_refusal):
+            problem = self._problem(answer, me, name)
+            if problem:
+                alike.setdefault(problem, []).append(str(address))
+        return found + [f"{', '.join(seeds)}: {problem}" for problem, seeds in alike.items()]
+
+    def bootstrap_problems(self, me: Address) -> list[str]:
+        """Return why no cluster can be created with these seeds."""
+        if self._settings.bootstrap == "join" and self._is_alone(me):
+            return [f"the only seed {me} is this node itself; name another node"]
+        if self._settings.bootstrap == "seeds" and self._is_only_a_name():
+            return [
+                "a cluster cannot be created with one name as its only seed; start one node with "
+                "bootstrap=solo once"
+            ]
+        return []
+
+    def _problem(self, answer: Answer, me: Address, name: str) -> str:
+        """Explain the answer of a seed; return an empty string if it only needs more time."""
+        label = self._settings.cluster
+        match answer.outcome:
+            case "ok" | "rejected:leave":
+                return ""
+            case "refused":
+                return "nothing listens there"
+            case "reset" if self._settings.secret or self._settings.uses_tokens:
+                return "the node there has no cluster secret, or it is not a microos node"
+            case "reset":
+                return "closes the connection"
+            case "timeout":
+                return "no answer"
+            case "failed":
+                return "cannot be reached"
+            case "rejected:name":
+                if answer.holder == me:
+                    return f"the name {name!r} still belongs to the process that listened here"
+                return (
+                    f"the name {name!r} is taken by the node at {answer.holder}; "
+                    "choose another name"
+                )
+            case "rejected:cluster":
+                return f"the node there has another cluster label than {label!r}"
+            case "rejected:unauthenticated":
+                return f"the node there has another secret, or another cluster label than {label!r}"
+            case "rejected:plain":
+                return "the node there requires the cluster secret; set MICROOS_SECRET"
+            case "rejected:other_cluster":
+                return (
+                    "the node there belongs to another cluster, which was created separately; keep "
+                    "one of them: save the data of the other with `microos backup --stale`, and "
+                    "start its nodes with empty data directories"
+                )
+            case "rejected:self":
+                return (
+                    "this is the node itself, or one with the same `advertise` or a copy of its "
+                    "data directory"
+                )
+            case "rejected:foreign":
+                return "the program there is not a microos node"
+            case outcome:
+                return f"refuses this node ({outcome.removeprefix('rejected:')})"
+
+    def waiting(self, me: Address, *, is_well: bool) -> str:
+        """Return what this node waits for before it belongs to a cluster.
+
+        Args:
+            is_well: No seed has a problem. Then the list of seeds itself may be wrong.
+        """
+        seeds = ", ".join(self._settings.seeds)
+        if not seeds and self._settings.raft.observer:
+            return "waiting for the worker that holds the shared directory"
+        if self._settings.bootstrap == "join" or self._is_only_a_name():
+            return f"waiting for a cluster at one of the seeds {seeds}"
+        if is_well and me not in self.acceptors():
+            return (
+                f"waiting for the seeds {seeds} to create a cluster; this node is not one of them, "
+                "and all nodes need the same list"
+            )
+        return f"waiting for a majority of the seeds {seeds}"
+
+    def _is_alone(self, me: Address) -> bool:
+        """Whether this node is its own only seed."""
+        return {each for found in self._found.values() for each in found} == {me}
+
+    def _is_only_a_name(self) -> bool:
+        """Whether the only seed is a name, which may resolve differently on other nodes."""
+        if len(self._settings.seeds) != 1:
+            return False
+        return not is_literal(self._settings.seeds[0])
+
+
+def is_literal(seed: str) -> bool:
+    """Return whether HOST:PORT needs no name resolution: an IP address or this machine."""
+    try:
+        ipaddress.ip_address(parse_address(seed).host)
+    except ValueError:
+        return is_loopback(seed)
+    return True

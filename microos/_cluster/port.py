@@ -1,0 +1,45 @@
+"""Opens the port of a node: one number for UDP and TCP."""
+
+from __future__ import annotations
+
+import errno
+
+from microos._base.types import Address
+from microos._net.network import Listener, Network, Udp
+from microos.errors import UnavailableError
+
+TRIES = 16
+"""Attempts to find a port that is free for both UDP and TCP."""
+
+
+async def bind(network: Network, wanted: Address) -> tuple[Listener, Udp]:
+    """Open one port for TCP and UDP; port 0 chooses any free one.
+
+    Raises:
+        UnavailableError: The port is taken, or there is no such address here.
+    """
+    for left in reversed(range(TRIES)):
+        try:
+            listener = await network.listen(wanted)
+            try:
+                return listener, await network.udp(listener.address)
+            except BaseException:
+                listener.close()
+                raise
+        except OSError as error:
+            if wanted.port == 0 and left:
+                continue
+            advice = "stop the process that uses the port, or choose another one with `bind`"
+            if error.errno == errno.EADDRNOTAVAIL:
+                advice = "set `bind` to an address of this machine"
+            raise UnavailableError(
+                f"cannot listen on {wanted}: {_os_reason(error)}; {advice}",
+                reason="bind",
+            ) from error
+    raise AssertionError("unreachable")
+
+
+def _os_reason(error: OSError) -> str:
+    if error.errno == errno.EADDRINUSE:
+        return "the port is in use"
+    return error.strerror or str(error)

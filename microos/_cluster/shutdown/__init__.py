@@ -1,0 +1,1 @@
+"""Graceful shutdown: finishes work in flight and hands over data, leases and votes."""

@@ -1,0 +1,136 @@
+"""Tracks the data that a stopping node still has to hand over to the nodes that stay.
+
+Features move their own data. Each registers a function that returns its `Backlog`
+(`Kernel.add_handover`), and `Handovers` polls these functions to decide when the node may exit:
+
+    no backlog                            complete
+    no node can take it                   warn that in-memory data is dropped; exit normally
+    advancing                             keep waiting, and log the progress
+    stalled, over the limit, or aborted   log what is at risk; exit with a `ShutdownError`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from microos._cluster.notes import Draining, HandoverIncomplete, InMemoryDataDropped
+from microos.errors import ShutdownError
+from microos.settings import ShutdownSettings
+
+FIRST_REPORT_DELAY = 0.5
+"""Seconds before progress is first logged, so that an uneventful shutdown stays quiet."""
+
+REPORT_INTERVAL = 5.0
+"""Seconds between later progress reports."""
+
+REMEDIES = {
+    "stalled": "check the remaining nodes with `microos doctor`",
+    "timeout": "raise or unset shutdown.drain_timeout",
+    "aborted": "let the handover finish before you stop a node a second time",
+}
+"""The advice in a `ShutdownError`, by its reason."""
+
+
+class Backlog(msgspec.Struct, frozen=True, kw_only=True):
+    """The data that one feature has yet to hand over."""
+
+    remaining: int
+    """The amount of work left, in any unit. Each new minimum counts as progress."""
+    description: str
+    """Names the data in logs and errors, such as `3000 keys in 412 slots`."""
+    has_recipient: bool
+    """Whether a node that stays could take the data. If not, the node warns and doesn't wait."""
+    marker: object = None
+    """Any change of this value also counts as progress, for work that `remaining` is too coarse
+    to show."""
+    obstacle: str = ""
+    """What is holding the handover up, if the feature knows."""
+    is_at_risk: bool = True
+    """False if giving up loses nothing, in which case it causes neither a warning nor an error."""
+
+
+class Handovers:
+    """The progress of all handovers during one shutdown.
+
+    Args:
+        backlogs: By feature name, a function that returns its backlog, or None if it has none.
+        note: Reports a diagnostic event.
+        now: When the shutdown began.
+    """
+
+    def __init__(
+        self,
+        backlogs: Mapping[str, Callable[[], Backlog | None]],
+        settings: ShutdownSettings,
+        note: Callable[[object], None],
+        now: float,
+    ) -> None:
+        self._backlogs = backlogs
+        self._settings = settings
+        self._note = note
+        self._began = self._advanced_at = now
+        self._report_at = now + FIRST_REPORT_DELAY
+        self._current: dict[str, Backlog] = {}
+        self._lowest: dict[str, int] = {}
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the last poll found data that another node could take."""
+        return any(backlog.has_recipient for backlog in self._current.values())
+
+    def poll(self, now: float) -> None:
+        """Read every backlog, and log the progress if a report is due."""
+        previous = self._current
+        self._current = {name: found for name, read in self._backlogs.items() if (found := read())}
+        for name, backlog in self._current.items():
+            if name not in previous or backlog.remaining < self._lowest[name]:
+                self._lowest[name], self._advanced_at = backlog.remaining, now
+            elif backlog.marker != previous[name].marker:
+                self._advanced_at = now
+        if self.is_pending and now >= self._report_at:
+            self._report_at = now + REPORT_INTERVAL
+            for name, backlog in self._current.items():
+                if backlog.has_recipient:
+                    elapsed = round(now - self._began, 1)
+                    self._note(Draining(name, backlog.description, elapsed, backlog.obstacle))
+
+    def reason_to_give_up(self, now: float) -> str:
+        """Return `timeout` or `stalled` if waiting should end, otherwise an empty string."""
+        limit = self._settings.drain_timeout
+        if limit is not None and now >= self._began + limit:
+            return "timeout"
+        return "stalled" if now >= self._advanced_at + self._settings.stall_timeout else ""
+
+    def conclude(self, node_name: str, reason: str) -> ShutdownError | None:
+        """Log what the last poll found left behind, and return an error if it could have moved.
+
+        Args:
+            reason: Why waiting ended early; a key of `REMEDIES`, or empty if it didn't.
+        """
+        at_risk = []
+        for name, backlog in self._current.items():
+            if not backlog.is_at_risk:
+                continue
+            if not backlog.has_recipient:
+                why = "no running node can take it over"
+                self._note(InMemoryDataDropped(name, backlog.description, why))
+                continue
+            cause = self._explain(reason) + (f": {backlog.obstacle}" if backlog.obstacle else "")
+            self._note(HandoverIncomplete(name, backlog.description, cause))
+            at_risk.append(f"{backlog.description} ({name}), because {cause}")
+        if not at_risk:
+            return None
+        return ShutdownError(
+            f"node {node_name!r} stopped without handing over {' and '.join(at_risk)}; this data "
+            f"has lost a replica and may be gone; {REMEDIES[reason]}",
+            reason=reason,
+        )
+
+    def _explain(self, reason: str) -> str:
+        if reason == "stalled":
+            return f"the handover made no progress for {self._settings.stall_timeout:g} s"
+        if reason == "timeout":
+            return f"shutdown.drain_timeout ({self._settings.drain_timeout:g} s) ran out"
+        return "the shutdown was aborted"

@@ -1,0 +1,154 @@
+"""Keeps each lease until the code that it protects has ended, also while the node shuts down.
+
+    stopping   no new events, elections or leader tasks; running leader tasks are cancelled
+       │       calls, and the code that held a lease when the last call ended, finish
+    closed     no new locks either; the locks that this code took in the meantime are released
+       │       the grace period ends: sessions that still protect code are left to expire
+    done       the cluster has acknowledged the releases
+
+Locks, leaderships and partitions are released by their owners as soon as their own code ends, and
+their sessions are renewed until then. This module only decides how long the node waits for that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+import msgspec
+import trio
+
+from microos._cluster.consensus.sessions import Session
+from microos._cluster.runtime import Runtime
+from microos.settings import Settings
+
+
+class GracePeriodExceeded(msgspec.Struct, frozen=True):
+    """Application code was still running under these leases when the grace period ended."""
+
+    leases: tuple[str, ...]
+    advice: str = (
+        "these leases expire after their TTL instead of being released; make the code end sooner, "
+        "or raise shutdown.grace_period"
+    )
+
+
+class ShutdownPhase:
+    """A point in the shutdown, which cancels some waits when it is reached."""
+
+    def __init__(self) -> None:
+        self.is_reached = False
+        self.callbacks: list[Callable[[], None]] = []
+        self._scopes: dict[trio.CancelScope, None] = {}
+
+    @contextmanager
+    def cancels(self) -> Iterator[trio.CancelScope]:
+        """Cancel the block when this phase is reached, or immediately if it has been."""
+        with trio.CancelScope() as scope:
+            if self.is_reached:
+                scope.cancel()
+            self._scopes[scope] = None
+            try:
+                yield scope
+            finally:
+                del self._scopes[scope]
+
+    def reach(self) -> None:
+        if not self.is_reached:
+            self.is_reached = True
+            for callback in self.callbacks:
+                callback()
+            for scope in self._scopes:
+                scope.cancel()
+
+
+class Leases:
+    """Tracks the application code that runs under a lease on this node."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        settings: Settings,
+        until_cluster_gone: Callable[[], AbstractContextManager[object]],
+    ) -> None:
+        self._clock = runtime.clock
+        self._observe = runtime.observe
+        self._settings = settings
+        self._until_cluster_gone = until_cluster_gone
+        self.stopping = ShutdownPhase()
+        self.closed = ShutdownPhase()
+        self.overdue = ShutdownPhase()
+        """The grace period has run out. A shutdown that finishes in time never gets here."""
+        self.has_code_ended = False
+        """Whether the node has shut down without leaving protected code running."""
+        self._held: dict[object, tuple[str, Session]] = {}
+        self._unsettled: dict[object, None] = {}
+        self._changed = trio.lowlevel.ParkingLot()
+
+    def hold(self, owner: object, title: str, session: Session) -> None:
+        """Record that code starts to run under a lease. `title` names the lease in the log."""
+        self._held[owner] = title, session
+
+    def drop(self, owner: object) -> None:
+        """Record that the code has ended, or that its lease is lost."""
+        del self._held[owner]
+        self._changed.unpark_all()
+
+    def expect_release(self, owner: object) -> None:
+        """Keep the node from leaving until `settle`, because the log may list it as an owner."""
+        self._unsettled[owner] = None
+
+    def settle(self, owner: object) -> None:
+        del self._unsettled[owner]
+        self._changed.unpark_all()
+
+    async def shut_down(
+        self, deadline: float, drain_calls: Callable[[float], Awaitable[None]]
+    ) -> None:
+        """Give application code its grace period, and wait for the release of its leases.
+
+        Cancelling this ends the grace period early.
+
+        Args:
+            deadline: The end of the grace period, on the node's clock.
+            drain_calls: Waits for the handlers of calls, and cancels them at the given time.
+        """
+        self.stopping.reach()
+        has_ended = False
+        try:
+            await drain_calls(deadline)
+            with self._clock.timeout_at(deadline):
+                await self._wait_ended()
+                has_ended = self._clock.now() < deadline
+        finally:
+            self._expire()
+            if not has_ended:
+                self.overdue.reach()
+        # A release needs time to commit even if the grace period is used up, and waiting for it is
+        # pointless once the lease would have expired.
+        now, election = self._clock.now(), self._settings.raft.election_timeout_max
+        deadline = max(now + 2 * election, min(deadline, now + self._settings.sync.ttl))
+        with self._clock.timeout_at(deadline), self._until_cluster_gone():
+            while self._unsettled:
+                await self._changed.park()
+
+    async def _wait_ended(self) -> None:
+        # Code that holds a lease may need further locks to finish, so they are granted for now.
+        # Waiting for those as well would never end while two threads take turns.
+        for owner in list(self._held):
+            while owner in self._held:
+                await self._changed.park()
+        self.closed.reach()
+        while self._held:
+            await self._changed.park()
+
+    def _expire(self) -> None:
+        """Stop renewing the leases whose code is still running."""
+        self.closed.reach()
+        held = list(self._held.values())
+        self.has_code_ended = not held
+        if held:
+            titles = tuple(dict.fromkeys(title for title, _ in held))
+            self._observe("node", GracePeriodExceeded(titles))
+        for _, session in held:
+            session.end("expired")

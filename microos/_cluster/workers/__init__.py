@@ -1,0 +1,1 @@
+"""Lets the worker processes of one application act as one member."""

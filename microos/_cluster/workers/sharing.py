@@ -1,0 +1,223 @@
+"""Lets the workers of one application share a directory, which is one member with one vote.
+
+    first process       its node is the directory's member, as in a single process
+    further processes   their nodes are observers: they serve calls and own keys, but hold no log
+    the holder exits    another process locks the directory, and runs its member as a second node
+
+To the cluster, a takeover is an ordinary restart of that member, so the application's own node
+never changes its identity or role. Only the holder of the directory's lock can create a cluster,
+which rules out a second one however many workers start simultaneously.
+
+`_cluster/workers/siblings.py` has the files and locks behind this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+
+import trio
+
+from microos._base.codec import encode
+from microos._base.types import Address, NodeId, parse_address
+from microos._cluster.lifecycle import Lifecycle
+from microos._cluster.membership.ring_ownership import NUMBER as RING
+from microos._cluster.notes import DirectoryTakenOver, TakeoverFailed
+from microos._cluster.workers.siblings import (
+    REPLACEMENT_STARTUP,
+    Siblings,
+    has_reached_request_limit,
+)
+from microos._storage.system import SystemDisk
+from microos.errors import MicroosError, ShutdownError, StorageError
+from microos.gossip.members import State
+from microos.ring.epochs import Gone
+from microos.settings import Settings
+
+POLL_INTERVAL = 0.05
+"""Seconds between two checks of the directory's lock, or of a starting replacement."""
+
+RETRY_DELAY = 1.0
+"""Seconds before a failed takeover or an unfinished cleanup is tried again."""
+
+REFRESH_INTERVAL = 0.2
+"""Minimum number of seconds between two reads of the registrations."""
+
+RunMember = Callable[
+    [Settings, SystemDisk, Callable[[Lifecycle], Awaitable[None]]], Awaitable[None]
+]
+
+
+class Sharing:
+    """One process's part in a shared directory.
+
+    Args:
+        settings: The application's settings, which describe the directory's member.
+        run_member: Runs a node without services on a disk until the given callback returns.
+    """
+
+    def __init__(self, siblings: Siblings, settings: Settings, run_member: RunMember) -> None:
+        if siblings.parent is not None and settings.seeds and not settings.ring.zone:
+            # Workers fail together with their machine, so replicas must go to other machines.
+            host = parse_address(settings.advertise or settings.bind).host
+            settings = settings.replace(ring={"zone": host})
+        self.member_settings = settings
+        self._siblings = siblings
+        self._run_member = run_member
+        self._has_had_siblings = False
+
+    def observer_settings(self) -> Settings:
+        """Return the settings of a worker's own node while a sibling holds the directory."""
+        settings = self.member_settings
+        return settings.on_any_port().replace(
+            seeds=(), data_dir=None, leave_on_stop=False, raft={"observer": True}
+        )
+
+    async def start(self, own: Lifecycle) -> None:
+        """Connect this process's own node to its siblings, for as long as it runs."""
+        is_observer = own.settings.raft.observer
+        try:
+            await self._siblings.publish([own.address], own.node, is_observer=is_observer)
+        except OSError as error:
+            raise StorageError(
+                f"can't register this worker in {self._siblings.directory}: {error}; "
+                "make the directory writable, or free space on its disk",
+                reason="failed",
+            ) from error
+        own.spawn(partial(self._follow_siblings, own))
+        if is_observer:
+            own.spawn(partial(self._take_over, own))
+            if not self.member_settings.seeds:
+                own.expect_takeovers()
+
+    async def _take_over(self, own: Lifecycle) -> None:
+        """Run the directory's member once its lock is free.
+
+        This continues while `own` stops, because its handlers and its handover need the log.
+        """
+        clock, reported = own.runtime.clock, ""
+        while True:
+            while not self._siblings.is_directory_free():
+                await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            try:
+                await self._hold_directory(own)
+            except (MicroosError, OSError) as error:
+                # `open` must report a wrong cluster label, for example, or an incomplete handover.
+                if not own.is_ready or isinstance(error, ShutdownError):
+                    raise
+                if str(error) != reported:
+                    reported = str(error)
+                    own.note("node", TakeoverFailed(str(self._siblings.directory), reported))
+                await clock.sleep_until(clock.now() + RETRY_DELAY)
+
+    async def _hold_directory(self, own: Lifecycle) -> None:
+        try:
+            disk = await SystemDisk.at(self._siblings.directory)
+        except StorageError as error:
+            if error.reason == "locked":
+                return  # A sibling was faster.
+            raise
+        try:
+            settings = self.member_settings.replace(ring={"participate": False})
+            await self._run_member(settings, disk, partial(self._accompany, own))
+        finally:
+            with trio.CancelScope(shield=True):
+                await disk.close()
+
+    async def _accompany(self, own: Lifecycle, member: Lifecycle) -> None:
+        """Connect the member that this process has just started to all workers, until cancelled."""
+        own.note("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
+        member.meet([own.address], [])
+        try:
+            with suppress(OSError):  # The member still dials the siblings itself.
+                addresses = [own.address, member.address]
+                await self._siblings.publish(addresses, own.node, is_observer=True)
+            await self._follow_siblings(member)
+        finally:
+            await self._look_for_successor(member)
+
+    async def _follow_siblings(self, node: Lifecycle) -> None:
+        """Keep the live siblings as the seeds of `node`; as the member, clean up after the others.
+
+        Every process publishes its address before it reads those of the others, so of any two
+        processes at least one finds the other.
+        """
+        clock, changed = node.runtime.clock, trio.Event()
+        node.on_members(lambda: changed.set())
+        known: list[Address] = []
+        while True:
+            changed, is_done = trio.Event(), False
+            with suppress(OSError):
+                live, ended = await self._siblings.read()
+                self._has_had_siblings |= len(live) > 1
+                found = [address for sibling in live for address in sibling.addresses]
+                node.meet(
+                    [a for a in found if a not in known], [a for a in known if a not in found]
+                )
+                known, is_done = found, True
+                for path, sibling in {} if node.settings.raft.observer else ended.items():
+                    if not (sibling and sibling.is_observer) or await _retire(
+                        node, sibling.node_id
+                    ):
+                        await self._siblings.remove(path)
+                    else:
+                        is_done = False
+            await clock.sleep_until(clock.now() + REFRESH_INTERVAL)
+            with clock.timeout_at(inf if is_done else clock.now() + RETRY_DELAY):
+                await changed.wait()
+
+    async def prepare_stop(self, own: Lifecycle) -> None:
+        """Run what must precede the shutdown of this process's own node."""
+        with trio.CancelScope(shield=True):
+            await self._wait_for_replacement(own)
+            if not own.settings.raft.observer:
+                await self._look_for_successor(own)
+
+    async def _look_for_successor(self, member: Lifecycle) -> None:
+        """Let the directory's member keep its vote if a sibling is about to restart it."""
+        with trio.CancelScope(shield=True), suppress(OSError):
+            live, _ = await self._siblings.read()
+            member.has_successor = bool(self._siblings.staying(live))
+
+    async def _wait_for_replacement(self, own: Lifecycle) -> None:
+        """Keep the last worker running until its replacement can take over the in-memory data.
+
+        A server doesn't wait for new workers before it stops the old ones. That happens on
+        gunicorn's SIGHUP, and when evenly loaded workers reach their request limit together.
+        """
+        siblings, clock = self._siblings, own.runtime.clock
+        if siblings.parent is None:
+            return
+        deadline = clock.now() + REPLACEMENT_STARTUP
+        # A server starts a replacement only after the old worker has exited, so somebody must go.
+        is_replaced = self._has_had_siblings and has_reached_request_limit()
+        with suppress(OSError):
+            while own.is_ready and clock.now() < deadline:
+                able = [v.node for v in own.views() if v.state == "alive" and v.participate]
+                if await siblings.try_to_stop(able, expects_replacement=is_replaced):
+                    return
+                await clock.sleep_until(clock.now() + POLL_INTERVAL)
+
+
+async def _retire(member: Lifecycle, node_id: NodeId) -> bool:
+    """Remove a worker that has exited from the cluster; return whether that is complete.
+
+    A node that is merely unreachable may return, so the ring waits for an operator if most owners
+    of a key are dead. The released lock proves that this one won't.
+    """
+    if not member.is_ready:
+        return False
+    state = next((each.state for each in member.members() if each.node == node_id), None)
+    if state is State.ALIVE:
+        return False  # Gossip hasn't noticed yet, or this directory is a copy.
+    if state in (State.SUSPECT, State.DEAD):
+        member.forget(node_id)
+        return False
+    ring = member.ring()[1]
+    owners = tuple(each for each in ring.owners() if each.node == node_id and each not in ring.gone)
+    if owners and state is None:  # After a full stop, gossip has never heard of the worker.
+        with suppress(MicroosError):
+            await member.submit(RING, encode(Gone(owners)), timeout=RETRY_DELAY)
+    return not owners

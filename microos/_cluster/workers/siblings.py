@@ -1,0 +1,500 @@
+"""How the processes that share a directory find each other, and which directory that is.
+
+    DIRECTORY/lock                 held by the process that runs the directory's member
+    DIRECTORY/workers/             locked briefly to read or change the files below
+    DIRECTORY/workers/PID-RANDOM   one `Registration` per process, locked while its node is open
+
+The directory is `data_dir`. Without one, the workers of a server share a temporary directory in the
+user's private runtime folder (`_net/local.py`), named after their parent process and their
+services.
+
+The kernel releases a lock when its process exits, however it exits. A registration is therefore
+live exactly as long as it is locked, and neither a reused pid nor a leftover file can mislead.
+"""
+
+import fcntl
+import hashlib
+import os
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+import trio
+
+from microos._base.forks import close_in_children
+from microos._base.types import Address, NodeId, parse_address
+from microos._net.local import private_folder
+from microos._security.keyring import parse_keys
+from microos._storage.system import BOOT_ID, LOCK, SystemDisk
+from microos.errors import StorageError
+from microos.settings import Settings
+
+T = TypeVar("T")
+
+FOLDER = "workers"
+
+REPLACEMENT_STARTUP = 10.0
+"""Seconds that a new worker may take to open its node while a stopping one waits for it. The wait
+needs a bound because a `blocking.lazy` node opens only when it is first used."""
+
+TEST_RUNNERS = ("django.test.runner", "nose2.plugins.mp", "unittest_parallel")
+"""Modules whose child processes run unrelated tests, although they look like workers."""
+
+PF_FORKNOEXEC = 0x40
+"""The process flag for "forked but didn't exec" (include/linux/sched.h)."""
+
+STATE, FLAGS, START_TIME, START_STACK = 3, 9, 22, 28
+"""Field numbers in /proc/PID/stat (proc(5))."""
+
+
+class Registration(msgspec.Struct, frozen=True):
+    """What one process tells the others that use its directory."""
+
+    pid: int
+    network: str
+    """Identifies the machine and the network namespace."""
+    cluster: str
+    secrets: tuple[str, ...]
+    """A digest of each cluster secret."""
+    services: tuple[str, ...]
+    node_id: NodeId = NodeId("")
+    """The id of the process's own node."""
+    is_observer: bool = False
+    """Whether that node is an observer, as opposed to the directory's member."""
+    addresses: tuple[Address, ...] = ()
+    is_stopping: bool = False
+
+    def conflict(self, other: "Registration") -> str:
+        """Return why `other` can't be a worker of the same application, or an empty string.
+
+        Secrets and services only need to overlap, because old and new workers run side by side
+        while a deployment rotates a secret or adds a service.
+        """
+        if other.network != self.network:
+            return "it runs on another machine or in another container"
+        if other.cluster != self.cluster:
+            return f"it belongs to cluster {other.cluster!r}, not {self.cluster!r}"
+        if not _overlap(other.secrets, self.secrets):
+            return "it has another cluster secret"
+        if not _overlap(other.services, self.services):
+            return (
+                f"it is another application, with the services {list(other.services)} "
+                f"instead of {list(self.services)}"
+            )
+        if other.pid == self.pid:
+            return "this process has already opened a node there"
+        return ""
+
+
+def _overlap(first: Sequence[str], second: Sequence[str]) -> bool:
+    return first == second or any(item in second for item in first)
+
+
+class _Descriptor:
+    """An open file that forked children don't inherit, because they would keep its lock alive."""
+
+    def __init__(self, path: Path, flags: int = os.O_RDONLY) -> None:
+        self.number = os.open(path, flags | os.O_CLOEXEC, 0o600)
+        close_in_children(self, _Descriptor.close)
+
+    def is_locked(self) -> bool:
+        """Return whether the file is locked exclusively through another descriptor."""
+        try:
+            fcntl.flock(self.number, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        fcntl.flock(self.number, fcntl.LOCK_UN)
+        return False
+
+    def close(self) -> None:
+        number, self.number = self.number, -1
+        if number >= 0:
+            os.close(number)
+
+
+class Siblings:
+    """This process's registration in a shared directory, and its view of the other ones.
+
+    Args:
+        parent: The pid of the server whose worker this process is, if any.
+    """
+
+    def __init__(self, directory: Path, own: Registration, parent: int | None) -> None:
+        self.directory = directory
+        self.parent = parent
+        self._own = own
+        self._folder = directory / FOLDER
+        self._path = self._folder / f"{own.pid}-{os.urandom(8).hex()}"
+        self._file: _Descriptor | None = None
+        self._lock: _Descriptor | None = None
+        self._is_temporary = False
+        self._began = time.clock_gettime(time.CLOCK_BOOTTIME) if parent else 0.0
+
+    @classmethod
+    async def enter(
+        cls, settings: Settings, services: Sequence[str]
+    ) -> tuple["Siblings | None", SystemDisk | None]:
+        """Register this process, and lock the directory if it is free.
+
+        Returns:
+            The registration, or None if the process shares nothing; and the directory, or None if
+            a sibling holds it or there is none.
+
+        Raises:
+            StorageError: The directory is unusable, or in use by something other than a sibling.
+        """
+        parent = parent_server()
+        own = Registration(
+            os.getpid(), _network(), settings.cluster, _digests(settings), tuple(sorted(services))
+        )
+        if settings.data_dir is not None:
+            siblings = cls(settings.data_dir.absolute(), own, parent)
+            try:
+                return siblings, await siblings._enter()
+            except OSError:
+                # A node must be able to restart on a full disk. If the directory is unusable for
+                # another reason, this call explains it.
+                return None, await SystemDisk.at(settings.data_dir)
+        # With seeds, workers need each other only to share a fixed port.
+        if parent is None or (settings.seeds and not parse_address(settings.bind).port):
+            return None, None
+        try:
+            directory = await _in_thread(lambda: _temporary_directory(parent, own, settings))
+            siblings = cls(directory, own, parent)
+            siblings._is_temporary = True
+            try:
+                return siblings, await siblings._enter()
+            except BaseException:
+                del _claims[directory]
+                raise
+        except OSError as error:
+            raise StorageError(
+                f"the workers of process {parent} can't share a temporary directory: {error}; "
+                "set data_dir, or set TMPDIR to a writable directory",
+                reason="failed",
+            ) from error
+
+    async def _enter(self) -> SystemDisk | None:
+        # Nobody registers while the folder is locked. A directory that is locked although no
+        # registration is live therefore belongs to a daemon, and not to a worker that is starting.
+        disk = None
+        with trio.CancelScope(shield=True):
+            folder = await _in_thread(self._lock_folder)
+            try:
+                live, _ = await _in_thread(self._read)
+                for other in live:
+                    self._check(other)
+                try:
+                    disk = await SystemDisk.at(self.directory)
+                except StorageError as error:
+                    if error.reason != "locked" or not live:
+                        raise
+                await _in_thread(self._register)
+            except BaseException:
+                if disk is not None:
+                    await disk.close()
+                self._unlock()
+                raise
+            finally:
+                folder.close()
+        return disk
+
+    def _check(self, other: Registration) -> None:
+        if why := self._own.conflict(other):
+            raise StorageError(
+                f"data directory {self.directory} is in use by process {other.pid}, and {why}; "
+                "only workers of one application can share it, so stop that process, choose "
+                "another data_dir, or connect with client=True",
+                reason="locked",
+                path=str(self.directory),
+                holder=str(other.pid),
+            )
+
+    async def publish(
+        self, addresses: Sequence[Address], node_id: NodeId, *, is_observer: bool
+    ) -> None:
+        """Tell the siblings where the nodes of this process listen."""
+
+        def write() -> None:
+            with self._locked():
+                self._own = msgspec.structs.replace(
+                    self._own, addresses=tuple(addresses), node_id=node_id, is_observer=is_observer
+                )
+                self._write()
+
+        await _in_thread(write)
+
+    async def read(self) -> tuple[list[Registration], dict[Path, Registration | None]]:
+        """Return the live registrations, and the ended ones by path (None if unreadable)."""
+
+        def read() -> tuple[list[Registration], dict[Path, Registration | None]]:
+            with self._locked():
+                return self._read()
+
+        return await trio.to_thread.run_sync(read, abandon_on_cancel=True)
+
+    async def remove(self, path: Path) -> None:
+        """Remove an ended registration."""
+
+        def remove() -> None:
+            with self._locked():
+                path.unlink(missing_ok=True)
+
+        await trio.to_thread.run_sync(remove, abandon_on_cancel=True)
+
+    def is_directory_free(self) -> bool:
+        """Return whether no process holds the directory. This doesn't touch the disk."""
+        return self._lock is not None and not self._lock.is_locked()
+
+    def staying(self, live: Sequence[Registration]) -> list[Registration]:
+        """Return the other workers that haven't begun to stop."""
+        return [each for each in live if each.pid != self._own.pid and not each.is_stopping]
+
+    async def try_to_stop(self, able: Collection[NodeId], *, expects_replacement: bool) -> bool:
+        """Register as stopping and return True, unless this worker should wait for another one.
+
+        The decision is atomic, so of several workers that stop together exactly one is the last.
+
+        Args:
+            able: The nodes that could take over keys now.
+            expects_replacement: Whether the server will start workers that aren't running yet.
+        """
+
+        def decide() -> bool:
+            with self._locked():
+                live, ended = self._read()
+                staying = self.staying(live)
+                if not any(sibling.node_id in able for sibling in staying):
+                    known = {sibling.pid for sibling in (*live, *ended.values()) if sibling}
+                    if staying or expects_replacement or self._started_recently() - known:
+                        return False
+                self._own = msgspec.structs.replace(self._own, is_stopping=True)
+                self._write()
+                return True
+
+        return await _in_thread(decide)
+
+    async def close(self) -> None:
+        """End the registration. The last worker removes a temporary directory."""
+
+        def close() -> None:
+            with suppress(OSError), self._locked():
+                self._unlock()
+                if not self._own.is_observer:
+                    self._path.unlink()
+                if self._is_temporary and not self._read()[0]:
+                    _remove_directory(self.directory)
+            self._unlock()
+
+        await _in_thread(close)
+        _claims.pop(self.directory, None)
+
+    # The remaining methods block, and run in a thread.
+
+    def _lock_folder(self, *, create: bool = True) -> _Descriptor:
+        while True:
+            try:
+                if create:
+                    self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+                    self._folder.mkdir(mode=0o700, exist_ok=True)
+                folder = _Descriptor(self._folder)
+            except FileNotFoundError:
+                if create and self._is_temporary:
+                    continue
+                raise
+            try:
+                fcntl.flock(folder.number, fcntl.LOCK_EX)
+                # The last worker may have removed the directory while this one was waiting.
+                with suppress(FileNotFoundError):
+                    if os.path.samestat(os.fstat(folder.number), self._folder.stat()):
+                        return folder
+            except OSError:
+                folder.close()
+                raise
+            folder.close()
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        folder = self._lock_folder(create=False)
+        try:
+            yield
+        finally:
+            folder.close()
+
+    def _register(self) -> None:
+        self._lock = _Descriptor(self.directory / LOCK)
+        self._file = _Descriptor(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+        fcntl.flock(self._file.number, fcntl.LOCK_EX)
+        self._write()
+
+    def _write(self) -> None:
+        assert self._file is not None
+        data = msgspec.json.encode(self._own)
+        os.pwrite(self._file.number, data, 0)
+        os.ftruncate(self._file.number, len(data))
+        if self._own.is_observer and not self._is_temporary:
+            # After a power loss, this file is the only proof that the observer won't return.
+            os.fsync(self._file.number)
+            folder = _Descriptor(self._folder)
+            try:
+                os.fsync(folder.number)
+            finally:
+                folder.close()
+
+    def _read(self) -> tuple[list[Registration], dict[Path, Registration | None]]:
+        live: list[Registration] = []
+        ended: dict[Path, Registration | None] = {}
+        for path in sorted(self._folder.iterdir()):
+            try:
+                found = msgspec.json.decode(path.read_bytes(), type=Registration)
+            except msgspec.DecodeError:
+                ended[path] = None
+                continue
+            if _is_locked(path):
+                live.append(found)
+            else:
+                ended[path] = found
+        return live, ended
+
+    def _started_recently(self) -> set[int]:
+        """Return the pids of the server's new processes that are younger than this node."""
+        found = set()
+        since = max(self._began, time.clock_gettime(time.CLOCK_BOOTTIME) - REPLACEMENT_STARTUP)
+        for children in Path(f"/proc/{self.parent}/task").glob("*/children"):
+            with suppress(OSError):
+                for pid in map(int, children.read_text().split()):
+                    stat = _stat(pid)
+                    began = int(stat.get(START_TIME, 0)) / os.sysconf("SC_CLK_TCK")
+                    if began > since and stat[STATE] != "Z":
+                        found.add(pid)
+        return found
+
+    def _unlock(self) -> None:
+        for descriptor in (self._file, self._lock):
+            if descriptor is not None:
+                descriptor.close()
+
+
+async def _in_thread(function: Callable[[], T]) -> T:
+    with trio.CancelScope(shield=True):
+        result = await trio.to_thread.run_sync(function)
+    return result
+
+
+def _is_locked(path: Path) -> bool:
+    file = _Descriptor(path)
+    try:
+        return file.is_locked()
+    finally:
+        file.close()
+
+
+def _digests(settings: Settings) -> tuple[str, ...]:
+    keys = parse_keys(settings.secret) if settings.secret else ()
+    return tuple(hashlib.sha256(b"microos workers 1" + key).hexdigest()[:16] for key in keys)
+
+
+def _network() -> str:
+    try:
+        return f"{BOOT_ID.read_text().strip()} {Path('/proc/self/ns/net').readlink()}"
+    except OSError:
+        return os.uname().nodename
+
+
+def parent_server() -> int | None:
+    """Return the pid of the process whose worker this one is, or None if it isn't a worker.
+
+    A worker is started by `multiprocessing` (uvicorn) or forked from the same application
+    (gunicorn, Celery). A shell, systemd and pytest-xdist execute their children instead, and those
+    have nothing to do with each other.
+    """
+    if any(runner in sys.modules for runner in TEST_RUNNERS):
+        return None
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is not None and (process := multiprocessing.parent_process()) is not None:
+        return int(process.pid)
+    own, parent = _stat(os.getpid()), os.getppid()
+    if not int(own.get(FLAGS, 0)) & PF_FORKNOEXEC:
+        return None
+    # A daemonized process is forked too, but init has adopted it. The parent's stack address is
+    # hidden from a worker that has dropped privileges, and process titles change the command line.
+    is_worker = (
+        "gunicorn.arbiter" in sys.modules
+        or _stat(parent).get(START_STACK) == own[START_STACK]
+        or _command_line(parent) == _command_line(os.getpid())
+    )
+    return parent if is_worker else None
+
+
+def has_reached_request_limit() -> bool:
+    """Return whether the server recycles this worker, so that it will start another one.
+
+    Neither gunicorn nor uvicorn tells the application, but the object that handles SIGTERM knows.
+    """
+    server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    with suppress(AttributeError, TypeError):
+        return bool(server.nr >= server.max_requests)
+    with suppress(AttributeError, TypeError):
+        return bool(server.server_state.total_requests >= server.config.limit_max_requests)
+    return False
+
+
+def _stat(pid: int) -> dict[int, str]:
+    """Return the fields of /proc/PID/stat by number; none if there is no such process."""
+    try:
+        line = Path(f"/proc/{pid}/stat").read_bytes()
+    except OSError:
+        return {}
+    return dict(enumerate(line.rpartition(b")")[2].decode().split(), start=3))
+
+
+def _command_line(pid: int) -> bytes:
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return b""
+
+
+def _temporary_directory(parent: int, own: Registration, settings: Settings) -> Path:
+    """Return the directory for the workers of `parent`, and remove those of exited servers."""
+    root = private_folder()
+    for stale in root.glob("workers-*"):
+        with suppress(OSError, ValueError):
+            _, pid, began, _ = stale.name.split("-", 3)
+            is_orphan = _stat(int(pid)).get(START_TIME, "0") != began
+            if is_orphan and not any(map(_is_locked, stale.glob(f"{FOLDER}/*"))):
+                _remove_directory(stale)
+    identity = (
+        (own.network, own.cluster, own.secrets, own.services),
+        (settings.name, settings.bind, settings.seeds),
+        (sys.argv, os.environ.get("PYTEST_CURRENT_TEST")),
+    )
+    digest = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
+    # The start time tells the parent from a later process with the same pid.
+    name = f"workers-{parent}-{_stat(parent).get(START_TIME, '0')}-{digest}"
+    # Each further node of this process gets another directory, and so another cluster.
+    for number in count():
+        directory = root / f"{name}-{number}"
+        if _claims.setdefault(directory, own) is own:
+            return directory
+    raise AssertionError("unreachable")
+
+
+_claims: dict[Path, Registration] = {}
+"""The temporary directories that the nodes of this process use."""
+
+os.register_at_fork(after_in_child=_claims.clear)
+
+
+def _remove_directory(directory: Path) -> None:
+    """Rename the directory first, so that a starting worker finds all of it or nothing."""
+    removed = directory.with_name(f"workers-0-1-{os.urandom(8).hex()}")
+    directory.rename(removed)
+    shutil.rmtree(removed, ignore_errors=True)

@@ -1,0 +1,138 @@
+"""The Unix socket on which a node takes commands of its own user.
+
+    DATA_DIR/control.sock                        of a node with a data directory
+    $XDG_RUNTIME_DIR/microos/LABEL-HOST:PORT     of other nodes; else a link to the socket above
+    /tmp/microos-UID/LABEL-HOST:PORT             the same, if there is no XDG_RUNTIME_DIR
+
+LABEL is the hash of the cluster label. Only the user can enter the last two folders, so the command
+line can trust the sockets in them. `system.py` also compares the users of both processes.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import stat
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+
+from microos._base.forks import close_in_children
+from microos._base.hashing import label_hash
+from microos.settings import DEFAULT_NODE
+
+NAME = "control.sock"
+
+
+class LocalSocket:
+    """The socket of one node. `close` removes its files.
+
+    Args:
+        address: Where other nodes reach this one. It is unique in the cluster.
+
+    Raises:
+        OSError: There is no folder that only this user can enter, or it cannot be written.
+    """
+
+    def __init__(self, cluster: str, address: str, data_dir: str | Path | None) -> None:
+        self._files: list[Path] = []
+        entry = _entry(cluster, address)
+        if data_dir is not None:
+            path = Path(data_dir).absolute() / NAME
+            with suppress(OSError):  # The path may be too long, or its file system has no sockets.
+                self.socket = self._bind(path)
+                self._link(entry, path)
+                return
+        self.socket = self._bind(private_folder() / entry)
+
+    def _bind(self, path: Path) -> socket.socket:
+        path.unlink(missing_ok=True)  # A killed process has left it.
+        bound = socket.socket(socket.AF_UNIX)
+        try:
+            bound.bind(str(path))
+            self._files.append(path)
+            path.chmod(0o600)
+            bound.listen()
+            bound.setblocking(False)
+        except BaseException:
+            bound.close()
+            raise
+        close_in_children(bound, socket.socket.close)
+        return bound
+
+    def _link(self, entry: str, path: Path) -> None:
+        """Let the command line find the socket. Without the link, --node must name its path."""
+        with suppress(OSError):
+            link = private_folder() / entry
+            link.unlink(missing_ok=True)
+            link.symlink_to(path)
+            self._files.append(link)
+
+    def close(self) -> None:
+        """Remove the files. The listener closes the socket."""
+        for path in self._files:
+            with suppress(OSError):
+                path.unlink()
+
+
+def sockets(cluster: str, address: str = "") -> list[Path]:
+    """Return the sockets of this user's nodes. Some of these nodes may have been killed.
+
+    Args:
+        address: Of the node, as `microos members` shows it. Default: all nodes, beginning with
+            that at the default port, then those with a data directory below the working directory.
+    """
+    if address:
+        return [
+            path for folder in _folders() if (path := folder / _entry(cluster, address)).exists()
+        ]
+    found = [path for folder in _folders() for path in folder.glob(_entry(cluster, "*"))]
+    port = DEFAULT_NODE[DEFAULT_NODE.index(":") :]
+    return sorted(found, key=lambda path: (not path.name.endswith(port), _depth(path), path.name))
+
+
+def _depth(path: Path) -> float:
+    """Return how far below the working directory a node's data directory is; infinite if it isn't.
+
+    Embedded nodes listen on random ports, so only this tells one project's node from another's.
+    """
+    with suppress(OSError, ValueError):
+        return len(path.readlink().resolve().relative_to(Path.cwd()).parts)
+    return inf
+
+
+def _entry(cluster: str, address: str) -> str:
+    return f"{label_hash(cluster):08x}-{address}"
+
+
+def private_folder() -> Path:
+    """Return the preferred folder that only this user can enter; create it if necessary."""
+    for folder in _candidates():
+        with suppress(OSError):
+            folder.mkdir(mode=0o700, exist_ok=True)
+        if _is_private(folder):
+            return folder
+    raise PermissionError(
+        f"{_candidates()[-1]} cannot be created, or other users can enter it; "
+        "remove it, or set XDG_RUNTIME_DIR to a folder of this user"
+    )
+
+
+def _folders() -> list[Path]:
+    """Return the existing folders that only this user can enter, the preferred one first."""
+    return [folder for folder in _candidates() if _is_private(folder)]
+
+
+def _candidates() -> list[Path]:
+    own = Path(os.environ.get("TMPDIR") or "/tmp", f"microos-{os.geteuid()}")
+    runtime = os.environ.get("XDG_RUNTIME_DIR")
+    return [Path(runtime, "microos"), own] if runtime else [own]
+
+
+def _is_private(folder: Path) -> bool:
+    try:
+        found = folder.lstat()
+    except OSError:
+        return False
+    is_open = found.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not is_open

@@ -1,0 +1,590 @@
+"""An in-memory network: datagrams and streams between simulated hosts in one process.
+
+`MemoryNetwork` knows which host listens at each address. `Rules` decide what happens to each
+packet. They are passed in, so this module does not import the simulator.
+
+    sender ──▶ rules: delay, if delivered ──▶ receiver's kernel ──▶ gate ──▶ its task
+                        │                     (queue, buffer)
+                        └ None: a datagram is lost, a segment is sent again
+
+Streams behave like TCP as an application sees it:
+
+- Numbered segments are put back into order; at most 64 KiB are unread per direction.
+- A read may return any part of the available bytes.
+- A stream is reset after 15 s without delivery.
+- Dialling is refused if no socket listens, and hangs while the route is cut.
+
+Delivered data waits in the host's kernel while its process is paused: the gate delays only the
+wake-up of tasks. A crash ends the whole host. Its kernel resets the open streams, or sends nothing
+if the crash is silent.
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Protocol
+
+import trio
+
+from microos._base import limits
+from microos._base.types import Address
+
+Gate = Callable[[Callable[[], object]], None]
+"""Calls a function now, later or never. This models a paused or dead process."""
+
+WINDOW = 64 * limits.KIB
+"""Bytes sent but not yet read, per direction."""
+
+DATAGRAM_LIMIT = 65_507
+"""Largest UDP payload over IPv4."""
+
+BACKLOG = 128
+SECOND = 1_000_000_000
+RETRY_DELAY = SECOND // 5
+RETRY_DELAY_MAX = 4 * SECOND
+STREAM_TIMEOUT = 15 * SECOND
+"""A stream is reset when a segment could not be delivered for this long [ns]."""
+
+EPHEMERAL = 40_000
+DATAGRAMS_PER_READ = 64
+
+
+class Rules(Protocol):
+    """Decides what happens to packets. All times are integer nanoseconds."""
+
+    def after(self, delay: int, fn: Callable[[], None]) -> None:
+        """Call `fn` after `delay`. Functions with equal times run in the order of their calls."""
+
+    def datagram(self, sender: str, receiver: str, data: bytes) -> Sequence[tuple[int, bytes]]:
+        """Return (delay, data) for each copy to deliver; nothing if the datagram is lost."""
+
+    def segment(self, sender: str, receiver: str) -> int | None:
+        """Return the delay of a stream segment, or None if it cannot be delivered now."""
+
+    def chunk(self, sender: str, receiver: str, size: int) -> int:
+        """Return how many of `size` available bytes one read returns, 1..size."""
+
+    def delivered(self, kind: str, sender: str, receiver: str, data: bytes) -> None:
+        """Observe delivered data."""
+
+
+class MemoryNetwork:
+    """The network between all hosts. `host()` returns the `Network` of one process."""
+
+    def __init__(self, rules: Rules) -> None:
+        self.rules = rules
+        self.names: dict[str, tuple[str, ...]] = {"localhost": ("127.0.0.1",)}
+        """The host names that `resolve` knows."""
+        self.forwards: dict[Address, Address] = {}
+        """Addresses of a router, each with the address behind it."""
+        self.rejected: set[tuple[str, str]] = set()
+        """The (dialler, listener) pairs of hosts between which a firewall refuses connections."""
+        self._hosts: dict[str, MemoryHost] = {}
+        self._host_by_ip: dict[str, str] = {}
+        self._host_by_address: dict[Address, str] = {}
+        self._udps: dict[Address, MemoryUdp] = {}
+        self._listeners: dict[Address, MemoryListener] = {}
+        self._port = EPHEMERAL
+
+    def host(self, name: str, *, ip: str = "127.0.0.1", gate: Gate | None = None) -> MemoryHost:
+        """Return the `Network` of a new process on host `name`; an earlier process there crashes.
+
+        Several hosts may share an IP address, like processes on one machine.
+        """
+        previous = self._hosts.get(name)
+        if previous is not None:
+            previous.crash()
+        host = MemoryHost(self, name, ip, gate or _now)
+        self._hosts[name] = host
+        self._host_by_ip[ip] = name
+        return host
+
+    def reject(self, a: str, b: str) -> None:
+        """Reset the connections between two hosts, and reject new ones while in `rejected`."""
+        for here, there in ((a, b), (b, a)):
+            self.rejected.add((here, there))
+            for stream in list(self._hosts[here].streams if here in self._hosts else ()):
+                if stream._out._to == there:
+                    stream.reset()
+
+    def host_at(self, address: Address) -> str | None:
+        """Return the name of the host at an address, or None if there is no host."""
+        return self._host_by_address.get(address) or self._host_by_ip.get(address.host)
+
+    def _claim(
+        self, host: MemoryHost, address: Address, taken: Mapping[Address, object]
+    ) -> Address:
+        ip = host.ip if address.host in ("", "0.0.0.0", "::") else address.host
+        claimed = Address(ip, address.port)
+        while address.port == 0 and (claimed.port == 0 or claimed in taken):
+            claimed = Address(ip, self.next_port())
+        if claimed in taken:
+            raise OSError(errno.EADDRINUSE, f"address {claimed} is in use")
+        self._host_by_address[claimed] = host.name
+        return claimed
+
+    def next_port(self) -> int:
+        self._port = self._port + 1 if self._port < 65_535 else EPHEMERAL
+        return self._port
+
+
+class MemoryHost:
+    """The `Network` of one process, from its start to its crash."""
+
+    def __init__(self, hub: MemoryNetwork, name: str, ip: str, gate: Gate) -> None:
+        self.hub = hub
+        self.name = name
+        self.ip = ip
+        self.gate = gate
+        self.up = True
+        self.silent = False
+        """After a silent crash the host neither refuses nor resets connections."""
+        self.streams: dict[MemoryStream, None] = {}
+
+    async def udp(self, address: Address) -> MemoryUdp:
+        await trio.lowlevel.checkpoint()
+        self._require_up()
+        udp = MemoryUdp(self, self.hub._claim(self, address, self.hub._udps))
+        self.hub._udps[udp.address] = udp
+        return udp
+
+    async def listen(self, address: Address) -> MemoryListener:
+        await trio.lowlevel.checkpoint()
+        self._require_up()
+        listener = MemoryListener(self, self.hub._claim(self, address, self.hub._listeners))
+        self.hub._listeners[listener.address] = listener
+        return listener
+
+    async def dial(self, to: Address) -> MemoryStream:
+        self._require_up()
+        dial = _Dial(self, to)
+        dial.send()
+        try:
+            return await dial.answer()
+        except BaseException:
+            dial.give_up()
+            raise
+
+    async def resolve(self, host: str, port: int) -> Sequence[Address]:
+        await trio.lowlevel.checkpoint()
+        if host in self.hub.names:
+            return tuple(Address(ip, port) for ip in self.hub.names[host])
+        try:
+            return (Address(str(ipaddress.ip_address(host)), port),)
+        except ValueError:
+            raise OSError(f"expected a known name, found {host!r}") from None
+
+    def crash(self, *, silent: bool = False) -> None:
+        """End the process and close its sockets. Unless `silent`, the kernel resets its streams."""
+        if not self.up:
+            return
+        self.up = False
+        self.silent = silent
+        for stream in list(self.streams):
+            stream.abort()
+        for listener in list(self.hub._listeners.values()):
+            if listener.host is self:
+                listener.close()
+        for udp in list(self.hub._udps.values()):
+            if udp.host is self:
+                udp.close()
+
+    def _require_up(self) -> None:
+        if not self.up:
+            raise OSError(errno.ENETDOWN, f"host {self.name} is down")
+
+
+class MemoryUdp:
+    """A bound datagram socket."""
+
+    def __init__(self, host: MemoryHost, address: Address) -> None:
+        self.address = address
+        self.host = host
+        self._queue: deque[tuple[bytes, Address]] = deque()
+        self._lot = trio.lowlevel.ParkingLot()
+        self._open = True
+
+    def send(self, data: bytes, to: Address) -> None:
+        hub = self.host.hub
+        to = hub.forwards.get(to, to)
+        receiver = hub.host_at(to)
+        if not self._open or len(data) > DATAGRAM_LIMIT or receiver is None:
+            return
+        for delay, copy in hub.rules.datagram(self.host.name, receiver, bytes(data)):
+            hub.rules.after(delay, partial(self._deliver, copy, to))
+
+    def _deliver(self, data: bytes, to: Address) -> None:
+        """Deliver a datagram, if a socket is bound to the address at this time."""
+        receiver = self.host.hub._udps.get(to)
+        if receiver is not None:
+            receiver.arrive(data, self)
+
+    async def receive(self) -> list[tuple[bytes, Address]]:
+        if self._queue:
+            await trio.lowlevel.checkpoint()
+        while not self._queue:
+            if not self._open:
+                raise trio.ClosedResourceError("the socket was closed")
+            await self._lot.park()
+        take = min(len(self._queue), DATAGRAMS_PER_READ)
+        return [self._queue.popleft() for _ in range(take)]
+
+    def close(self) -> None:
+        if self._open:
+            self._open = False
+            self._queue.clear()
+            del self.host.hub._udps[self.address]
+            self._lot.unpark_all()
+
+    def arrive(self, data: bytes, sender: MemoryUdp) -> None:
+        """Add a datagram to the kernel's queue."""
+        if len(self._queue) >= limits.UDP_QUEUE:
+            return
+        self.host.hub.rules.delivered("datagram", sender.host.name, self.host.name, data)
+        self._queue.append((data, sender.address))
+        if len(self._queue) == 1:
+            self.host.gate(self._lot.unpark_all)
+
+
+class MemoryListener:
+    """A listening socket."""
+
+    def __init__(self, host: MemoryHost, address: Address) -> None:
+        self.address = address
+        self.host = host
+        self._backlog: deque[MemoryStream] = deque()
+        self._lot = trio.lowlevel.ParkingLot()
+        self._open = True
+
+    async def accept(self) -> MemoryStream:
+        if self._backlog:
+            await trio.lowlevel.checkpoint()
+        while not self._backlog:
+            if not self._open:
+                raise trio.ClosedResourceError("the listener was closed")
+            await self._lot.park()
+        return self._backlog.popleft()
+
+    def close(self) -> None:
+        if self._open:
+            self._open = False
+            del self.host.hub._listeners[self.address]
+            for stream in self._backlog:
+                stream.abort()
+            self._backlog.clear()
+            self._lot.unpark_all()
+
+    def offer(self, stream: MemoryStream) -> bool:
+        """Queue a new connection; return False if the backlog is full."""
+        if len(self._backlog) >= BACKLOG:
+            return False
+        self._backlog.append(stream)
+        self.host.gate(self._lot.unpark_all)
+        return True
+
+
+class _Dial:
+    """One attempt to connect, repeated until it is answered or cancelled."""
+
+    def __init__(self, host: MemoryHost, to: Address) -> None:
+        self._host = host
+        self._to = host.hub.forwards.get(to, to)
+        self._pause = SECOND
+        self._stream: MemoryStream | None = None
+        self._error: OSError | None = None
+        self._done = False
+        self._lot = trio.lowlevel.ParkingLot()
+
+    async def answer(self) -> MemoryStream:
+        if self._done:
+            await trio.lowlevel.checkpoint()
+        while not self._done:
+            await self._lot.park()
+        if self._error is not None:
+            raise self._error
+        assert self._stream is not None
+        return self._stream
+
+    def give_up(self) -> None:
+        self._done = True
+        if self._stream is not None:
+            self._stream.abort()
+
+    def send(self) -> None:
+        if self._done or not self._host.up:
+            return
+        rules = self._host.hub.rules
+        target = self._host.hub.host_at(self._to)
+        if (self._host.name, target) in self._host.hub.rejected:
+            rules.after(SECOND // 1000, self._refuse)
+            return
+        delay = None if target is None else rules.segment(self._host.name, target)
+        if target is None or delay is None:
+            self._retry(self.send)
+        else:
+            rules.after(delay, self._arrive)
+
+    def _arrive(self) -> None:
+        if self._done or not self._host.up:
+            return
+        hub = self._host.hub
+        listener = hub._listeners.get(self._to)
+        name = hub.host_at(self._to)
+        assert name is not None
+        target = listener.host if listener is not None else hub._hosts[name]
+        if target.silent:
+            self._retry(self.send)
+        elif listener is None:
+            self._reply(target.name, self._refuse)
+        else:
+            local = Address(self._host.ip, hub.next_port())
+            ours, theirs = pair(self._host, target, local, self._to)
+            if listener.offer(theirs):
+                self._stream = ours
+                self._reply(target.name, self._connected)
+            else:
+                ours.end()
+                theirs.end()
+                self._retry(self.send)
+
+    def _reply(self, target: str, fn: Callable[[], None]) -> None:
+        if self._done:
+            return
+        rules = self._host.hub.rules
+        delay = rules.segment(target, self._host.name)
+        if delay is None:
+            self._retry(lambda: self._reply(target, fn))
+        else:
+            rules.after(delay, fn)
+
+    def _connected(self) -> None:
+        if not self._done:
+            self._done = True
+            self._host.gate(self._lot.unpark_all)
+
+    def _refuse(self) -> None:
+        if not self._done:
+            self._done = True
+            self._error = ConnectionRefusedError(
+                errno.ECONNREFUSED, f"no process listens at {self._to}"
+            )
+            self._host.gate(self._lot.unpark_all)
+
+    def _retry(self, fn: Callable[[], None]) -> None:
+        self._host.hub.rules.after(self._pause, fn)
+        self._pause = min(2 * self._pause, 60 * SECOND)
+
+
+class MemoryStream:
+    """One end of a connection."""
+
+    sends_at_once = True
+
+    def __init__(self, host: MemoryHost, peer: Address) -> None:
+        self.peer = peer
+        self.host = host
+        self.closed = False
+        self.broken = False
+        self._out: _Direction
+        self._in: _Direction
+        host.streams[self] = None
+
+    async def send_all(self, data: bytes) -> None:
+        self._require_open()
+        await trio.lowlevel.checkpoint()
+        view = memoryview(data)
+        while view:
+            self._require_open()
+            room = WINDOW - self._out.outstanding
+            if room <= 0:
+                await self._out.writers.park()
+                continue
+            self._out.push(bytes(view[:room]))
+            view = view[room:]
+        self._require_open()
+
+    def send_nowait(self, data: bytes) -> int:
+        if self.closed or self.broken:
+            return 0
+        part = data[: WINDOW - self._out.outstanding]
+        if part:
+            self._out.push(part)
+        return len(part)
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        assert max_bytes > 0
+        if self._in.readable():
+            await trio.lowlevel.checkpoint()
+        while not self._in.readable():
+            self._require_open()
+            await self._in.readers.park()
+        if self.closed:
+            raise trio.ClosedResourceError("the stream was closed")
+        return self._in.read(max_bytes)
+
+    def is_stalled(self) -> bool:
+        return not (self._out.is_passable() and self._in.is_passable())
+
+    async def aclose(self) -> None:
+        if self._in.unread():
+            self.abort()  # Like TCP: the peer must not assume that all data was read.
+        elif not self.closed and not self.broken:
+            self._out.push(None)
+        self.end()
+        await trio.lowlevel.checkpoint()
+
+    def abort(self) -> None:
+        if not self.closed and not self.broken:
+            self._out.discard_in_flight()
+            if not self.host.silent:
+                self._out.signal_reset()
+        self.end()
+
+    def reset(self) -> None:
+        """Handle a reset by the peer, or by the local kernel after a timeout."""
+        if not self.closed:
+            self.broken = True
+            self._out.discard_in_flight()
+            self.host.streams.pop(self, None)
+            self._wake()
+
+    def end(self) -> None:
+        """Close this end without notice to the peer."""
+        self.closed = True
+        self.host.streams.pop(self, None)
+        self._wake()
+
+    def _wake(self) -> None:
+        self.host.gate(self._in.readers.unpark_all)
+        self.host.gate(self._out.writers.unpark_all)
+
+    def _require_open(self) -> None:
+        if self.closed:
+            raise trio.ClosedResourceError("the stream was closed")
+        if self.broken:
+            raise trio.BrokenResourceError("the connection was reset")
+
+
+def pair(
+    a: MemoryHost, b: MemoryHost, at_a: Address, at_b: Address
+) -> tuple[MemoryStream, MemoryStream]:
+    """Return the two ends of a new connection."""
+    ours, theirs = MemoryStream(a, at_b), MemoryStream(b, at_a)
+    forward, backward = _Direction(ours, theirs), _Direction(theirs, ours)
+    ours._out, ours._in = forward, backward
+    theirs._out, theirs._in = backward, forward
+    return ours, theirs
+
+
+class _Direction:
+    """One direction of a connection."""
+
+    def __init__(self, source: MemoryStream, sink: MemoryStream) -> None:
+        self.outstanding = 0
+        """Bytes written but not yet read, 0..WINDOW."""
+        self.readers = trio.lowlevel.ParkingLot()
+        self.writers = trio.lowlevel.ParkingLot()
+        self._source = source
+        self._sink = sink
+        self._rules = source.host.hub.rules
+        self._from = source.host.name
+        self._to = sink.host.name
+        self._sent = 0
+        self._expected = 0
+        self._out_of_order: dict[int, bytes | None] = {}
+        self._buffer = bytearray()
+        self._ended = False
+        self._dead = False
+
+    # Sender.
+
+    def push(self, data: bytes | None) -> None:
+        """Send one segment; None marks the end of the stream."""
+        if data is not None:
+            self.outstanding += len(data)
+            assert self.outstanding <= WINDOW
+        self._send(self._sent, data, 0, RETRY_DELAY)
+        self._sent += 1
+
+    def is_passable(self) -> bool:
+        """Return whether a segment would reach an open socket within three transmissions."""
+        if self._dead or self._sink.closed or self._sink.broken:
+            return False
+        return any(self._rules.segment(self._from, self._to) is not None for _ in range(3))
+
+    def discard_in_flight(self) -> None:
+        """Discard all undelivered segments."""
+        self._dead = True
+
+    def signal_reset(self) -> None:
+        """Reset the receiving end, if the route is open."""
+        delay = self._rules.segment(self._from, self._to)
+        if delay is not None:
+            self._rules.after(delay, self._sink.reset)
+
+    def _send(self, number: int, data: bytes | None, waited: int, pause: int) -> None:
+        if self._dead:
+            return
+        delay = self._rules.segment(self._from, self._to)
+        if delay is None:
+            self._resend(number, data, waited, pause)
+        else:
+            self._rules.after(delay, lambda: self._arrive(number, data, waited, pause))
+
+    def _resend(self, number: int, data: bytes | None, waited: int, pause: int) -> None:
+        if waited >= STREAM_TIMEOUT:
+            self._source.reset()
+            return
+        next_pause = min(2 * pause, RETRY_DELAY_MAX)
+        self._rules.after(pause, lambda: self._send(number, data, waited + pause, next_pause))
+
+    # Receiver.
+
+    def _arrive(self, number: int, data: bytes | None, waited: int, pause: int) -> None:
+        if self._dead:
+            return
+        host = self._sink.host
+        if host.silent and host.hub._hosts[host.name] is host:
+            self._resend(number, data, waited, pause)
+            return
+        if self._sink.closed or self._sink.broken:
+            self._dead = True
+            if data is not None:
+                self._sink._out.signal_reset()
+            return
+        self._out_of_order[number] = data
+        while self._expected in self._out_of_order:
+            part = self._out_of_order.pop(self._expected)
+            self._expected += 1
+            self._rules.delivered("segment", self._from, self._to, part or b"")
+            if part is None:
+                self._ended = True
+            else:
+                self._buffer += part
+        if self.readable():
+            host.gate(self.readers.unpark_all)
+
+    def readable(self) -> bool:
+        return bool(self._buffer) or self._ended
+
+    def unread(self) -> bool:
+        return bool(self._buffer)
+
+    def read(self, max_bytes: int) -> bytes:
+        if not self._buffer:
+            return b""
+        size = self._rules.chunk(self._from, self._to, min(max_bytes, len(self._buffer)))
+        data = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        self.outstanding -= size
+        if self.writers:
+            self._source.host.gate(self.writers.unpark_all)
+        return data
+
+
+def _now(fn: Callable[[], object]) -> None:
+    fn()

@@ -1,0 +1,102 @@
+"""The bounded queue of frames for one node: most urgent first, in order within each class.
+
+    urgent (Raft)  ▶  normal  ▶  bulk (calls)
+
+The queue is bounded in frames and bytes, with a bound of its own for bulk. When it is full, the
+newest frame is refused, because the sender can react: Raft marks the node unreachable, and gossip
+repairs by digest. Dropping the oldest frame would silently break the order.
+
+Calls can't recover from a lost frame, so they never fill their part: their sender queues one window
+and then waits for `on_drained`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from microos._base import limits
+
+
+class Outbox:
+    """Encoded frames that wait to be sent to one node."""
+
+    def __init__(self) -> None:
+        self._urgent: deque[bytes] = deque()
+        self._normal: deque[bytes] = deque()
+        self._bulk: deque[bytes] = deque()
+        self._count = 0
+        self.size_bytes = 0
+        self.bulk_bytes = 0
+        self.on_drained: Callable[[], None] | None = None
+        """The link's writer calls it once, when no bulk frame is left."""
+        self.drops = 0
+        """Frames that were refused or discarded."""
+
+    def __len__(self) -> int:
+        return self._count
+
+    def put(self, frames: Iterable[bytes], *, urgent: bool = False, bulk: bool = False) -> int:
+        """Queue encoded frames, in order; return how many.
+
+        The first one that does not fit is dropped, and the rest is not read.
+        """
+        if bulk:
+            queue, free = self._bulk, limits.LINK_BULK_BYTES - self.bulk_bytes
+            count_max = free
+        else:
+            queue = self._urgent if urgent else self._normal
+            free = limits.LINK_OUTBOX_BYTES - (self.size_bytes - self.bulk_bytes)
+            count_max = limits.LINK_OUTBOX_FRAMES - (self._count - len(self._bulk))
+        taken = size = 0
+        for frame in frames:
+            size += len(frame)
+            if size > free or taken >= count_max:
+                size -= len(frame)
+                self.drops += 1
+                break
+            queue.append(frame)
+            taken += 1
+        self._count += taken
+        self.size_bytes += size
+        if bulk:
+            self.bulk_bytes += size
+        return taken
+
+    def take(self, size_max: int) -> list[bytes]:
+        """Remove and return the frames for the next write; at least one unless the queue is empty.
+
+        Args:
+            size_max: Total size limit [bytes]. A larger first frame is returned alone.
+        """
+        taken: list[bytes] = []
+        size = 0
+        for queue in (self._urgent, self._normal, self._bulk):
+            before = size
+            while queue and (not taken or size + len(queue[0]) <= size_max):
+                size += len(queue[0])
+                taken.append(queue.popleft())
+            if queue is self._bulk:
+                self.bulk_bytes -= size - before
+            if queue:
+                break  # Less urgent frames must not overtake a frame that did not fit.
+        self._count -= len(taken)
+        self.size_bytes -= size
+        return taken
+
+    def clear(self) -> None:
+        """Discard all frames and count them as drops."""
+        self.drops += len(self)
+        self._urgent.clear()
+        self._normal.clear()
+        self._bulk.clear()
+        self._count = 0
+        self.size_bytes = self.bulk_bytes = 0
+
+    def check(self) -> None:
+        """Assert all invariants."""
+        frames = (*self._urgent, *self._normal, *self._bulk)
+        assert self.size_bytes == sum(len(frame) for frame in frames)
+        assert len(frames) == self._count <= limits.LINK_OUTBOX_FRAMES + len(self._bulk)
+        assert self.bulk_bytes == sum(map(len, self._bulk)) <= limits.LINK_BULK_BYTES
+        assert self.size_bytes - self.bulk_bytes <= limits.LINK_OUTBOX_BYTES

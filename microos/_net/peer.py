@@ -1,0 +1,148 @@
+"""The state of one remote node: its outbox, its link, and the backoff of failed dials.
+
+Two processes can have two connections to each other: both may dial at once, or one side may have
+lost the first connection before the other side notices. Both sides must choose the same connection
+as the link, and there must always be one:
+
+| the second connection was | result |
+|---|---|
+| dialled by the same side | It replaces the first, which its dialler must have lost. |
+| dialled by the smaller boot id | It replaces the first, whose dialler sends `Bye(duplicate)`. |
+| dialled by the larger boot id | It becomes the spare; the first is probed, as it may be broken. |
+
+The process with the larger boot id closes its own connection when it sees the other one. Until
+then, both work. A connection from a new boot id of the node replaces all others.
+"""
+
+from __future__ import annotations
+
+from microos._base.types import Address, NodeId, Random
+from microos._net.link import Link
+from microos._net.outbox import Outbox
+
+BACKOFF_MIN = 0.05
+BACKOFF_MAX = 5.0
+BACKOFF_JITTER = 0.2
+"""After the n-th consecutive failed dial, the next one waits 50 ms × 2ⁿ, at most 5 s, ± 20 %."""
+
+
+class Peer:
+    """One node, its outbox and at most two connections: the link in use and a spare."""
+
+    def __init__(self, node: NodeId) -> None:
+        self.node = node
+        self.outbox = Outbox()
+        self.link: Link | None = None
+        self.spare: Link | None = None
+        self.is_dialling = False
+        self._failures = 0
+        self._failed_at: Address | None = None
+        self._retry_at = 0.0
+
+    def is_obsolete(self, now: float) -> bool:
+        """Whether the peer has no link, and its last failed dial no longer matters."""
+        return self.is_idle and now >= self._retry_at + BACKOFF_MAX
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the peer has no state except a backoff."""
+        return self.link is None and not self.is_dialling
+
+    # Choosing the link.
+
+    def add_link(self, link: Link) -> Link | None:
+        """Add a new connection according to the table above.
+
+        Returns:
+            The replaced link if it belonged to an earlier boot id, else None. It has been reset.
+        """
+        old, spare = self.link, self.spare
+        if old is None:
+            self._use(link)
+        elif old.boot != link.boot:
+            self.spare = None
+            old.cut()
+            if spare is not None:
+                spare.cut()
+            self._use(link)
+            return old
+        elif old.inbound == link.inbound:
+            self._use(link)
+            old.retire()
+        elif link.dialler < old.dialler:
+            self._use(link)
+            if old.inbound:
+                old.retire()
+            else:
+                old.close("duplicate", discard=False)
+        else:
+            if spare is not None:
+                spare.retire()
+            self.spare = link
+            old.probe_now(has_spare=True)
+        return None
+
+    def remove_link(self, link: Link) -> bool:
+        """Remove an ended connection; return whether the node has no link left because of it."""
+        if self.spare is link:
+            self.spare = None
+        if self.link is not link:
+            return False
+        link.outbox = None
+        self.link = None
+        if self.spare is None:
+            return True
+        spare, self.spare = self.spare, None
+        self._use(spare)
+        return False
+
+    def close(self, reason: str) -> None:
+        """Send Bye on all connections and remove them."""
+        for link in (self.link, self.spare):
+            if link is not None:
+                link.close(reason, discard=True)
+        self.link = self.spare = None
+
+    def _use(self, link: Link) -> None:
+        if self.link is not None:
+            self.link.outbox = None
+        self.link = link
+        link.outbox = self.outbox
+        link.wake()
+
+    # Backoff.
+
+    def may_dial(self, address: Address, now: float) -> bool:
+        """Return whether the backoff is over. A new address has no backoff."""
+        return address != self._failed_at or now >= self._retry_at
+
+    def dial_failed(self, address: Address, now: float, random: Random) -> None:
+        """Start the next, longer backoff."""
+        pause = min(BACKOFF_MAX, BACKOFF_MIN * 2.0 ** min(self._failures, 16))
+        pause *= 1.0 + BACKOFF_JITTER * (2.0 * random.random() - 1.0)
+        self._failures += 1
+        self._failed_at = address
+        self._retry_at = now + pause
+
+    def reset_backoff(self) -> None:
+        """Forget the failed dials, because a frame was received."""
+        self._failures = 0
+        self._failed_at = None
+
+    @property
+    def has_failed(self) -> bool:
+        return self._failures > 0
+
+    def check(self) -> None:
+        """Assert all invariants."""
+        self.outbox.check()
+        assert self.link is not None or self.is_dialling or len(self.outbox) == 0
+        assert self.link is not None or self.spare is None
+        if self.link is not None:
+            assert self.link.node == self.node
+            assert self.link.outbox is self.outbox
+        if self.link is not None and self.spare is not None:
+            assert self.spare.outbox is None
+            assert self.spare.node == self.node
+            assert self.spare.boot == self.link.boot
+            assert self.spare.inbound != self.link.inbound

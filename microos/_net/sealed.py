@@ -1,0 +1,195 @@
+"""A stream wrapped in TLS. It works over real and simulated streams and is itself a `Stream`.
+
+    seal(stream, session) ─▶ handshake ─▶ SealedStream
+
+A `Session` (`tls.py`) does the cryptography without I/O, and this module moves its bytes. One task
+may read while another writes, as with every `Stream`. That is safe because reading in TLS 1.3 never
+requires a write. After a cancelled `send_all` the stream is unusable, like any other stream.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import trio
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._net.network import Buffer, Stream
+from microos._security.keyring import SealError
+from microos.errors import RemoteProtocolError
+
+CHUNK = 64 * limits.KIB
+"""Largest single read or write [bytes]."""
+
+CLOSE_TIMEOUT = 1.0
+"""Longest wait to send the TLS close notification [s]."""
+
+
+class TlsError(trio.BrokenResourceError):
+    """The TLS data is invalid, or the peer rejected our certificate."""
+
+
+class Session(Protocol):
+    """One side of a TLS connection without I/O; see `tls.Session`."""
+
+    peer: str
+    service: str
+    key: bytes
+
+    def feed(self, data: bytes) -> None: ...
+    def data_to_send(self) -> bytes: ...
+    def do_handshake(self) -> bool: ...
+    def read(self, size_max: int) -> bytes | None: ...
+    def write(self, data: Buffer) -> None: ...
+    def end(self) -> None: ...
+
+
+class Sealer(Protocol):
+    """Creates TLS sessions; see `tls.Tls`."""
+
+    def dial(self) -> Session: ...
+    def accept(self) -> Session: ...
+
+
+async def seal(
+    stream: Stream, session: Session, clock: Clock, received: bytes = b""
+) -> SealedStream:
+    """Do the TLS handshake; return the encrypted stream. The caller sets a timeout.
+
+    Args:
+        received: Bytes already read from the stream.
+
+    Raises:
+        SealError: The peer does not use TLS or is not in this cluster. It was sent an alert.
+        trio.BrokenResourceError, trio.ClosedResourceError: From the stream.
+    """
+    session.feed(received)
+    try:
+        while not session.do_handshake():
+            await _flush(stream, session)
+            data = await stream.receive_some(CHUNK)
+            if not data:
+                raise trio.BrokenResourceError("the connection ended during the TLS handshake")
+            session.feed(data)
+    except SealError:
+        try:
+            await _flush(stream, session)
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            pass  # The peer has closed the connection. The `SealError` says more.
+        raise
+    await _flush(stream, session)
+    return SealedStream(stream, session, clock)
+
+
+async def _flush(stream: Stream, session: Session) -> None:
+    """Send the pending output of the session."""
+    data = session.data_to_send()
+    if data:
+        await stream.send_all(data)
+
+
+class SealedStream:
+    """A connection encrypted with TLS."""
+
+    def __init__(self, stream: Stream, session: Session, clock: Clock) -> None:
+        self.peer = stream.peer
+        self.node = session.peer
+        """The node id in the peer's certificate; "" for a command line."""
+        self.service = session.service
+        """The service in the same certificate."""
+        self.key = session.key
+        """The public key in the same certificate."""
+        self._stream = stream
+        self._session = session
+        self._clock = clock
+        self.sends_at_once = True
+        self._unsent = b""
+        """Encrypted data of `send_nowait` that the connection did not accept."""
+        self._sending = False
+        self._received_end = False
+        """The peer has sent the TLS close notification."""
+        self._closed = False
+
+    async def send_all(self, data: bytes) -> None:
+        self._require_open()
+        self._sending = True
+        await self._send_rest()
+        with memoryview(data) as view:
+            for start in range(0, len(view), CHUNK):
+                try:
+                    self._session.write(view[start : start + CHUNK])
+                except RemoteProtocolError as error:
+                    raise TlsError(str(error)) from error
+                await _flush(self._stream, self._session)
+                self._require_open()
+        self._sending = False
+
+    async def _send_rest(self) -> None:
+        """Send the rest of `send_nowait`."""
+        if self._unsent:
+            await self._stream.send_all(self._unsent)
+        self._unsent, self.sends_at_once = b"", True
+
+    def send_nowait(self, data: bytes) -> int:
+        if self._closed or not self.sends_at_once:
+            return 0
+        part = data[:CHUNK]
+        try:
+            self._session.write(part)
+        except RemoteProtocolError:
+            return 0  # `send_all` will raise the error.
+        sealed = self._session.data_to_send()
+        self._unsent = sealed[self._stream.send_nowait(sealed) :]
+        self.sends_at_once = not self._unsent
+        return len(part)
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        waited = False
+        while True:
+            self._require_open()
+            try:
+                data = self._session.read(max_bytes)
+            except RemoteProtocolError as error:
+                raise TlsError(str(error)) from error
+            if data is not None:
+                break
+            data_in = await self._stream.receive_some(CHUNK)
+            waited = True
+            if not data_in:
+                # Without the close notification, an attacker may have truncated the stream.
+                raise trio.BrokenResourceError(
+                    "the connection ended without a TLS close notification"
+                )
+            self._session.feed(data_in)
+        if not waited:  # Let other tasks run even if data is always available.
+            await trio.lowlevel.checkpoint()
+        self._received_end = not data
+        return data
+
+    async def aclose(self) -> None:
+        if self._closed:
+            await trio.lowlevel.checkpoint()
+            return
+        self._closed = True
+        # Never interleave with an unfinished send. A peer that has closed does not read any more.
+        if not (self._sending or self._received_end):
+            self._session.end()
+            with self._clock.timeout_at(self._clock.now() + CLOSE_TIMEOUT):
+                try:
+                    await self._send_rest()
+                    await _flush(self._stream, self._session)
+                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                    pass
+        await self._stream.aclose()
+
+    def is_stalled(self) -> bool:
+        return self._stream.is_stalled()
+
+    def abort(self) -> None:
+        self._closed = True
+        self._stream.abort()
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise trio.ClosedResourceError("the stream was closed")

@@ -1,0 +1,361 @@
+"""The real network: non-blocking sockets with trio's readiness functions.
+
+This module uses plain sockets instead of trio's. A datagram costs 2.7 µs if up to 64 are read per
+wake-up, and 7.1 µs if they are read one by one. A plain `sendto` costs a third of an awaited one.
+(Measured on loopback with two shared cores.)
+
+    kernel ──readable──▶ wait_readable, once ──▶ recvfrom until empty, ≤ 64 ──▶ one list
+
+Only `resolve` looks up names. All other functions accept numeric addresses only, so a received
+address can never block the event loop on DNS.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+import socket
+import struct
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import trio
+
+from microos._base import limits
+from microos._base.forks import close_in_children
+from microos._base.types import Address
+from microos._net.local import LocalSocket
+from microos._net.network import LOCAL
+
+DATAGRAMS_PER_WAKE = 64
+"""A larger batch would delay other tasks."""
+
+RECEIVE_BUFFER = 4 * limits.MIB
+"""Kernel buffer for datagrams. It holds what arrives while the event loop is busy."""
+
+BACKLOG = 128
+FULL_PAUSE = 0.1
+"""Pause before the next accept when no buffers are left [s]."""
+
+_FULL = (errno.ENOBUFS, errno.ENOMEM)
+_RAISED = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, errno.ENFILE)
+"""The errors that `accept` raises: the listener is invalid, or too many files are open."""
+
+ROOT = 0
+"""User id of root."""
+
+UNACKNOWLEDGED_MAX = 2
+"""After this many consecutive retransmissions or window probes, a connection is stalled."""
+
+_TCP_INFO = struct.Struct("xxBB")
+"""`tcpi_retransmits` and `tcpi_probes` of `struct tcp_info`; see linux/tcp.h."""
+
+_RESET_AT_CLOSE = struct.pack("ii", 1, 0)
+_CREDENTIALS = struct.Struct("iII")
+"""Process, user and group; see unix(7)."""
+
+
+class SystemUdp:
+    """A bound datagram socket."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self._family = sock.family
+        self._buffer = bytearray(limits.DATAGRAM_MAX)
+        self.address = _address(sock.getsockname())
+
+    def send(self, data: bytes, to: Address) -> None:
+        if self._sock.fileno() >= 0 and _is_usable(to, self._family):
+            try:
+                self._sock.sendto(data, (to.host, to.port))
+            except OSError:
+                pass  # A full buffer, no route, too long: all are loss, which gossip expects.
+
+    async def receive(self) -> list[tuple[bytes, Address]]:
+        await trio.lowlevel.checkpoint()
+        while True:
+            if self._sock.fileno() < 0:
+                raise trio.ClosedResourceError("the socket was closed")
+            found = self._drain()
+            if found:
+                return found
+            await trio.lowlevel.wait_readable(self._sock)
+
+    def _drain(self) -> list[tuple[bytes, Address]]:
+        """Read the waiting datagrams. The bytes are copied, because the buffer is reused."""
+        found: list[tuple[bytes, Address]] = []
+        for _ in range(DATAGRAMS_PER_WAKE):
+            try:
+                size, source = self._sock.recvfrom_into(self._buffer)
+            except BlockingIOError:
+                break
+            except OSError:
+                continue  # An ICMP error of an earlier datagram. Reading it has removed it.
+            found.append((bytes(self._buffer[:size]), _address(source)))
+        return found
+
+    def close(self) -> None:
+        _close(self._sock)
+
+
+class SystemStream:
+    """A TCP connection."""
+
+    sends_at_once = True
+
+    def __init__(self, sock: socket.socket, peer: Address) -> None:
+        sock.setblocking(False)
+        if sock.family != socket.AF_UNIX:
+            # `Link` already joins frames; Nagle's algorithm would only delay the last one.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._sock = sock
+        self.peer = peer
+
+    async def send_all(self, data: bytes) -> None:
+        # Send before the checkpoint, so that the peer receives the data one turn earlier.
+        await trio.lowlevel.checkpoint_if_cancelled()
+        waited = False
+        with memoryview(data) as view:
+            sent = 0
+            while sent < len(view):
+                self._require_open()
+                try:
+                    sent += self._sock.send(view[sent:])
+                except BlockingIOError:
+                    await trio.lowlevel.wait_writable(self._sock)
+                    waited = True
+                except OSError as error:
+                    raise trio.BrokenResourceError(f"sending failed: {error}") from error
+        if not waited:
+            await trio.lowlevel.cancel_shielded_checkpoint()
+
+    def send_nowait(self, data: bytes) -> int:
+        try:
+            return self._sock.send(data)
+        except OSError:  # Full, closed or broken; `send_all` will raise the error.
+            return 0
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        assert max_bytes > 0
+        while True:
+            self._require_open()
+            # Mostly, the last read has emptied the socket.
+            await trio.lowlevel.wait_readable(self._sock)
+            try:
+                return self._sock.recv(max_bytes)
+            except BlockingIOError:
+                continue
+            except OSError as error:
+                raise trio.BrokenResourceError(f"receiving failed: {error}") from error
+
+    def is_stalled(self) -> bool:
+        # TCP_USER_TIMEOUT cannot replace this, because it also ends a connection whose live peer
+        # has not read for that long. Other systems fall back on their own retransmission timeout.
+        if sys.platform != "linux":
+            return False
+        try:
+            info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        except OSError:
+            return False
+        return bool(max(_TCP_INFO.unpack(info)) >= UNACKNOWLEDGED_MAX)
+
+    async def aclose(self) -> None:
+        _close(self._sock)
+        await trio.lowlevel.checkpoint()
+
+    def abort(self) -> None:
+        if self._sock.fileno() >= 0:
+            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
+            _close(self._sock)
+
+    def _require_open(self) -> None:
+        if self._sock.fileno() < 0:
+            raise trio.ClosedResourceError("the stream was closed")
+
+
+class SystemListener:
+    """A listening TCP socket, or a Unix socket that serves only root and its own user."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self.address = _address(sock.getsockname())
+
+    async def accept(self) -> SystemStream:
+        """Return the next connection. Connections that failed while queued are skipped.
+
+        Raises:
+            trio.ClosedResourceError: The listener was closed.
+            OSError: EMFILE: too few file descriptors are left. The connection was refused.
+        """
+        await trio.lowlevel.checkpoint()
+        while True:
+            if self._sock.fileno() < 0:
+                raise trio.ClosedResourceError("the listener was closed")
+            try:
+                sock, source = self._sock.accept()
+            except BlockingIOError:
+                await trio.lowlevel.wait_readable(self._sock)
+                continue
+            except OSError as error:
+                if error.errno in _RAISED:
+                    raise
+                # On Linux, accept also returns pending errors of the new connection; see accept(2).
+                await trio.sleep(FULL_PAUSE if error.errno in _FULL else 0.0)
+                continue
+            if sock.family == socket.AF_UNIX:
+                if not _is_own_user(sock):
+                    sock.close()
+                    continue
+            elif _is_surplus(sock.fileno()):
+                sock.close()
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            close_in_children(sock, socket.socket.close)
+            try:
+                return SystemStream(sock, _address(source))
+            except OSError:
+                sock.close()  # The peer reset it before it was accepted.
+
+    def close(self) -> None:
+        _close(self._sock)
+
+
+class LocalListener(SystemListener):
+    """The Unix socket of a node; see `LocalSocket`."""
+
+    def __init__(self, cluster: str, address: str, data_dir: str | Path | None) -> None:
+        self._local = LocalSocket(cluster, address, data_dir)
+        super().__init__(self._local.socket)
+
+    def close(self) -> None:
+        self._local.close()
+        super().close()
+
+
+class SystemNetwork:
+    """Creates real sockets."""
+
+    async def udp(self, address: Address) -> SystemUdp:
+        await trio.lowlevel.checkpoint()
+        sock = _socket(address, socket.SOCK_DGRAM)
+        try:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
+            sock.bind((address.host, address.port))
+            return SystemUdp(sock)
+        except BaseException:
+            sock.close()
+            raise
+
+    async def dial(self, to: Address) -> SystemStream:
+        sock = _socket(to, socket.SOCK_STREAM)
+        try:
+            await _connect(sock, to)
+            return SystemStream(sock, to)
+        except BaseException:
+            _close(sock)
+            raise
+
+    async def listen(self, address: Address) -> SystemListener:
+        await trio.lowlevel.checkpoint()
+        sock = _socket(address, socket.SOCK_STREAM)
+        try:
+            # On Linux, this allows to bind right after a restart, but not while another socket
+            # listens.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind((address.host, address.port))
+            sock.listen(BACKLOG)
+            return SystemListener(sock)
+        except BaseException:
+            sock.close()
+            raise
+
+    async def resolve(self, host: str, port: int) -> Sequence[Address]:
+        try:
+            found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        except UnicodeError as error:
+            raise OSError(errno.EINVAL, f"expected a host name, found {host!r}") from error
+        return tuple(dict.fromkeys(_address(sockaddr) for *_, sockaddr in found))
+
+
+async def _connect(sock: socket.socket, to: Address) -> None:
+    """Connect without blocking.
+
+    Raises:
+        ConnectionRefusedError: No process listens at the address.
+        OSError: The connection failed for another reason.
+    """
+    await trio.lowlevel.checkpoint()
+    try:
+        sock.connect((to.host, to.port))
+    except BlockingIOError:
+        await trio.lowlevel.wait_writable(sock)
+        code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if code != 0:
+            raise OSError(code, f"dialling {to} failed: {os.strerror(code)}") from None
+    try:
+        is_self_connection = sock.getsockname() == sock.getpeername()
+    except OSError as error:
+        raise ConnectionResetError(errno.ECONNRESET, f"{to} accepted and reset") from error
+    if is_self_connection:
+        # TCP simultaneous open: the kernel chose the dialled port as the local port.
+        raise ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens at {to}")
+
+
+def _socket(address: Address, kind: socket.SocketKind) -> socket.socket:
+    """Return a non-blocking socket for a numeric address."""
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    if not _is_usable(address, family):
+        raise OSError(
+            errno.EADDRNOTAVAIL, f"expected a numeric address, found {address}; resolve it"
+        )
+    sock = socket.socket(family, kind)
+    close_in_children(sock, socket.socket.close)
+    sock.setblocking(False)
+    if family == socket.AF_INET6:
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+    return sock
+
+
+def _is_usable(address: Address, family: int) -> bool:
+    """Return whether an address is numeric, of this family, and has a valid port."""
+    if not 0 <= address.port <= 65535:
+        return False
+    host, percent, zone = address.host.partition("%")
+    if percent and not (family == socket.AF_INET6 and zone.isascii() and zone.isalnum()):
+        return False
+    try:
+        socket.inet_pton(family, host)
+    except (OSError, ValueError):  # ValueError: the text contains NUL or a lone surrogate.
+        return False
+    return True
+
+
+def _is_surplus(descriptor: int) -> bool:
+    """Return whether too few descriptors are left. The system always gives out the lowest one."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return limit != resource.RLIM_INFINITY and descriptor >= limit - limits.DESCRIPTORS_KEPT
+
+
+def _is_own_user(sock: socket.socket) -> bool:
+    """Return whether the process at the other end of a Unix socket runs as this user or as root."""
+    if not hasattr(socket, "SO_PEERCRED"):
+        return True  # Elsewhere, the permissions of the socket and its folder must suffice.
+    found = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _, user, _ = _CREDENTIALS.unpack(found)
+    return user in (ROOT, os.geteuid())
+
+
+def _address(
+    sockaddr: str | tuple[str, int] | tuple[str, int, int, int] | tuple[int, bytes],
+) -> Address:
+    if isinstance(sockaddr, str):
+        return LOCAL
+    return Address(str(sockaddr[0]), int(sockaddr[1]))
+
+
+def _close(sock: socket.socket) -> None:
+    """Close the socket. Tasks waiting on it receive `ClosedResourceError`. Idempotent."""
+    if sock.fileno() >= 0:
+        trio.lowlevel.notify_closing(sock)
+        sock.close()

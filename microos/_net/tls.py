@@ -1,0 +1,268 @@
+"""TLS 1.3 without I/O, for links between nodes and for the command line.
+
+    received bytes ─▶ feed ─┐               ┌─▶ read  ─▶ data from the peer
+                            ├─   OpenSSL  ──┤
+    bytes to send ◀─ taken ─┘               └◀─ write ◀─ data for the peer
+
+Both sides always present a certificate of the cluster (`identity.py`), and no option disables a
+check. The peer must use TLS 1.3 and the ALPN protocol `microos/1`. Its certificate must be signed
+by the authority of one of our keys and contain exactly one name of this cluster. `links.py` checks
+that this name matches the peer's `Hello`. OpenSSL's check of validity dates is disabled.
+
+After a change of keys, the next handshake uses new contexts.
+
+This module is loaded only if there is a secret.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from microos._net.identity import (
+    SERIAL_BITS,
+    authority,
+    key_of,
+    leaf,
+    node_of,
+    opened_names,
+    sealed_uri,
+    service_of,
+    uri_of,
+)
+from microos._net.network import Buffer
+from microos._security.keyring import Keyring, SealError
+from microos.errors import RemoteProtocolError
+
+ALPN = "microos/1"
+
+NO_CHECK_TIME = 0x200000
+"""X509_V_FLAG_NO_CHECK_TIME. The standard library does not export it."""
+
+RECORD = 16384
+"""Most bytes in a TLS record (RFC 8446, §5.1)."""
+
+
+class Tls:
+    """Creates the TLS sessions of one node.
+
+    Args:
+        label: The cluster label.
+        name: The first service of the process, or else the node's name.
+        node: The node id, or `identity.CONTROL` for a command line.
+        entropy: Returns n random bytes, for keys and serial numbers.
+        private: The private key of all certificates. Default: a new one for each.
+
+    Cost:
+        3 ms for the contexts after each change of keys; 3 ms per handshake for both ends together.
+    """
+
+    def __init__(
+        self,
+        keyring: Keyring,
+        *,
+        label: str,
+        name: str,
+        node: str,
+        entropy: Callable[[int], bytes],
+        private: bytes | None = None,
+    ) -> None:
+        self._keyring = keyring
+        self._label = label
+        self._uri = uri_of(label, name, node)
+        self._entropy = entropy
+        self._private = private
+        self._version = -1
+        self._contexts: dict[bool, ssl.SSLContext] = {}
+        self._current_contexts()
+
+    def dial(self) -> Session:
+        """Return a session for the side that dials."""
+        context = self._current_contexts()[False]
+        return Session(context, self._keyring, server=False, label=self._label)
+
+    def accept(self) -> Session:
+        """Return a session for the side that accepts."""
+        context = self._current_contexts()[True]
+        return Session(context, self._keyring, server=True, label=self._label)
+
+    def _current_contexts(self) -> dict[bool, ssl.SSLContext]:
+        if self._version != self._keyring.version:
+            self._version = self._keyring.version
+            self._contexts = self._new_contexts()
+        return self._contexts
+
+    def _new_contexts(self) -> dict[bool, ssl.SSLContext]:
+        seeds = self._keyring.authorities()
+        serial = int.from_bytes(self._entropy(SERIAL_BITS // 8), "big")
+        sealing = self._keyring.sealing
+        uri = sealed_uri(self._uri, self._keyring, self._entropy(12))
+        secret = self._private or self._entropy(32)
+        certificate, private = leaf(seeds[sealing], sealing, uri, secret=secret, serial=serial)
+        trusted = b"".join(
+            authority(seed, id).public_bytes(Encoding.DER) for id, seed in seeds.items()
+        )
+        with _pem_file(certificate + private) as path:
+            return {server: _context(server, path, trusted) for server in (False, True)}
+
+
+def _context(server: bool, chain: str, trusted: bytes) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # Certificates name a node id, not a host.
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
+    context.set_alpn_protocols([ALPN])
+    context.load_verify_locations(cadata=trusted)
+    context.load_cert_chain(chain)
+    if server:
+        # A resumed session would remain valid after its key was removed.
+        context.num_tickets = 0
+    return context
+
+
+@contextmanager
+def _pem_file(data: bytes) -> Iterator[str]:
+    """Write data to a temporary file, in memory if possible.
+
+    OpenSSL loads private keys only from files.
+    """
+    if hasattr(os, "memfd_create"):
+        with os.fdopen(os.memfd_create("microos"), "wb") as file:
+            file.write(data)
+            file.flush()
+            yield f"/proc/self/fd/{file.fileno()}"
+    else:
+        with (
+            tempfile.NamedTemporaryFile() as named
+        ):  # Has mode 0600; deleted at the end of the block.
+            named.write(data)
+            named.flush()
+            yield named.name
+
+
+class Session:
+    """One side of a TLS connection: first the handshake, then data in both directions.
+
+    Input from the peer can only raise the documented exceptions.
+    """
+
+    def __init__(
+        self, context: ssl.SSLContext, keyring: Keyring, *, server: bool, label: str
+    ) -> None:
+        self._keyring = keyring
+        self._label = label
+        self._in = ssl.MemoryBIO()
+        self._out = ssl.MemoryBIO()
+        self._ssl = context.wrap_bio(self._in, self._out, server_side=server)
+        self.peer = ""
+        """The verified node id of the peer, set when `do_handshake` returns True; `CONTROL` for a
+        command line."""
+        self.service = ""
+        """The service in the same certificate."""
+        self.key = b""
+        """The public key in the same certificate."""
+
+    def feed(self, data: bytes) -> None:
+        """Add bytes received from the network."""
+        self._in.write(data)
+
+    def data_to_send(self) -> bytes:
+        """Return and remove the bytes to send to the network."""
+        return self._out.read()
+
+    def do_handshake(self) -> bool:
+        """Continue the handshake; return whether it is complete. If not, exchange data and retry.
+
+        Raises:
+            SealError: The peer does not use TLS or is not in this cluster. `data_to_send` returns
+                the alert to send.
+        """
+        try:
+            self._ssl.do_handshake()
+            self.peer, self.service = _verified_peer(self._ssl, self._keyring, self._label)
+            self.key = key_of(self._ssl.getpeercert(binary_form=True) or b"")
+        except ssl.SSLWantReadError:
+            return False
+        except (ssl.SSLError, ValueError) as error:
+            raise _unauthenticated(error) from error
+        return True
+
+    def read(self, size_max: int) -> bytes | None:
+        """Return up to `size_max` decrypted bytes, b"" at the end, None if more input is needed.
+
+        Raises:
+            RemoteProtocolError: The data was tampered with, or the peer rejected our certificate.
+        """
+        try:
+            data = self._ssl.read(size_max)
+        except ssl.SSLWantReadError:
+            return None
+        except (ssl.SSLError, ValueError) as error:
+            raise RemoteProtocolError(f"expected bytes within TLS, found {error}") from error
+        if len(data) < RECORD:
+            return data
+        # OpenSSL returns one record at a time. After a full one, there are usually more.
+        parts, size = [data], len(data)
+        while len(data) == RECORD and size + RECORD <= size_max:
+            try:
+                data = self._ssl.read(RECORD)
+            except (ssl.SSLError, ValueError):
+                break  # The next call gets the same error.
+            parts.append(data)
+            size += len(data)
+        return b"".join(parts)
+
+    def write(self, data: Buffer) -> None:
+        """Encrypt data; `data_to_send` then returns it.
+
+        Raises:
+            RemoteProtocolError: The session has failed before.
+        """
+        try:
+            with memoryview(data) as view:
+                sent = 0
+                while sent < len(view):
+                    sent += self._ssl.write(view[sent:])
+        except (ssl.SSLError, ValueError) as error:
+            raise RemoteProtocolError(f"expected a working TLS session, found {error}") from error
+
+    def end(self) -> None:
+        """Queue the close notification, if possible."""
+        try:
+            self._ssl.unwrap()
+        except (ssl.SSLError, ValueError):
+            pass  # The session is broken, or OpenSSL waits for the peer's notification.
+
+
+def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[str, str]:
+    """Return the node id and the service in the peer's certificate.
+
+    OpenSSL has already verified the chain.
+
+    Raises:
+        SealError: The peer uses another protocol, or is not in this cluster.
+    """
+    if peer.version() != "TLSv1.3" or peer.selected_alpn_protocol() != ALPN:
+        raise SealError(
+            f"expected TLS 1.3 and {ALPN}, found {peer.version()} and "
+            f"{peer.selected_alpn_protocol()}",
+            reason="unauthenticated",
+        )
+    certificate = peer.getpeercert() or {}
+    names = opened_names(certificate.get("subjectAltName", ()), keyring)  # type: ignore[arg-type]
+    return node_of(names, label), service_of(names)
+
+
+def _unauthenticated(error: Exception) -> SealError:
+    found = getattr(error, "verify_message", "") or getattr(error, "reason", "") or error
+    return SealError(
+        f"expected a node of this cluster, found {found}; "
+        "check that both nodes have the same secret and label",
+        reason="unauthenticated",
+    )

@@ -1,0 +1,266 @@
+"""The binary format of datagrams and frames.
+
+Datagram, big-endian. The payload is one MessagePack array of gossip messages, sealed or plain:
+
+| offset | size | field |
+|---|---|---|
+| 0 | 2 | magic `MO` |
+| 2 | 1 | protocol version, 3 |
+| 3 | 1 | flags: 1 sealed, 8 contact (for the replay guard); receivers ignore others |
+| 4 | 4 | label hash: low 32 bits of xxh64 of the cluster label |
+| 8 | 1 | key id; 0: plain |
+| 9 | 8 | boot id of the sender |
+| 17 | 8 | counter, 1 for the first packet of a boot id |
+| 25 | … | payload |
+| end | 16 or 4 | sealed: tag of AES-256-GCM; plain: CRC-32 of header and payload |
+
+A stream begins with an 8-byte preface, which has the format of the first 8 bytes above. Its flag 2
+requests a control connection, and its flag 4 admission (`_cluster/admission/admission.py`). Frames
+follow:
+
+| offset | size | field |
+|---|---|---|
+| 0 | 4 | length of the body, ≥ 1 |
+| 4 | 1 | channel |
+| 5 | 1 | flags: 2 skippable |
+| 6 | 2 | zero |
+| 8 | 4 | CRC-32 of bytes 0–7 and the body |
+| 12 | … | body |
+
+A datagram is valid if magic, version, label hash and tag or CRC are correct. A frame is valid if
+its length is within the limit of its channel and its CRC is correct. Its channel must be known, or
+the frame skippable.
+
+Plain links need the CRC: without it, one flipped bit broke log matching in the simulator within two
+seconds. TLS already protects its contents, but sealed links keep the CRC so that there is only one
+frame format.
+"""
+
+import struct
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+
+import msgspec
+
+from microos._base import limits
+from microos._base.hashing import crc32
+from microos._base.types import BootId
+from microos._security.keyring import Keyring, SealError
+from microos.errors import RemoteProtocolError
+
+MAGIC = b"MO"
+VERSION = 3
+PREFACE_SIZE = 8
+TLS = b"\x16\x03"
+"""The first bytes of a TLS handshake."""
+
+FLAG_SEALED = 1
+FLAG_CONTACT = 8
+FLAG_CONTROL = 2
+FLAG_ADMISSION = 4
+FLAG_SKIPPABLE = 2
+
+_HEAD = struct.Struct("!2sBBIBQQ")
+_PREFACE = struct.Struct("!2sBBI")
+_FRAME = struct.Struct("!IBBHI")
+_FRAME_START = struct.Struct("!IBBH")
+"""A frame's header without the checksum."""
+_CRC = struct.Struct("!I")
+assert _HEAD.size == limits.DATAGRAM_HEAD
+assert _PREFACE.size == PREFACE_SIZE
+assert _FRAME.size == limits.FRAME_HEAD
+
+HTTP_METHODS = (b"GET ", b"HEAD", b"POST", b"PUT ", b"OPTI", b"DELE", b"PATC", b"PRI ", b"CONN")
+HTTP_ANSWER = (
+    b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"
+    b"this port uses the microos protocol, not HTTP\n"
+)
+
+
+class Channel(IntEnum):
+    """The component that receives a frame."""
+
+    LINK = 0
+    GOSSIP = 1
+    RAFT = 2
+    BOOTSTRAP = 3
+    SESSION = 4
+    SNAPSHOT = 5
+    CONTROL = 6
+    RPC = 7
+
+
+BODY_MAX = {
+    Channel.LINK: 64 * limits.KIB,
+    Channel.GOSSIP: limits.FRAME_MAX,
+    Channel.RAFT: limits.FRAME_MAX,
+    Channel.BOOTSTRAP: 64 * limits.KIB,
+    Channel.SESSION: 1 * limits.MIB,
+    Channel.SNAPSHOT: 128 * limits.KIB,
+    Channel.CONTROL: limits.CONTROL_FRAME_MAX,
+    Channel.RPC: limits.RPC_FRAME_MAX,
+}
+
+
+CHANNELS = {int(channel): (channel, BODY_MAX[channel]) for channel in Channel}
+"""Channel and longest body by channel number."""
+
+
+class WrongClusterError(RemoteProtocolError):
+    """The data comes from a cluster with another label."""
+
+    reason = "cluster"
+
+
+class Datagram(msgspec.Struct, frozen=True, gc=False):
+    """One decoded packet."""
+
+    sender: BootId
+    counter: int
+    payload: bytes
+    is_contact: bool = False
+    """Part of the replay guard's challenge and response rather than gossip. Always encrypted."""
+
+
+def pack_datagram(
+    label: int,
+    sender: BootId,
+    counter: int,
+    payload: bytes,
+    keyring: Keyring | None = None,
+    *,
+    is_contact: bool = False,
+) -> bytes:
+    """Return one encoded packet: sealed if there is a keyring, otherwise plain with a CRC."""
+    if keyring is not None:
+        flags = FLAG_SEALED | (FLAG_CONTACT if is_contact else 0)
+        head = _HEAD.pack(MAGIC, VERSION, flags, label, keyring.sealing, sender, counter)
+        return head + keyring.seal(sender, counter, head, payload)
+    body = _HEAD.pack(MAGIC, VERSION, 0, label, 0, sender, counter) + payload
+    return body + _CRC.pack(crc32(body))
+
+
+def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> Datagram:
+    """Return the decoded packet. With a keyring, accept only packets sealed with its keys.
+
+    Raises:
+        WrongClusterError: The packet comes from a cluster with another label.
+        SealError: The packet is plain although a key is set, cannot be decrypted, or is forged.
+        RemoteProtocolError: The data is not a microos packet, or is damaged.
+    """
+    if len(data) < limits.DATAGRAM_HEAD + limits.DATAGRAM_TAIL or data[:2] != MAGIC:
+        raise RemoteProtocolError(f"expected a microos datagram, found {len(data)} foreign bytes")
+    _, version, flags, found, key, sender, counter = _HEAD.unpack_from(data)
+    if version != VERSION:
+        raise RemoteProtocolError(f"expected protocol version {VERSION}, found {version}")
+    sealed = bool(flags & FLAG_SEALED)
+    if not sealed and _CRC.unpack_from(data, len(data) - 4)[0] != crc32(memoryview(data)[:-4]):
+        raise RemoteProtocolError("expected an intact datagram, found a wrong checksum")
+    if found != label:
+        raise WrongClusterError(f"expected cluster label {label:08x}, found {found:08x}")
+    if sealed != (key != 0) or sender == 0:
+        raise RemoteProtocolError(f"expected a sealed or plain datagram, found key id {key}")
+    if keyring is None:
+        if sealed:
+            raise SealError("expected a plain datagram, found a sealed one", reason="sealed")
+        return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEAD : -4])
+    if not sealed:
+        raise SealError("expected a sealed datagram, found a plain one", reason="plain")
+    head, rest = data[: limits.DATAGRAM_HEAD], data[limits.DATAGRAM_HEAD :]
+    payload = keyring.open(key, BootId(sender), counter, head, rest)
+    return Datagram(BootId(sender), counter, payload, bool(flags & FLAG_CONTACT))
+
+
+def pack_preface(label: int, flags: int = 0) -> bytes:
+    """Return the first 8 bytes of a stream."""
+    return _PREFACE.pack(MAGIC, VERSION, flags, label)
+
+
+def unpack_preface(data: bytes, label: int) -> int:
+    """Return the flags of a stream's preface.
+
+    Raises:
+        WrongClusterError: The stream comes from a cluster with another label.
+        RemoteProtocolError: The data is not a microos preface.
+    """
+    assert len(data) == PREFACE_SIZE
+    magic, version, flags, found = _PREFACE.unpack(data)
+    if magic != MAGIC or version != VERSION:
+        raise RemoteProtocolError(f"expected the preface of microos, found {data!r}")
+    if found != label:
+        raise WrongClusterError(f"expected cluster label {label:08x}, found {found:08x}")
+    return int(flags)
+
+
+def pack_frame(channel: int, body: bytes, flags: int = 0) -> bytes:
+    """Return one frame: header, CRC, body."""
+    return next(pack_frames(channel, (body,), flags))
+
+
+def pack_frames(channel: int, bodies: Iterable[bytes], flags: int = 0) -> Iterator[bytes]:
+    """Yield one frame for each body."""
+    for body in bodies:
+        assert 0 < len(body) <= limits.FRAME_MAX
+        head = _FRAME_START.pack(len(body), channel, flags, 0)
+        yield head + _CRC.pack(crc32(body, crc32(head))) + body
+
+
+class FrameReader:
+    """Splits a byte stream into frames. The stream may arrive in pieces of any size.
+
+    Memory is bounded by the largest frame allowed plus one piece.
+    """
+
+    def __init__(self) -> None:
+        self._parts: list[bytes] = []
+        """The pieces of the incomplete frame."""
+        self._size = 0
+        self._wanted = limits.FRAME_HEAD
+        """`feed` parses nothing before this many bytes have arrived."""
+
+    def feed(self, data: bytes) -> list[tuple[Channel, bytes]]:
+        """Add data; return the frames it completes, in order.
+
+        Raises:
+            RemoteProtocolError: The stream is malformed and must be closed.
+        """
+        self._parts.append(data)
+        self._size += len(data)
+        if self._size < self._wanted:
+            return []
+        data = b"".join(self._parts) if len(self._parts) > 1 else data
+        frames: list[tuple[Channel, bytes]] = []
+        start, size = 0, len(data)
+        self._wanted = limits.FRAME_HEAD
+        while size - start >= limits.FRAME_HEAD:
+            length, number, flags, _, check = _FRAME.unpack_from(data, start)
+            channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
+            if not 0 < length <= limit:
+                raise RemoteProtocolError(
+                    f"expected a frame of 1..{limit} bytes on channel {number}, found {length}"
+                )
+            end = start + limits.FRAME_HEAD + length
+            if size < end:
+                self._wanted = end - start
+                break
+            body = data[start + limits.FRAME_HEAD : end]
+            if crc32(body, crc32(data[start : start + 8])) != check:
+                raise RemoteProtocolError("expected an intact frame, found a wrong checksum")
+            if channel is not None:
+                frames.append((channel, body))
+            start = end
+        rest = data[start:]
+        self._parts = [rest] if rest else []
+        self._size = len(rest)
+        return frames
+
+
+def _unknown_channel(number: int, flags: int) -> tuple[None, int]:
+    """Return the limit for a frame that this version does not know.
+
+    Raises:
+        RemoteProtocolError: The frame must not be skipped.
+    """
+    if not flags & FLAG_SKIPPABLE:
+        raise RemoteProtocolError(f"expected a known channel, found {number}")
+    return None, limits.FRAME_MAX

@@ -1,0 +1,1 @@
+"""The `Node` object, and how a process opens, backs up and recovers one."""

@@ -1,0 +1,56 @@
+"""Recovers a cluster from the data directory of one node.
+
+`_cluster/formation/recovery.py` explains how.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from microos._base.clock import SystemClock
+from microos._cluster.formation.recovery import Recovery
+from microos._cluster.formation.recovery import recover as recover_files
+from microos._cluster.lifecycle import Lifecycle
+from microos._cluster.runtime import Runtime, system
+from microos._node.node import Node
+from microos._storage.files import load_identity
+from microos._storage.system import SystemDisk
+from microos.settings import Settings
+
+
+async def recover(directory: Path, *, confirmed: bool) -> Recovery:
+    """Begin a new epoch of the cluster with the state in a data directory.
+
+    Args:
+        directory: It must exist.
+        confirmed: False: only report what would happen.
+
+    Raises:
+        StorageError: The directory is in use, or contains no state.
+    """
+    disk = await SystemDisk.at(directory)
+    try:
+        runtime = system(SystemClock(), disk, lambda source, note: None)
+        return await recover_in_runtime(runtime, directory, confirmed=confirmed)
+    finally:
+        await disk.close()
+
+
+async def recover_in_runtime(runtime: Runtime, directory: Path, *, confirmed: bool) -> Recovery:
+    """Do the same with the disk of a runtime."""
+    identity = await load_identity(runtime.disk)
+    label = identity.label if identity is not None else ""
+    # The node never starts. Its features register the replicated machines.
+    settings = Settings.local(cluster=label, bind="127.0.0.1:0", data_dir=directory)
+    lifecycle = await Lifecycle.open(runtime, settings)
+    try:
+        Node(lifecycle)
+        return await recover_files(
+            lifecycle._files,
+            lifecycle._log,
+            lifecycle._machines,
+            lifecycle._save_files,
+            confirmed=confirmed,
+        )
+    finally:
+        lifecycle.close()

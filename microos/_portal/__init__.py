@@ -1,0 +1,1 @@
+"""Connects asyncio and threaded applications to the thread that runs their node."""

@@ -1,0 +1,536 @@
+"""The bridge of asyncio programs: methods of a node return awaitables for the program's event loop.
+
+    async with microos.aio.open() as node:
+        await node.kv.bucket("carts").put("ann", ["book"])
+
+Handlers run in the program's event loop, so they can use its libraries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+import signal
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import nullcontext
+from contextvars import copy_context
+from functools import partial
+from inspect import isasyncgen
+from traceback import walk_tb
+from types import TracebackType
+from typing import Any
+
+import trio
+
+from microos._base import forks
+from microos._base.handle import Handle, call_with_bridge, runs_in_caller
+from microos._portal.activity import current_activity
+from microos._portal.executor_jobs import ExecutorJobs
+from microos._portal.portal import Portal, Request
+from microos._portal.proxy import (
+    ForeignIterator,
+    Proxy,
+    RunningBlock,
+    Send,
+    StartBlock,
+    block_starter,
+    note_failure,
+    to_program,
+)
+from microos._portal.threads import ThreadBridge
+
+TOGETHER_FROM = 4
+"""With fewer requests in flight, the program is woken at once for each answer."""
+
+CANCEL_TIMEOUT = 5.0
+"""Seconds that a call waits for the cleanup of a cancelled coroutine, which may never end. No lease
+depends on this (`_portal/activity.py`), and the wait ends with a shutdown's grace period."""
+
+SAME_CANCELLATION = 0.1
+"""Seconds within which another cancellation counts as part of the first. `asyncio.run` cancels a
+task again if the main task has cancelled it without waiting, and that must not abandon data."""
+
+
+class Mailbox:
+    """Runs functions in an event loop, which is woken once for all that wait.
+
+    Args:
+        wake: Runs one function in the event loop soon.
+    """
+
+    def __init__(self, wake: Callable[[Callable[[], None]], object]) -> None:
+        self._wake = wake
+        self._waiting: deque[Callable[[], object]] = deque()
+        self._is_woken = False
+
+    def post(self, function: Callable[[], object]) -> None:
+        """Run a function that does not raise. Call it from the node's thread."""
+        self._waiting.append(function)
+        if not self._is_woken:
+            self._is_woken = True
+            self._wake(self._run_waiting)
+
+    def _run_waiting(self) -> None:
+        # Reset first: a function that is posted from now on wakes the event loop again.
+        self._is_woken = False
+        while self._waiting:
+            self._waiting.popleft()()
+
+
+def wake(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
+    """Run a function in an event loop, or here if the loop was closed."""
+    try:
+        loop.call_soon_threadsafe(function)
+    except RuntimeError:
+        function()
+
+
+async def run_from_any_loop(portal: Portal, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine in the node's thread, from an event loop that has no bridge of its own."""
+    loop = asyncio.get_running_loop()
+    ended = loop.create_future()
+    request = portal.send(coroutine, partial(wake, loop, partial(_set, ended)))
+    try:
+        await ended
+    except asyncio.CancelledError:
+        request.cancel()
+        raise
+    return request.result()
+
+
+def _unshare(loop: Any) -> None:
+    """Give the event loop that a forked child has inherited a selector of its own.
+
+    Parent and child share one epoll instance. When the child exits, `asyncio.run` would unregister
+    the wake-up socket for both, and the parent would never see another result of its node.
+    """
+    loop._selector = selectors.DefaultSelector()
+    loop._ssock.close()
+    loop._csock.close()
+    loop._make_self_pipe()
+
+
+class AsyncioBridge:
+    """Lets an asyncio program use a node.
+
+    Args:
+        loop: The program's event loop.
+        threads: The bridge of the program's other threads.
+    """
+
+    def __init__(
+        self, portal: Portal, loop: asyncio.AbstractEventLoop, threads: ThreadBridge
+    ) -> None:
+        self._portal = portal
+        self.check_process = portal.check_process
+        self._loop = loop
+        self._threads = threads
+        threads.is_in_event_loop = lambda: asyncio._get_running_loop() is loop
+        self._mailbox = Mailbox(self._wake)
+        if isinstance(loop, asyncio.SelectorEventLoop):
+            forks.close_in_children(loop, _unshare)
+
+    def _wake(self, function: Callable[[], None]) -> None:
+        """Wake the program at once, or under load once per turn of the node."""
+        portal = self._portal
+        if len(portal.requests) < TOGETHER_FROM or portal.has_ended:
+            wake(self._loop, function)
+        else:
+            portal.at_end_of_turn(partial(wake, self._loop, function))
+
+    # For the program.
+
+    def wrap(self, handle: Any) -> Any:
+        """Return a proxy of a handle."""
+        if hasattr(handle, "__anext__"):
+            return IteratorProxy(handle, self)
+        return BlockProxy(handle, self) if hasattr(handle, "__aenter__") else Proxy(handle, self)
+
+    async def run(
+        self,
+        coroutine: Coroutine[Any, Any, Any],
+        submit: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]] | None = None,
+    ) -> Any:
+        """Run a coroutine of a handle, and return its result.
+
+        Args:
+            submit: Runs the parts that belong in the node's thread.
+        """
+        submit = submit or self._submit
+        if not runs_in_caller(coroutine):
+            return await submit(coroutine)
+        resume: Callable[[Any], Any] = coroutine.send
+        outcome = None
+        while True:
+            try:
+                for_node = call_with_bridge(self, resume, outcome)
+            except StopIteration as ended:
+                return ended.value
+            try:
+                resume, outcome = coroutine.send, await submit(for_node)
+            except BaseException as error:
+                resume, outcome = coroutine.throw, error
+
+    async def _submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        request, ended = self.send(coroutine)
+        try:
+            await ended
+        except asyncio.CancelledError:
+            request.cancel()
+            raise
+        return self.result(request)
+
+    def send(self, coroutine: Coroutine[Any, Any, Any]) -> tuple[Request, asyncio.Future[None]]:
+        """Begin to run a coroutine in the node's thread; return also a future for its end."""
+        if asyncio.get_running_loop() is not self._loop:
+            coroutine.close()
+            raise RuntimeError(
+                "this node belongs to another event loop; open a node in this one, or use "
+                "microos.blocking in threads"
+            )
+        self._threads.check_thread(coroutine)
+        ended = self._loop.create_future()
+        post = partial(self._mailbox.post, partial(_set, ended))
+        return self._portal.send(coroutine, post), ended
+
+    def result(self, request: Request) -> Any:
+        """Return the result of a request that has ended, or raise its exception."""
+        value = request.result()
+        return self.wrap(value) if isinstance(value, Handle) else value
+
+    def run_now(self, function: Callable[[], Any]) -> Any:
+        """Run a short function in the node's thread. The event loop waits for it."""
+        return self._threads.run_now(function)
+
+    def to_node(self, argument: Any) -> Any:
+        """Return an async iterator as one of the node, and other arguments unchanged."""
+        if hasattr(argument, "__aiter__"):
+            return ForeignIterator(partial(self._drain, argument))
+        return argument
+
+    async def _drain(self, items: Any, convert: Callable[[Any], Any], send: Send) -> None:
+        send_to_node = self.callback(send)
+
+        async def drain() -> None:
+            iterator = aiter(items)
+            try:
+                async for item in iterator:
+                    await send_to_node(convert(item))
+            finally:
+                if isasyncgen(iterator):
+                    await iterator.aclose()
+
+        await self.adapt(drain)()
+
+    # For the node.
+
+    def ping(self, respond: Callable[[], None]) -> None:
+        self._mailbox.post(partial(self._portal.post, respond))
+
+    async def run_function(self, function: Callable[[], Any]) -> Any:
+        async def run() -> Any:
+            return function()
+
+        return await self.adapt(run)()
+
+    def adapt(
+        self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
+    ) -> Callable[..., Awaitable[Any]]:
+        """Return an async function that runs one of the program in the program's event loop."""
+
+        async def run(*arguments: Any) -> Any:
+            own = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
+            call = _Call(self._loop, partial(function, *own), self._portal)
+            self._mailbox.post(call.start)
+            try:
+                await call.ended.wait()
+            except trio.Cancelled:
+                self._mailbox.post(call.cancel)
+                await self._portal.wait_for_cleanup(call.ended, CANCEL_TIMEOUT)
+                raise
+            return call.result()
+
+        return run
+
+    def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+        async def call(*arguments: Any) -> Any:
+            return await function(*arguments)
+
+        return lambda *arguments: self.run(call(*arguments))
+
+
+class _Call:
+    """A coroutine function that runs in the program's event loop, for a task of the node.
+
+    Args:
+        portal: The way back to the node.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        function: Callable[[], Coroutine[Any, Any, Any]],
+        portal: Portal,
+    ) -> None:
+        self._loop = loop
+        self._function = function
+        self._portal = portal
+        # The context variables of the node's task: among them is the current call.
+        self._context = copy_context()
+        self._task: asyncio.Task[Any] | None = None
+        self.ended = trio.Event()
+        self._activity = current_activity.get()
+        self._jobs: ExecutorJobs | None = None
+        if self._activity is not None:
+            self._activity.submit(self)
+            self._jobs = ExecutorJobs(self._activity)
+        self._is_cancelled_by_node = False
+        self._is_cancelled_by_application = False
+
+    # In the program's event loop.
+
+    def start(self) -> None:
+        if self._loop.is_closed():
+            self._portal.post(self._finish)
+            return
+        self._task = self._loop.create_task(self._run(), context=self._context)
+        self._task.add_done_callback(self._end)
+
+    async def _run(self) -> Any:
+        try:
+            running = forks.exit_if_forked(self._function)
+            return await (running if self._jobs is None else self._jobs.watch(running))
+        except SystemExit as error:
+            # A handler must not end the event loop, but a signal that interrupts one has to.
+            if _came_from_signal_handler(error):
+                self._is_cancelled_by_application = True
+                self._loop.call_soon(sys.exit, error.code)
+            raise RuntimeError(f"a function of the program raised {error!r}") from error
+
+    def _end(self, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled():
+            task.exception()  # Else asyncio logs it if the node no longer waits.
+        elif task.cancelling() and not self._is_cancelled_by_node:
+            self._is_cancelled_by_application = True
+        if self._jobs is not None and (task.cancelled() or self._is_cancelled_by_node):
+            self._jobs.after_abandoned(partial(self._portal.post, self._finish))
+        else:
+            self._portal.post(self._finish)
+
+    def cancel(self) -> None:
+        if self._loop.is_closed():
+            self._portal.post(self._finish)
+        elif self._task is not None:
+            self._is_cancelled_by_node = True
+            if self._jobs is not None:
+                self._jobs.add_those_of_child_tasks(self._loop)
+            self._task.cancel()
+
+    # In the node's thread.
+
+    def _finish(self) -> None:
+        self.ended.set()
+        if self._activity is not None:
+            self._activity.was_interrupted |= self._is_cancelled_by_application
+            self._activity.end(self)
+
+    def result(self) -> Any:
+        """Return the result of the function, or raise its exception."""
+        if self._task is None or self._task.cancelled():
+            raise RuntimeError("the event loop of the program has cancelled the function")
+        error = self._task.exception()
+        if error is not None and not isinstance(error, Exception):  # It would end the node.
+            raise RuntimeError(f"a function of the program raised {error!r}") from error
+        return self._task.result()
+
+
+def _came_from_signal_handler(error: BaseException) -> bool:
+    """Return whether an exception was raised inside the handler of SIGTERM or SIGINT."""
+    handlers = map(signal.getsignal, (signal.SIGTERM, signal.SIGINT))
+    codes = [getattr(handler, "__code__", None) for handler in handlers]
+    return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
+
+
+def _set(future: asyncio.Future[None]) -> None:
+    if not (future.done() or future.get_loop().is_closed()):
+        future.set_result(None)
+
+
+class Block:
+    """Holds a block of the node while a block of the program runs.
+
+    If the node's block ends first, the program's block is cancelled. It then raises the exception
+    of the node's block, as `asyncio.timeout` raises `TimeoutError`.
+
+    Args:
+        convert: Converts the value of the node's block for the program.
+        abort: Called with that value if the application interrupts its wait for the block's end.
+    """
+
+    def __init__(
+        self,
+        start: StartBlock,
+        convert: Callable[[Any], Any],
+        abort: Callable[[Any], None] | None = None,
+    ) -> None:
+        self._start = start
+        self._abort = abort
+        self._value: Any = None
+        self._convert = convert
+        self._held: RunningBlock
+        self._end: Callable[[], None]
+        self._entered: asyncio.Future[Any]
+        self._ended: asyncio.Future[None]
+        self._task: asyncio.Task[Any]
+        self._is_in_block = False
+        self._was_interrupted = False
+
+    async def __aenter__(self) -> Any:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._process = forks.process
+        self._cancelling = task.cancelling()
+        self._entered, self._ended = loop.create_future(), loop.create_future()
+        post = Mailbox(partial(wake, loop)).post
+        self._held = self._start(
+            lambda value, end: post(partial(self._on_entered, value, end)),
+            lambda: post(self._on_ended),
+        )
+        try:
+            value = await self._entered
+        except asyncio.CancelledError:
+            self._held.cancel()
+            await _outlast(self._ended)
+            raise
+        self._is_in_block = True
+        if self._ended.done():
+            self._held.result()  # It has ended before this task ran again.
+        return self._convert(value)
+
+    def _on_entered(self, value: Any, end: Callable[[], None]) -> None:
+        self._value, self._end = value, end
+        if not self._entered.done():
+            self._entered.set_result(value)
+
+    def _on_ended(self) -> None:
+        _set(self._ended)
+        if not self._entered.done():
+            try:
+                self._held.result()
+            except Exception as error:
+                self._entered.set_exception(error)
+        elif self._is_in_block:
+            self._was_interrupted = True
+            self._task.cancel()
+
+    def end(self) -> None:
+        """Begin to end the block of the node. The end of this block waits for that."""
+        self._is_in_block = False
+        if self._process == forks.process:
+            self._end()
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if self._process != forks.process:
+            return  # The block belongs to the parent, and the node's thread exists only there.
+        self.end()
+        abort = None if self._abort is None else partial(self._abort, self._value)
+        cancellation = await _outlast(self._ended, abort)
+        is_ours = self._was_interrupted and self._task.uncancel() <= self._cancelling
+        if error is None or (is_ours and isinstance(error, asyncio.CancelledError)):
+            if cancellation is None:
+                self._held.result()
+            else:
+                note_failure(self._held, cancellation)
+        else:
+            note_failure(self._held, error)
+        if cancellation is not None:
+            raise cancellation
+
+
+async def _outlast(
+    future: asyncio.Future[None], abort: Callable[[], None] | None = None
+) -> asyncio.CancelledError | None:
+    """Wait for a future even if this task is cancelled; return the cancellation, if any.
+
+    Callers must raise that very exception, because anyio recognizes its own by the message.
+
+    Args:
+        abort: Called for a cancellation that arrives after `SAME_CANCELLATION`.
+    """
+    cancellation, loop = None, future.get_loop()
+    began = loop.time()  # det: the application's event loop
+    # A cancelled anyio scope cancels every wait again, which would turn this into a busy loop.
+    anyio = sys.modules.get("anyio")
+    with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+        while not future.done():
+            try:
+                await asyncio.wait([future])
+            except asyncio.CancelledError as error:
+                cancellation = error
+                if abort is not None and loop.time() > began + SAME_CANCELLATION:
+                    abort()
+    return cancellation
+
+
+class BlockProxy(Proxy):
+    """A context manager of the node."""
+
+    async def __aenter__(self) -> Any:
+        bridge = self._bridge
+        assert isinstance(bridge, AsyncioBridge)
+        block = Block(
+            block_starter(self._handle, bridge._portal), lambda value: to_program(value, bridge)
+        )
+        value = await block.__aenter__()
+        self.__dict__["_block"] = block
+        return value
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._block.__aexit__(*exception)
+
+
+class IteratorProxy(BlockProxy):
+    """An async iterator of the node."""
+
+    _next: tuple[Request, asyncio.Future[None]] | None = None
+    """The request for the next item, also after the program was cancelled while it waited."""
+
+    def __aiter__(self) -> IteratorProxy:
+        return self
+
+    async def __anext__(self) -> Any:
+        """Return the next item. An item that arrives during a cancellation is kept for later."""
+        bridge = self._bridge
+        assert isinstance(bridge, AsyncioBridge)
+        return await bridge.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
+
+    async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Return the result of the previous request if it has one, or else run the coroutine."""
+        bridge = self._bridge
+        assert isinstance(bridge, AsyncioBridge)
+        is_sent = False
+        try:
+            while True:
+                if self._next is None:
+                    is_sent = True
+                    self._next = bridge.send(coroutine)
+                request, ended = self._next
+                try:
+                    await asyncio.shield(ended)
+                except asyncio.CancelledError:
+                    request.cancel()
+                    raise
+                self._next = None
+                if is_sent or not request.was_cancelled:
+                    return bridge.result(request)
+        finally:
+            if not is_sent:
+                coroutine.close()

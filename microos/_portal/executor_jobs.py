@@ -1,0 +1,81 @@
+"""Finds the threads that a cancelled asyncio task leaves running.
+
+Cancelling a task that awaits `asyncio.to_thread` or `run_in_executor` doesn't stop the thread, so
+the task's lease must outlast it. asyncio has no public way to reach such a job, but the callback
+that forwards a cancellation to it refers to it. That callback is gone once the future is cancelled,
+so jobs have to be recorded beforehand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Generator
+from concurrent.futures import Future
+from inspect import getclosurevars, isfunction
+from types import coroutine
+from typing import Any, TypeVar
+
+from microos._portal.activity import Activity, current_activity
+
+T = TypeVar("T")
+
+
+class ExecutorJobs:
+    """The executor jobs that one task of an activity awaits. Use it in that task's event loop."""
+
+    def __init__(self, activity: Activity) -> None:
+        self._activity = activity
+        self._jobs: dict[asyncio.Future[Any], Future[Any]] = {}
+        """By the future that wraps each job."""
+
+    @coroutine
+    def watch(self, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+        """Await `running`, and record each job that it awaits directly.
+
+        The node gets no notice if the application cancels the task, as `asyncio.run` does on exit.
+        """
+        step: Any = running.send
+        value = None
+        while True:
+            try:
+                waiter = step(value)
+            except StopIteration as ended:
+                return ended.value  # type: ignore[no-any-return]
+            if self._jobs:
+                self._jobs = {each: job for each, job in self._jobs.items() if not job.done()}
+            self._add(waiter)
+            try:
+                step, value = running.send, (yield waiter)
+            except BaseException as error:
+                step, value = running.throw, error
+
+    def add_those_of_child_tasks(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Record the jobs behind `gather`, `wait_for` or a task group. Cost: O(tasks)."""
+        for task in asyncio.all_tasks(loop):
+            self._add(getattr(task, "_fut_waiter", None))
+
+    def after_abandoned(self, callback: Callable[[], object]) -> None:
+        """Call `callback`, in any thread, once the jobs whose wait was cancelled have ended.
+
+        A job that is still awaited belongs to a background task, and may never end.
+        """
+        jobs = [job for waiter, job in self._jobs.items() if waiter.cancelled()]
+
+        def wait_for_next(_: object = None) -> None:
+            if running := [job for job in jobs if not job.done()]:
+                running[0].add_done_callback(wait_for_next)
+            else:
+                callback()
+
+        wait_for_next()
+
+    def _add(self, waiter: Any) -> None:
+        for callback, context in getattr(waiter, "_callbacks", None) or ():
+            if (
+                isfunction(callback)
+                and callback.__module__ == "asyncio.futures"
+                and context.get(current_activity) is self._activity
+            ):
+                for value in getclosurevars(callback).nonlocals.values():
+                    if isinstance(value, Future):
+                        self._jobs[waiter] = value

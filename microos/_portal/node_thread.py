@@ -1,0 +1,98 @@
+"""Runs a node in a thread of its own, for programs that do not run under trio."""
+
+from __future__ import annotations
+
+import select
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+import trio
+
+from microos._portal.proxy import OnEntered, run_block
+from microos.errors import SettingsError
+
+LOOK = 0.1
+"""How often the thread checks whether the program has ended [s]."""
+
+
+def check_system() -> None:
+    """Refuse a process in which no node can run.
+
+    Raises:
+        SettingsError: A library has replaced parts of the system's interface.
+    """
+    if sys.platform == "linux" and not hasattr(select, "epoll"):
+        raise SettingsError(
+            [
+                "microos needs select.epoll, which gevent or eventlet has removed from this "
+                "process; use workers with threads (gunicorn -k gthread), or an asyncio server"
+            ]
+        )
+
+
+class NodeThread:
+    """A thread with an event loop of its own that holds a context manager of the node.
+
+    The thread ends with the program: it keeps the process alive until the node has stopped.
+    """
+
+    def __init__(
+        self,
+        manager: AbstractAsyncContextManager[Any],
+        entered: OnEntered,
+        done: Callable[[], None],
+    ) -> None:
+        self._manager = manager
+        self._entered = entered
+        self._done = done
+        self._scope = trio.CancelScope()
+        self._token: trio.lowlevel.TrioToken | None = None
+        self._has_begun = threading.Event()
+        self._error: BaseException | None = None
+        self._thread = threading.Thread(target=self._run, name="microos")
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            trio.run(self._main)
+        except BaseException as error:
+            self._error = error
+        finally:
+            self._has_begun.set()
+            self._done()
+
+    async def _main(self) -> None:
+        self._token = trio.lowlevel.current_trio_token()
+        self._has_begun.set()
+
+        def enter(value: Any, end: Callable[[], None]) -> None:
+            trio.lowlevel.spawn_system_task(_end_with_program, end)
+            self._entered(value, end)
+
+        with self._scope:
+            await run_block(self._manager, enter)
+
+    def cancel(self) -> None:
+        """Cancel the block. Call it from other threads."""
+        self._has_begun.wait()
+        if self._token is not None:
+            try:
+                self._token.run_sync_soon(self._scope.cancel)
+            except trio.RunFinishedError:
+                pass  # It has ended by itself.
+
+    def result(self) -> None:
+        """Raise the exception with which the thread has ended, if there is one."""
+        self._thread.join()
+        if self._error is not None:
+            raise self._error
+
+
+async def _end_with_program(end: Callable[[], None]) -> None:
+    """End the block once the main thread has ended, even if the program left the node open."""
+    while threading.main_thread().is_alive():  # noqa: ASYNC110 - no event reports this
+        await trio.sleep(LOOK)
+    end()

@@ -1,0 +1,358 @@
+"""Runs coroutines in the thread of a node, for the other threads of its program.
+
+    program's thread ── inbox, pipe ─▶ node's thread: worker tasks ── done() ─▶ program's thread
+
+The node is woken once for everything that waits for it. Under load, many requests share the cost
+of a wake-up, which is several times that of a request.
+
+The worker that waits at the pipe runs the first request itself, after it has let another worker
+wait in its place (leader and followers). Compared with a new task for each request, this halves
+the time of a single one: 37 µs instead of 80 µs.
+
+The portal doesn't limit the requests in flight. Each belongs to a task or thread that waits for it,
+and some, such as watches, wait indefinitely, so a limit here would block the requests that end
+them. The limits are behind the portal, where the deadline of each request is known.
+
+Source: Schmidt et al., "Leader/Followers" (PLoP 2000).
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from contextvars import copy_context
+from typing import Any
+from weakref import finalize
+
+import outcome
+import trio
+
+from microos._base import forks, limits
+from microos._base.contexts import in_context
+from microos.errors import MicroosError, NoQuorumError, UncertainError
+
+NEW, RUNNING, ENDED, REFUSED, CANCELLED = "new", "running", "ended", "refused", "cancelled"
+"""States of a request."""
+
+WORKERS_IDLE = 64
+"""Most tasks that are kept for later requests."""
+
+
+class Request:
+    """A coroutine that runs in the thread of a node.
+
+    Args:
+        done: Called once it has ended, usually in the node's thread.
+    """
+
+    __slots__ = (
+        *("_context", "_coroutine", "_done", "_error"),
+        *("_portal", "_scope", "_state", "_value"),
+    )
+
+    def __init__(
+        self, portal: Portal, coroutine: Coroutine[Any, Any, Any], done: Callable[[], object]
+    ) -> None:
+        self._portal = portal
+        self._coroutine = coroutine
+        self._done = done
+        # The caller's context variables: among them is the deadline of its own handler.
+        self._context = copy_context()
+        self._scope: trio.CancelScope | None = None
+        """Of the task that runs it."""
+        self._value: Any = None
+        self._error: Exception | None = None
+        self._state = NEW
+
+    async def run(self, scope: trio.CancelScope) -> None:
+        """Run the coroutine in the current task. `scope` cancels it."""
+        if self._state is not NEW:
+            return
+        self._state = RUNNING
+        self._scope = scope
+        try:
+            self._value = await in_context(self._context, self._coroutine)
+            self._state = ENDED
+        except Exception as error:
+            self._error = error
+            self._state = ENDED
+        finally:
+            self._scope = None
+            self._finish()
+
+    def refuse(self) -> None:
+        """End it without running it, because the node has ended."""
+        if self._state is not NEW:
+            return
+        self._state = REFUSED
+        self._coroutine.close()
+        self._finish()
+
+    def _finish(self) -> None:
+        self._portal.requests.pop(self, None)
+        self._done()
+
+    def cancel(self) -> None:
+        """Cancel it. Call it from other threads."""
+        self._portal.post(self.cancel_here)
+
+    def cancel_here(self) -> None:
+        """Cancel it. Call it in the node's thread."""
+        if self._scope is not None:
+            self._state = CANCELLED  # Until it ends with a result in spite of this.
+            self._scope.cancel()
+        elif self._state is NEW:
+            self._state = CANCELLED
+            self._coroutine.close()
+            self._finish()
+
+    @property
+    def was_cancelled(self) -> bool:
+        """Whether it has ended without a result because of `cancel`."""
+        return self._state is CANCELLED
+
+    def result(self) -> Any:
+        """Return the result of the coroutine, or raise its exception.
+
+        Raises:
+            NoQuorumError: The node had stopped before.
+            UncertainError: The node has stopped in the meantime, or the request was cancelled.
+        """
+        if self._state is not ENDED:
+            raise interrupted(self._state)
+        if self._error is not None:
+            raise self._error
+        return self._value
+
+
+def interrupted(state: str) -> MicroosError:
+    """Return the error for a request that ended in `state` without a result."""
+    if state is REFUSED:
+        return NoQuorumError(
+            "the node has stopped, so nothing was done; open a node again", reason="stopped"
+        )
+    if state is CANCELLED:
+        return UncertainError(
+            "cancelled, because the caller of this handler no longer waits; it may have happened",
+            reason="deadline",
+        )
+    return UncertainError(
+        "the node stopped before this was done; it may have happened", reason="connection_lost"
+    )
+
+
+Item = Request | Callable[[], object]
+
+
+class Portal:
+    """The way into the thread of a node. Made in that thread; it begins with the first request.
+
+    Args:
+        spawn: Runs a task beside the node. Returns False if the node has ended.
+    """
+
+    def __init__(self, spawn: Callable[[Callable[[], Awaitable[None]]], bool]) -> None:
+        self._spawn = spawn
+        self._process = forks.process
+        self._token = trio.lowlevel.current_trio_token()
+        self.requests: dict[Request, None] = {}
+        """Those that have not ended."""
+        self._inbox: deque[Item] = deque()
+        self._is_woken = False
+        self.has_ended = False
+        """The node has ended, and refuses requests."""
+        self._pipe_reader = self._pipe_writer = -1
+        self._idle: deque[trio.lowlevel.Task] = deque()
+        self._nursery: trio.Nursery
+        self._cleanups: dict[trio.CancelScope, None] | None = {}
+        """The waits of `wait_for_cleanup`, or None after `abandon_cleanups`."""
+
+    # In other threads.
+
+    def send(self, coroutine: Coroutine[Any, Any, Any], done: Callable[[], object]) -> Request:
+        """Run a coroutine in the node's thread.
+
+        Args:
+            done: Called once it has ended, usually in the node's thread.
+
+        Raises:
+            RuntimeError: The node runs in another process.
+        """
+        try:
+            self.check_process()
+        except RuntimeError:
+            coroutine.close()
+            raise
+        request = Request(self, coroutine, done)
+        self.requests[request] = None
+        self.post(request)
+        return request
+
+    def is_in_node_thread(self) -> bool:
+        """Return whether the caller runs in the node's own event loop."""
+        return trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is self._token
+
+    def check_process(self) -> None:
+        """Refuse the use of a node that a parent process has opened: its thread is not here.
+
+        Raises:
+            RuntimeError: This process was forked from that of the node.
+        """
+        if self._process != forks.process:
+            raise RuntimeError(
+                f"this object belongs to a node in process {self._process}, and is used in "
+                f"{forks.process}; after a fork, get buckets, locks and config values again, from "
+                "a node that is opened there or from microos.blocking.lazy"
+            )
+
+    def post(self, item: Item) -> None:
+        """Run a request, or a function that does not raise. If the node has ended, refuse it."""
+        self._inbox.append(item)
+        if self.has_ended:
+            self._refuse_all()
+        elif not self._is_woken:
+            try:
+                self._is_woken = True
+                if self._pipe_writer >= 0:
+                    os.write(self._pipe_writer, b"\0")
+                else:
+                    self._token.run_sync_soon(self._begin)
+            except trio.RunFinishedError:
+                self.close()
+            except KeyboardInterrupt:
+                self._is_woken = False  # Otherwise, no later request would wake it.
+                raise
+
+    def close(self) -> None:
+        """Refuse all requests from now on."""
+        self.has_ended = True
+        self._refuse_all()
+
+    def _refuse_all(self) -> None:
+        while (item := _first(self._inbox)) is not None:
+            if isinstance(item, Request):
+                item.refuse()
+            else:
+                with suppress(trio.RunFinishedError):
+                    self._token.run_sync_soon(item)
+
+    # In the node's thread.
+
+    def _begin(self) -> None:
+        if not self._spawn(self._run):
+            self.close()
+
+    async def _run(self) -> None:
+        """Run requests until cancelled."""
+        self._pipe_reader, self._pipe_writer = os.pipe()
+        # Not closed before: another thread could write into a new file with the same number.
+        finalize(self, _close, self._pipe_reader, self._pipe_writer)
+        os.write(self._pipe_writer, b"\0")  # For the request that waits already.
+        try:
+            async with trio.open_nursery() as self._nursery:
+                self._nursery.start_soon(self._work, None)
+        finally:
+            self.close()
+
+    async def wait_for_cleanup(self, ended: trio.Event, timeout: float) -> None:
+        """Wait for application code to react to a cancellation, in a task that is cancelled too."""
+        cleanups = self._cleanups
+        if cleanups is not None:
+            with trio.move_on_after(timeout, shield=True) as scope:
+                cleanups[scope] = None
+                await ended.wait()
+            del cleanups[scope]
+
+    def abandon_cleanups(self) -> None:
+        """Stop waiting for cancelled application code, because the grace period is over."""
+        for scope in self._cleanups or ():
+            scope.cancel()
+        self._cleanups = None
+
+    @property
+    def waiting(self) -> int:
+        """Number of requests and functions that have not started."""
+        return len(self._inbox)
+
+    def at_end_of_turn(self, function: Callable[[], object]) -> None:
+        """Run a function once all tasks that can run now have done so."""
+        if self._pipe_writer < 0:
+            function()  # There are no workers before the first request.
+        else:
+            self._hand_over(function)
+
+    async def _work(self, item: Item | None) -> None:
+        """Run requests and functions. Without one, wait for the next request at the pipe."""
+        while True:
+            with trio.CancelScope() as scope:
+                while True:
+                    if item is None:
+                        item = await self._receive()
+                    if isinstance(item, Request):
+                        await item.run(scope)
+                    else:
+                        item()
+                    if len(self._idle) >= WORKERS_IDLE:
+                        return
+                    item = await self._wait_for_work()
+            # The request was cancelled, so its scope cannot be used again.
+            if len(self._idle) >= WORKERS_IDLE:
+                return
+            item = await self._wait_for_work()
+
+    async def _wait_for_work(self) -> Item | None:
+        """Wait until another worker hands over a request, or its place at the pipe (None)."""
+        task = trio.lowlevel.current_task()
+        self._idle.append(task)
+
+        def abort(_: object) -> trio.lowlevel.Abort:
+            self._idle.remove(task)
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        request: Item | None = await trio.lowlevel.wait_task_rescheduled(abort)
+        return request
+
+    async def _receive(self) -> Request:
+        """Wait for requests; return the first, and hand over the others."""
+        mine: Request | None = None
+        while mine is None:
+            await trio.lowlevel.wait_readable(self._pipe_reader)
+            os.read(self._pipe_reader, 64)
+            # Reset before reading: what is posted from now on wakes this thread again.
+            self._is_woken = False
+            for _ in range(limits.PORTAL_BATCH):
+                if (item := _first(self._inbox)) is None:
+                    break
+                if not isinstance(item, Request):
+                    item()
+                elif mine is None:
+                    mine = item
+                else:
+                    self._hand_over(item)
+            else:
+                self._is_woken = True
+                os.write(self._pipe_writer, b"\0")
+        self._hand_over(None)
+        return mine
+
+    def _hand_over(self, request: Item | None) -> None:
+        """Let another worker run a request, or wait at the pipe."""
+        if self._idle:
+            trio.lowlevel.reschedule(self._idle.pop(), outcome.Value(request))
+        else:
+            self._nursery.start_soon(self._work, request)
+
+
+def _first(queue: deque[Any]) -> Any:
+    """Remove and return the first item; None if another thread has taken it."""
+    try:
+        return queue.popleft()
+    except IndexError:
+        return None
+
+
+def _close(*descriptors: int) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)

@@ -1,0 +1,486 @@
+"""The bridge of threads: methods of a node block the calling thread until their result is there.
+
+    with microos.blocking.open() as node:
+        node.kv.bucket("carts").put("ann", ["book"])
+
+`def` handlers use it as well, in every program: they run in worker threads.
+"""
+
+from __future__ import annotations
+
+import sys
+from _thread import allocate_lock
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from inspect import iscoroutinefunction
+from math import inf
+from queue import SimpleQueue
+from types import TracebackType
+from typing import Any
+
+import msgspec
+import trio
+
+from microos._base import forks, limits
+from microos._base.handle import Handle, call_depth, call_with_bridge, runs_in_caller
+from microos._portal.activity import current_activity
+from microos._portal.portal import CANCELLED, Portal, Request, interrupted
+from microos._portal.proxy import (
+    ForeignIterator,
+    Proxy,
+    RunningBlock,
+    Send,
+    StartBlock,
+    block_starter,
+    note_failure,
+    to_program,
+)
+from microos.errors import OverloadedError, UnavailableError, about_request
+
+ANSWER_TIMEOUT = 10.0
+"""Longest wait for a function that reads the state of the node [s]."""
+
+
+class ThreadsStuck(msgspec.Struct, frozen=True):
+    """All threads for `def` handlers are busy with calls whose callers no longer wait."""
+
+    threads: int
+    advice: str = "give what these handlers wait for a timeout, then restart the program"
+
+
+STUCK_AFTER = 10.0
+"""Handlers that still run so long after their deadline may never end [s]."""
+
+_no_limit = trio.CapacityLimiter(inf)
+"""For functions that a waiting thread has passed: there are never more than such threads."""
+
+
+class _Job:
+    """A function of the program that runs in a worker thread."""
+
+    def __init__(self) -> None:
+        self.requests: dict[Request, None] = {}
+        """Those that the function waits for."""
+        self._is_running = False
+        self.is_abandoned = False
+        self.ended = trio.Event()
+        """Set when an abandoned function has ended."""
+        self.on_end: list[Callable[[], None]] = []
+        """Called in the node's thread when an abandoned function has ended."""
+        self.abandoned_at = inf
+        """[s]"""
+        self._event_loop = trio.lowlevel.current_trio_token()
+        self._activity = current_activity.get()
+        if self._activity is not None:
+            self._activity.submit(self)
+
+    def run(self, function: Callable[[], Any]) -> Any:
+        """Run the function. Called in its thread."""
+        # Each thread sets its own flag before it reads the other one. So one of them sees both.
+        self._is_running = True
+        try:
+            return None if self.is_abandoned else function()
+        finally:
+            self._is_running = False
+            if self.is_abandoned:
+                with suppress(trio.RunFinishedError):
+                    self._event_loop.run_sync_soon(self._end)
+
+    def end_activity(self) -> None:
+        if self._activity is not None:
+            self._activity.end(self)
+
+    def _end(self) -> None:
+        self.end_activity()
+        self.ended.set()
+        while self.on_end:
+            self.on_end.pop()()
+
+    def begin(self, request: Request) -> None:
+        """Note a request of the function. Called in its thread."""
+        self.requests[request] = None
+        if self.is_abandoned:
+            request.cancel()
+
+    def abandon(self) -> None:
+        """Cancel all requests of the function from now on, so that it ends soon."""
+        self.is_abandoned = True
+        self.abandoned_at = trio.current_time()
+        for request in list(self.requests):
+            request.cancel_here()
+        if not self._is_running:
+            self._end()
+
+
+_job: ContextVar[_Job | None] = ContextVar("microos_job", default=None)
+"""The function that runs in this thread."""
+
+_abandoned: ContextVar[_Job | None] = ContextVar("microos_abandoned", default=None)
+"""The function that this task has abandoned last."""
+
+
+def after_abandoned(function: Callable[[], None]) -> None:
+    """Call `function` now, or when the thread that this task has abandoned returns."""
+    job = _abandoned.get()
+    if job is None or job.ended.is_set():
+        function()
+    else:
+        job.on_end.append(function)
+
+
+class _HandlerPool:
+    """Limits how many `def` handlers run concurrently, and detects when all of them are stuck."""
+
+    def __init__(self, threads: int, observe: Callable[[str, object], None]) -> None:
+        self._threads = [trio.CapacityLimiter(threads) for _ in range(limits.RPC_DEPTHS)]
+        """By nesting depth, because a handler keeps its thread while it waits for a nested call."""
+        self._observe = observe
+        self._abandoned: list[_Job] = []
+        """Handlers that still ran after their deadline."""
+        self._is_stuck = False
+
+    async def run(self, handler: Callable[[], Any]) -> Any:
+        """Wait for a free thread, and run a handler in it."""
+        self._check_threads()
+        limiter = self._threads[call_depth.get()]
+        return await _run_in_thread(handler, limiter, self._abandoned.append)
+
+    def _check_threads(self) -> None:
+        """Refuse a call that would wait for threads which may never be free again.
+
+        Raises:
+            OverloadedError: All threads run handlers whose deadline has passed.
+        """
+        count = int(self._threads[0].total_tokens)
+        if len(self._abandoned) < count:
+            return
+        self._abandoned[:] = [job for job in self._abandoned if not job.ended.is_set()]
+        latest = trio.current_time() - STUCK_AFTER
+        stuck = sum(job.abandoned_at <= latest for job in self._abandoned)
+        was_stuck, self._is_stuck = self._is_stuck, stuck >= count
+        if self._is_stuck:
+            if not was_stuck:
+                self._observe("node", ThreadsStuck(count))
+            overloaded = OverloadedError(
+                f"not started: all {count} threads of this instance run handlers that have not "
+                "returned by their deadline; give what they wait for a timeout",
+                reason="shed",
+            )
+            raise about_request(overloaded)
+
+
+class ThreadBridge:
+    """Lets the threads of a program use a node.
+
+    Args:
+        threads: The size of each thread pool for handlers.
+        observe: Called with ("node", `ThreadsStuck`).
+    """
+
+    def __init__(
+        self, portal: Portal, threads: int, observe: Callable[[str, object], None]
+    ) -> None:
+        self._portal = portal
+        self.check_process = portal.check_process
+        self._call_pool = _HandlerPool(threads, observe)
+        self._stream_pool = _HandlerPool(threads, observe)
+        self.is_in_event_loop: Callable[[], bool] = bool
+        """Whether the program's event loop runs in this thread."""
+
+    # For the program.
+
+    def wrap(self, handle: Any) -> Any:
+        """Return a proxy of a handle."""
+        if hasattr(handle, "__anext__"):
+            return IteratorProxy(handle, self)
+        return BlockProxy(handle, self) if hasattr(handle, "__aenter__") else Proxy(handle, self)
+
+    def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine of a handle, and return its result."""
+        if self.is_in_event_loop():
+            coroutine.close()
+            raise RuntimeError(
+                "this node would block the event loop of the program; in `async def` functions, "
+                "use microos.current_node() and await its methods"
+            )
+        if not runs_in_caller(coroutine):
+            return self._run(coroutine, -1)
+        resume: Callable[[Any], Any] = coroutine.send
+        outcome = None
+        while True:
+            try:
+                for_node = call_with_bridge(self, resume, outcome)
+            except StopIteration as ended:
+                return ended.value
+            try:
+                resume, outcome = coroutine.send, self._run(for_node, -1)
+            except BaseException as error:
+                resume, outcome = coroutine.throw, error
+
+    def run_now(self, function: Callable[[], Any]) -> Any:
+        """Run a function in the node's thread, and return its result."""
+
+        async def call() -> Any:
+            return function()
+
+        return self._run(call(), ANSWER_TIMEOUT)
+
+    def _run(self, coroutine: Coroutine[Any, Any, Any], timeout: float) -> Any:
+        self.check_thread(coroutine)
+        job = _job.get()
+        if job is not None and job.is_abandoned:
+            coroutine.close()
+            raise interrupted(CANCELLED)
+        ended = allocate_lock()  # A plain lock wakes a thread faster than any other object.
+        ended.acquire()
+        request = self._portal.send(coroutine, ended.release)
+        if job is not None:
+            job.begin(request)
+        try:
+            if not ended.acquire(timeout=timeout):
+                raise UnavailableError(
+                    f"the event loop of the node did not answer within {timeout:g} s, because "
+                    "something blocks it; see the log of the node"
+                )
+        except BaseException:
+            request.cancel()
+            raise
+        finally:
+            if job is not None:
+                del job.requests[request]
+        value = request.result()
+        return self.wrap(value) if isinstance(value, Handle) else value
+
+    def check_thread(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        """Refuse a request that could never be answered.
+
+        Raises:
+            RuntimeError: This is the thread of the node.
+        """
+        if trio.lowlevel.in_trio_run():
+            coroutine.close()
+            raise RuntimeError(
+                "this node would block the event loop that it runs in; use the node of "
+                "`microos.open`, or call it in a thread"
+            )
+
+    def to_node(self, argument: Any) -> Any:
+        """Return an iterator as an async iterator, and other arguments unchanged."""
+        if hasattr(argument, "__next__"):
+            return ForeignIterator(partial(self._drain, argument))
+        return argument
+
+    async def _drain(self, items: Iterator[Any], convert: Callable[[Any], Any], send: Send) -> None:
+        send_to_node = self.callback(send)
+
+        def drain() -> None:
+            for item in items:
+                send_to_node(convert(item))
+
+        await self.run_function(drain)
+
+    # For the node.
+
+    def ping(self, respond: Callable[[], None]) -> None:
+        respond()  # There is no event loop, and a busy thread says nothing about the others.
+
+    async def run_function(self, function: Callable[[], Any]) -> Any:
+        return await _run_in_thread(function, _no_limit)
+
+    def adapt(
+        self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
+    ) -> Callable[..., Awaitable[Any]]:
+        """Return an async function that runs a function in a worker thread.
+
+        Raises:
+            TypeError: It is an `async def` function.
+        """
+        if iscoroutinefunction(function):
+            name = getattr(function, "__qualname__", repr(function))
+            raise TypeError(
+                f"{name} is an `async def` function, and this program has no event loop to run "
+                "it; define it with `def`, or open the node with microos.aio.open"
+            )
+
+        async def run(*arguments: Any) -> Any:
+            own = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
+            if not is_handler:
+                return await _run_in_thread(partial(function, *own), _no_limit)
+            pool = self._stream_pool if has_streams else self._call_pool
+            return await pool.run(partial(function, *own))
+
+        return run
+
+    def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+        async def call(*arguments: Any) -> Any:
+            return await function(*arguments)
+
+        return lambda *arguments: self.run(call(*arguments))
+
+
+def _exit_if_forked(function: Callable[[], Any]) -> Any:
+    """Call a function. A child that it forks exits afterwards instead of idling in the pool."""
+    parent = forks.process
+    try:
+        return function()
+    finally:
+        if forks.process != parent:
+            forks.exit_child(sys.exception())
+
+
+async def _run_in_thread(
+    function: Callable[[], Any],
+    limiter: trio.CapacityLimiter,
+    on_abandoned: Callable[[_Job], None] = lambda job: None,
+) -> Any:
+    """Run a function in a worker thread.
+
+    A thread cannot be cancelled. Instead, each use of the node fails there from then on.
+    """
+    job = _Job()
+
+    def run() -> tuple[Any, Exception | None]:
+        _job.set(job)
+        try:
+            return job.run(partial(_exit_if_forked, function)), None
+        except Exception as error:  # trio would assign its traceback, which a frozen class forbids.
+            return None, error
+        except BaseException as error:  # It would end the node.
+            raise RuntimeError(f"a function in a thread raised {error!r}") from error
+
+    try:
+        value, error = await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)
+    except trio.Cancelled:
+        job.abandon()
+        _abandoned.set(job)
+        on_abandoned(job)
+        raise
+    finally:
+        if not job.is_abandoned:
+            job.end_activity()
+    if error is None:
+        return value
+    try:
+        raise error
+    finally:
+        del error  # Its traceback refers to this frame.
+
+
+class Block:
+    """Holds a block of the node while a block of the program runs.
+
+    Args:
+        convert: Converts the value of the node's block for the program.
+        abort: Called with that value if the application interrupts its wait for the block's end.
+    """
+
+    def __init__(
+        self,
+        start: StartBlock,
+        convert: Callable[[Any], Any],
+        abort: Callable[[Any], None] | None = None,
+    ) -> None:
+        self._start = start
+        self._abort = abort
+        self._value: Any = None
+        self._convert = convert
+        self._answers: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
+        """The value of the node's block and the function that ends it, then None at its end."""
+        self._process = forks.process
+        self._held: RunningBlock
+        self._end: Callable[[], None]
+
+    def __enter__(self) -> Any:
+        if trio.lowlevel.in_trio_run():
+            raise RuntimeError(
+                "a node for threads would block this event loop; use microos.open, or open it in "
+                "a thread"
+            )
+        self._process = forks.process
+        held = self._held = self._start(
+            lambda value, end: self._answers.put((value, end)), lambda: self._answers.put(None)
+        )
+        # A handler's deadline cancels the wait to enter, but not the block: the thread keeps
+        # running, so a lock must stay held until the thread leaves it.
+        job = _job.get()
+        if job is not None and isinstance(held, Request):
+            job.begin(held)
+        try:
+            entered = self._answers.get()
+        except BaseException:  # KeyboardInterrupt
+            held.cancel()
+            raise
+        finally:
+            if job is not None and isinstance(held, Request):
+                del job.requests[held]
+        if entered is None:
+            held.result()
+            raise AssertionError("the block ended before it began, without an exception")
+        if job is not None and job.is_abandoned:  # The cancellation may have crossed the entry.
+            held.cancel()
+            self._answers.get()
+            raise interrupted(CANCELLED)
+        self._value, self._end = entered
+        return self._convert(self._value)
+
+    def end(self) -> None:
+        """Begin to end the block of the node. The end of this block waits for that."""
+        if self._process == forks.process:
+            self._end()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if self._process != forks.process:
+            return  # The block belongs to the parent, and the node's thread exists only there.
+        self.end()
+        try:
+            self._answers.get()
+        except BaseException as interruption:  # Raised by a signal handler.
+            if self._abort is not None:
+                self._abort(self._value)
+                note_failure(self._held, interruption)
+            raise
+        if error is None:
+            self._held.result()
+        else:
+            note_failure(self._held, error)
+
+
+class BlockProxy(Proxy):
+    """A context manager of the node."""
+
+    def __enter__(self) -> Any:
+        bridge = self._bridge
+        assert isinstance(bridge, ThreadBridge)
+        block = Block(
+            block_starter(self._handle, bridge._portal), lambda value: to_program(value, bridge)
+        )
+        value = block.__enter__()
+        self.__dict__["_block"] = block
+        return value
+
+    def __exit__(self, *exception: object) -> None:
+        self._block.__exit__(*exception)
+
+
+class IteratorProxy(BlockProxy):
+    """An async iterator of the node."""
+
+    def __iter__(self) -> IteratorProxy:
+        return self
+
+    def __next__(self) -> Any:
+        try:
+            return self._bridge.run(self._handle.__anext__())  # type: ignore[attr-defined]
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        """End the iteration."""
+        self._bridge.run(self._handle.aclose())  # type: ignore[attr-defined]

@@ -1,0 +1,1 @@
+"""Authorization decisions, encryption keys and join tokens."""

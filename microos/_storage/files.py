@@ -1,0 +1,290 @@
+"""Small files that are replaced atomically, the identity of a node, and the quarantine.
+
+A file is written under a temporary name, synced and renamed, and then its directory is synced. A
+crash therefore leaves either the old or the new file. Format, little-endian:
+
+| offset | size | field |
+|---|---|---|
+| 0 | 8 | magic `MICROFIL` |
+| 8 | 4 | length of the content |
+| 12 | 4 | CRC-32 of bytes 0–11 and the content |
+| 16 | … | content |
+
+**Quarantine.** A damaged log is never truncated. Its files are renamed, and the node restarts with
+a new node id. A crash between these steps must not leave a voter without its log. A marker file
+therefore stays in the directory until the new identity is saved:
+
+    quarantine: marker ─▶ rename all logs and snapshots ─▶ (caller) save_identity ─▶ remove marker
+
+While the marker exists, `Wal.open` refuses to open the log. `quarantine` can be repeated after a
+crash and continues where it stopped.
+"""
+
+import errno
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import crc32
+from microos._base.types import NodeId
+from microos._storage.disk import Disk, File
+from microos.errors import RemoteProtocolError, StorageError
+
+MAGIC = b"MICROFIL"
+TEMPORARY_SUFFIX = ".new"
+"""Suffix of temporary files. A file with this name was never completed and can be deleted."""
+
+IDENTITY = "identity"
+QUARANTINE = "quarantine"
+SMALL_MAX = 4 * limits.MIB
+FORMAT = 1
+
+_HEAD = struct.Struct("<8sI")
+_CRC = struct.Struct("<I")
+HEAD_SIZE = _HEAD.size + _CRC.size
+
+
+class DamagedError(StorageError):
+    """Data on the disk differs from what was written. Nothing was truncated or repaired."""
+
+    reason = "damaged"
+
+
+class Identity(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The node and cluster that own a data directory."""
+
+    format: int = FORMAT
+    node: Annotated[NodeId, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
+    cluster: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    """The cluster id, 16 bytes; empty before the node has joined a cluster."""
+    epoch: Annotated[int, msgspec.Meta(ge=0, lt=1 << 25)] = 0
+    """The cluster epoch, from 1; 0 before the node has joined a cluster."""
+    label: str = ""
+    """The cluster label from the settings."""
+
+
+_decode_identity: Decoder[Identity] = Decoder(Identity)
+_decode_number: Decoder[int] = Decoder(int)
+
+
+async def load_identity(disk: Disk) -> Identity | None:
+    """Return the identity saved in the directory, or None in a new directory.
+
+    Raises:
+        StorageError: `damaged`, `failed`; `foreign`: written by a newer version.
+    """
+    data = await read_small(disk, IDENTITY)
+    if data is None:
+        return None
+    try:
+        identity = _decode_identity(data)
+    except RemoteProtocolError as error:
+        raise DamagedError(
+            f"the file {IDENTITY} contains no valid identity: {error}; restore the file, or use an "
+            "empty data directory to start as a new node",
+            file=IDENTITY,
+        ) from error
+    if identity.format != FORMAT:
+        raise StorageError(
+            f"expected files of format {FORMAT}, found {identity.format}: "
+            "run the version that wrote them",
+            reason="foreign",
+        )
+    return identity
+
+
+async def save_identity(disk: Disk, identity: Identity) -> None:
+    """Save the identity. This ends a quarantine.
+
+    Raises:
+        StorageError: `full`, `failed`.
+    """
+    assert len(identity.node) == 32
+    await write_small(disk, IDENTITY, encode(identity))
+    with storage_faults(QUARANTINE):
+        if QUARANTINE in await disk.names():
+            await disk.remove(QUARANTINE)
+            await disk.sync()
+
+
+async def read_small(disk: Disk, name: str) -> bytes | None:
+    """Return the content of a small file, or None if it does not exist.
+
+    Raises:
+        StorageError: `damaged`, `failed`.
+    """
+    with storage_faults(name):
+        try:
+            data = await read_file(disk, name, HEAD_SIZE + SMALL_MAX + 1)
+        except FileNotFoundError:
+            return None
+    content = data[HEAD_SIZE:]
+    if (
+        len(data) < HEAD_SIZE
+        or data[: _HEAD.size] != _HEAD.pack(MAGIC, len(content))
+        or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(_checksum(content))
+    ):
+        raise DamagedError(
+            f"the file {name} ({len(data)} bytes) is damaged: its checksum is wrong; restore the "
+            "file, or use an empty data directory to start as a new node",
+            file=name,
+            offset=0,
+        )
+    return content
+
+
+async def read_file(disk: Disk, name: str, size_max: int | None = None) -> bytes:
+    """Return the bytes of a file, at most the first `size_max`.
+
+    Raises:
+        FileNotFoundError: The file does not exist.
+        OSError: Reading failed.
+    """
+    file = await disk.open(name)
+    try:
+        return await file.read(0, await file.size() if size_max is None else size_max)
+    finally:
+        await file.close()
+
+
+async def write_small(disk: Disk, name: str, content: bytes) -> None:
+    """Replace a small file atomically. The new content is durable on return.
+
+    Args:
+        content: At most `SMALL_MAX` bytes.
+
+    Raises:
+        StorageError: `full`, `failed`; the old file is unchanged.
+    """
+    assert len(content) <= SMALL_MAX
+    data = _HEAD.pack(MAGIC, len(content)) + _CRC.pack(_checksum(content)) + content
+    with storage_faults(name):
+        await replace_file(disk, name, [data])
+
+
+async def replace_file(disk: Disk, name: str, parts: Iterable[bytes]) -> None:
+    """Write a temporary file, sync it, rename it to `name`, and sync the directory.
+
+    Raises:
+        OSError: Writing failed. The temporary file was removed to free its space.
+    """
+    file = await write_temporary(disk, name, parts)
+    await file.close()
+    await disk.rename(name + TEMPORARY_SUFFIX, name)
+    await disk.sync()
+
+
+async def write_temporary(
+    disk: Disk, name: str, parts: Iterable[bytes], allocated: int = 0
+) -> File:
+    """Write and sync a temporary file for `name`; return it open.
+
+    Args:
+        allocated: Space to allocate before writing [bytes].
+
+    Raises:
+        OSError: Writing failed. The temporary file was removed to free its space.
+    """
+    try:
+        file = await disk.open(name + TEMPORARY_SUFFIX, create=True)
+        try:
+            await file.resize(0)
+            if allocated:
+                await file.resize(allocated, allocate=True)
+            offset = 0
+            for part in parts:
+                await file.write([part], offset)
+                offset += len(part)
+            await file.sync()
+        except BaseException:
+            await file.close()
+            raise
+    except OSError:
+        with suppress(OSError):
+            await disk.remove(name + TEMPORARY_SUFFIX)
+        raise
+    return file
+
+
+async def quarantine(disk: Disk) -> int:
+    """Rename all logs and snapshots to `quarantine-<n>-…`; return n, from 1.
+
+    The caller must then save a new identity, because a node id that has lost its log must never
+    vote again. If interrupted, the next call continues with the same n.
+
+    Raises:
+        StorageError: `full`, `failed`.
+    """
+    number = await _quarantine_number(disk)
+    await write_small(disk, QUARANTINE, encode(number))
+    with storage_faults(QUARANTINE):
+        for name in await disk.names():
+            if name.startswith(("wal-", "snap-")):
+                await disk.rename(name, f"{QUARANTINE}-{number}-{name}")
+        await disk.sync()
+    return number
+
+
+async def is_quarantined(disk: Disk) -> bool:
+    """Return whether a quarantine has started and no new identity has been saved yet."""
+    with storage_faults(QUARANTINE):
+        return QUARANTINE in await disk.names()
+
+
+async def _quarantine_number(disk: Disk) -> int:
+    with suppress(DamagedError, RemoteProtocolError):
+        saved = await read_small(disk, QUARANTINE)
+        if saved is not None:
+            return _decode_number(saved)
+    with storage_faults(QUARANTINE):
+        names = await disk.names()
+    taken = [name.split("-")[1] for name in names if name.startswith(f"{QUARANTINE}-")]
+    return 1 + max((int(n) for n in taken if n.isascii() and n.isdigit()), default=0)
+
+
+@contextmanager
+def storage_faults(what: str) -> Iterator[None]:
+    """Convert each `OSError` raised in the block to a `StorageError`: `full` or `failed`."""
+    try:
+        yield
+    except OSError as error:
+        raise storage_error(error, what) from error
+
+
+def storage_error(error: OSError, what: str) -> StorageError:
+    """Return the `StorageError` for an operating system error while using `what`."""
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        # As with a full disk, nothing was written, and a later try may succeed.
+        return StorageError(
+            f"too many files are open: {what} was not written; raise the limit (`ulimit -n`)",
+            reason="full",
+            file=what,
+        )
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return StorageError(
+            f"the disk is full: {what} was not written; free some disk space",
+            reason="full",
+            file=what,
+        )
+    if isinstance(error, PermissionError):
+        return StorageError(
+            f"{error.filename or what}: permission denied; all files of the data directory must "
+            "belong to the user who runs the node (`chown -R`)",
+            reason="failed",
+            file=what,
+        )
+    return StorageError(
+        f"the disk failed while accessing {what}: {error.strerror or error}; "
+        "writes not yet synced may be lost",
+        reason="failed",
+        file=what,
+    )
+
+
+def _checksum(content: bytes) -> int:
+    return crc32(content, crc32(_HEAD.pack(MAGIC, len(content))))

@@ -1,0 +1,380 @@
+"""A simulated disk that distinguishes durable data from data that is only visible.
+
+`MemoryDisk` is the disk itself and survives all processes. `attach()` returns the handle of one
+process. Unsynced changes are recorded in order:
+
+    write ──▶ seen ──(sync)──▶ durable          the bytes of a file
+    create, rename, remove ──(Disk.sync)──▶     the names in the directory
+
+`crash` models power loss. An unsynced write may be kept, lost, cut at any byte, or lack some of its
+512-byte sectors. It may also extend the file by zeros only. Writes may reach the disk in any order.
+An unsynced name is kept or lost. After a failed sync, the data stays visible until the crash, and
+no later sync makes it durable (see `disk.py`). `kill` ends only the process, so all its writes stay
+visible.
+
+Faults:
+
+- `before` is awaited before each operation. It can delay the operation or fail it with OSError.
+- `full` refuses every operation that needs more space; `capacity` limits the total size.
+- `corrupt` changes a byte (bit rot).
+
+Without `before`, operations complete without a checkpoint.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import pairwise
+from math import inf
+
+import msgspec
+
+from microos._base.types import Random
+from microos._storage.disk import Buffer
+from microos.errors import StorageError
+
+SECTOR = 512
+
+
+class _Write(msgspec.Struct, frozen=True):
+    offset: int
+    data: bytes
+
+
+class _Resize(msgspec.Struct, frozen=True):
+    size: int
+
+
+class _Create(msgspec.Struct, frozen=True):
+    name: str
+    inode: _Inode
+
+
+class _Rename(msgspec.Struct, frozen=True):
+    old: str
+    new: str
+
+
+class _Remove(msgspec.Struct, frozen=True):
+    name: str
+
+
+class MemoryDisk:
+    """The disk: one directory, shared by all processes that use it in turn."""
+
+    def __init__(self) -> None:
+        self.before: Callable[[str, str], Awaitable[None]] | None = None
+        """Awaited before each operation with (operation, name). An OSError from it fails the
+        operation.
+
+        File operations: `open read write sync resize close`. Directory operations: `rename
+        remove names syncdir`, the last two with an empty name. A write with `sync=True` is a
+        `write` followed by a `sync`."""
+        self.full = False
+        """Refuse every operation that needs more space (ENOSPC)."""
+        self.capacity = inf
+        """Limit for the total size of all files [bytes]."""
+        self._names: dict[str, _Inode] = {}
+        self._durable: dict[str, _Inode] = {}
+        self._unsynced: list[_Create | _Rename | _Remove] = []
+        self._owner: MemoryHandle | None = None
+        self._was_killed = False
+        """Whether the last process has ended while the machine went on."""
+
+    def attach(self) -> MemoryHandle:
+        """Return the handle of a new process.
+
+        Raises:
+            StorageError: `locked`: another process uses the disk.
+        """
+        if self._owner is not None:
+            raise StorageError(
+                "the in-memory disk is in use by another process; stop it first", reason="locked"
+            )
+        self._owner = MemoryHandle(self, predecessor_ended=self._was_killed)
+        return self._owner
+
+    def kill(self) -> None:
+        """End the process. Its handle stops working; its writes stay visible."""
+        self._owner = None
+        self._was_killed = True
+
+    def crash(self, random: Random) -> None:
+        """Simulate power loss. Each unsynced change is kept, lost or torn at random."""
+        self._owner = None
+        self._was_killed = False
+        for change in self._unsynced:
+            if random.random() < 0.5:
+                _apply_to_names(self._durable, change)
+        self._unsynced.clear()
+        for _, inode in sorted(self._durable.items()):
+            inode.power_loss(random)
+        self._names = dict(self._durable)
+
+    @property
+    def used(self) -> int:
+        """The total size of all files [bytes]."""
+        return sum(len(inode.seen) for inode in self._names.values())
+
+    def durable(self) -> dict[str, bytes]:
+        """Return the files by name as they are after the worst possible crash."""
+        return {name: bytes(inode.durable) for name, inode in sorted(self._durable.items())}
+
+    def seen(self) -> dict[str, bytes]:
+        """Return the files by name as a process reads them now."""
+        return {name: bytes(inode.seen) for name, inode in sorted(self._names.items())}
+
+    def restore(self, files: Mapping[str, bytes]) -> None:
+        """End the process and replace all files, for example with an old copy."""
+        self._owner = None
+        self._was_killed = False
+        self._unsynced.clear()
+        self._durable = {name: _Inode(data) for name, data in files.items()}
+        self._names = dict(self._durable)
+
+    def corrupt(self, name: str, offset: int, byte: int) -> None:
+        """Change one byte of a file, both the durable and the visible copy."""
+        inode = self._names[name]
+        for data in (inode.durable, inode.seen):
+            if offset < len(data):
+                data.apply(_Write(offset, bytes([byte])))
+
+    def check(self) -> None:
+        """Assert the invariants: without unsynced changes, visible and durable data are equal."""
+        if not self._unsynced:
+            assert self._names.keys() == self._durable.keys()
+        for inode in self._names.values():
+            if not inode.unsynced and not inode.sync_failed:
+                assert inode.seen == inode.durable
+
+
+class MemoryHandle:
+    """The `Disk` of one process. After `crash`, `kill` or `close`, every operation fails."""
+
+    def __init__(self, platter: MemoryDisk, *, predecessor_ended: bool) -> None:
+        self._platter = platter
+        self.predecessor_ended = predecessor_ended
+
+    async def open(self, name: str, *, create: bool = False) -> MemoryFile:
+        platter = await self._begin_operation("open", name)
+        inode = platter._names.get(name)
+        if inode is None:
+            if not create:
+                raise FileNotFoundError(errno.ENOENT, "no such file", name)
+            self._require_space(name)
+            inode = platter._names[name] = _Inode()
+            platter._unsynced.append(_Create(name, inode))
+        return MemoryFile(self, name, inode)
+
+    async def rename(self, old: str, new: str) -> None:
+        self._change(await self._begin_operation("rename", old), old, _Rename(old, new))
+
+    async def remove(self, name: str) -> None:
+        self._change(await self._begin_operation("remove", name), name, _Remove(name))
+
+    async def names(self) -> Sequence[str]:
+        return sorted((await self._begin_operation("names", ""))._names)
+
+    async def space(self) -> tuple[float, float]:
+        platter = await self._begin_operation("space", "")
+        return 0 if platter.full else platter.capacity - platter.used, platter.capacity
+
+    async def sync(self) -> None:
+        platter = await self._begin_operation("syncdir", "")
+        platter._durable = dict(platter._names)
+        platter._unsynced.clear()
+
+    async def close(self) -> None:
+        if self._platter._owner is self:
+            self._platter._owner = None
+
+    @staticmethod
+    def _change(platter: MemoryDisk, name: str, change: _Rename | _Remove) -> None:
+        if name not in platter._names:
+            raise FileNotFoundError(errno.ENOENT, "no such file", name)
+        _apply_to_names(platter._names, change)
+        platter._unsynced.append(change)
+
+    async def _begin_operation(self, operation: str, name: str) -> MemoryDisk:
+        """Await the `before` hook; return the disk if the process is still attached."""
+        assert "/" not in name
+        self._require_attached()
+        if self._platter.before is not None:
+            await self._platter.before(operation, name)
+            self._require_attached()
+        return self._platter
+
+    def _require_attached(self) -> None:
+        if self._platter._owner is not self:
+            raise OSError(errno.EBADF, "the disk was closed, or its process has ended")
+
+    def _require_space(self, name: str, more: int = 0) -> None:
+        """Raise ENOSPC if there is no space for `more` bytes."""
+        if self._platter.full or self._platter.used + more > self._platter.capacity:
+            raise OSError(errno.ENOSPC, "no space left on the in-memory disk", name)
+
+
+class MemoryFile:
+    """An open file."""
+
+    def __init__(self, handle: MemoryHandle, name: str, inode: _Inode) -> None:
+        self._handle = handle
+        self._name = name
+        self._inode = inode
+        self._closed = False
+
+    async def read(self, offset: int, size: int) -> bytes:
+        await self._begin_operation("read")
+        return self._inode.seen.read(offset, size)
+
+    async def write(self, data: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
+        await self._begin_operation("write")
+        written = _Write(offset, b"".join(data))
+        more = offset + len(written.data) - len(self._inode.seen)
+        if more > 0:
+            self._handle._require_space(self._name, more)
+        self._inode.apply(written)
+        if sync:
+            await self.sync()
+
+    async def sync(self) -> None:
+        try:
+            await self._begin_operation("sync")
+        except OSError:
+            self._inode.fail_sync()
+            raise
+        self._inode.sync()
+
+    async def size(self) -> int:
+        await self._begin_operation("read")
+        return len(self._inode.seen)
+
+    async def resize(self, size: int, *, allocate: bool = False) -> None:
+        await self._begin_operation("resize")
+        more = size - len(self._inode.seen)
+        if more > 0 and allocate:
+            self._handle._require_space(self._name, more)
+        self._inode.apply(_Resize(size))
+
+    async def close(self) -> None:
+        self._closed = True
+
+    async def _begin_operation(self, operation: str) -> None:
+        if self._closed:
+            raise OSError(errno.EBADF, "the file is closed", self._name)
+        await self._handle._begin_operation(operation, self._name)
+
+
+class _Content:
+    """The bytes of a file. Zeros at its end take no memory."""
+
+    __slots__ = ("_data", "_size")
+
+    def __init__(self, data: bytes = b"") -> None:
+        self._data = bytearray(data)
+        self._size = len(data)
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __bytes__(self) -> bytes:
+        return self.read(0, self._size)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Content) and bytes(self) == bytes(other)
+
+    def copy(self) -> _Content:
+        copy = _Content()
+        copy._data, copy._size = bytearray(self._data), self._size
+        return copy
+
+    def read(self, offset: int, size: int) -> bytes:
+        end = min(offset + size, self._size)
+        return bytes(self._data[offset:end]).ljust(end - offset, b"\0")
+
+    def apply(self, change: _Write | _Resize) -> None:
+        match change:
+            case _Write(offset=offset, data=written):
+                if offset > len(self._data):
+                    self._data.extend(bytes(offset - len(self._data)))
+                self._data[offset : offset + len(written)] = written
+                self._size = max(self._size, offset + len(written))
+            case _Resize(size=size):
+                del self._data[size:]
+                self._size = size
+
+
+class _Inode:
+    """A file, independent of its name."""
+
+    __slots__ = ("durable", "seen", "sync_failed", "unsynced")
+
+    def __init__(self, data: bytes = b"") -> None:
+        self.durable = _Content(data)
+        self.seen = _Content(data)
+        self.unsynced: list[_Write | _Resize] = []
+        self.sync_failed: list[_Write | _Resize] = []
+        """Changes whose sync failed. They are visible, and a crash may keep or lose them."""
+
+    def apply(self, change: _Write | _Resize) -> None:
+        self.seen.apply(change)
+        self.unsynced.append(change)
+
+    def sync(self) -> None:
+        for change in self.unsynced:
+            self.durable.apply(change)
+        self.unsynced.clear()
+
+    def fail_sync(self) -> None:
+        self.sync_failed += self.unsynced
+        self.unsynced.clear()
+
+    def power_loss(self, random: Random) -> None:
+        changes = [*self.sync_failed, *self.unsynced]
+        if random.random() < 0.5:
+            random.shuffle(changes)
+        for change in changes:
+            for left in _after_power_loss(change, random):
+                self.durable.apply(left)
+        self.unsynced.clear()
+        self.sync_failed.clear()
+        self.seen = self.durable.copy()
+
+
+def _apply_to_names(names: dict[str, _Inode], change: _Create | _Rename | _Remove) -> None:
+    match change:
+        case _Create(name=name, inode=inode):
+            names[name] = inode
+        case _Rename(old=old, new=new):
+            # The creation of `old` may itself have been lost.
+            if old in names:
+                names[new] = names.pop(old)
+        case _Remove(name=name):
+            names.pop(name, None)
+
+
+def _after_power_loss(change: _Write | _Resize, random: Random) -> list[_Write | _Resize]:
+    """Return the parts of an unsynced change that remain after power loss."""
+    outcome = random.randrange(5)
+    match change:
+        case _Resize():
+            return [change] if outcome % 2 else []
+        case _Write(offset=offset, data=data):
+            if outcome == 0:
+                return []
+            if outcome == 1:
+                return [change]
+            if outcome == 2:
+                return [_Write(offset, data[: random.randrange(len(data) + 1)])]
+            sectors = _sectors(offset, data)
+            kept: list[_Write | _Resize] = [s for s in sectors if random.random() < 0.5]
+            # The file may have grown although the data was lost.
+            return [_Write(offset + len(data), b""), *kept] if outcome == 4 else kept
+
+
+def _sectors(offset: int, data: bytes) -> list[_Write]:
+    """Split a write at the sector boundaries of the file."""
+    first = SECTOR - offset % SECTOR
+    cuts = [0, *range(first, len(data), SECTOR), len(data)]
+    return [_Write(offset + start, data[start:end]) for start, end in pairwise(cuts)]

@@ -1,0 +1,295 @@
+"""Recovers the state of a member from the bytes of its log, without I/O.
+
+    segments ─▶ check headers, sequence and seals ─▶ apply batches in order ─▶ hard state, log, mark
+
+Only the end of the last segment may be torn. `wal.py` truncates it, then rewrites and syncs the
+last valid batch. After a failed sync, the page cache may contain data that the disk does not have.
+Any other invalid data is damage. It raises an error and is never truncated, because it may contain
+acknowledged votes and entries.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+
+from microos._base.codec import Decoder, encode
+from microos._base.types import Index, NodeId
+from microos._storage.files import DamagedError, Identity
+from microos._storage.records import (
+    HEADER_SIZE,
+    Batch,
+    Contents,
+    Header,
+    Record,
+    RecordKind,
+    Seal,
+    check_of,
+    decode_header,
+    encode_batch,
+    read_segment,
+)
+from microos.errors import RemoteProtocolError, StorageError
+from microos.raft.entry import Entry, HardState, Persist, SnapshotMark
+
+PREFIX = "wal-"
+SUFFIX = ".wal"
+
+_decode_hard_state: Decoder[HardState] = Decoder(HardState)
+_decode_entries: Decoder[list[Entry]] = Decoder(list[Entry])
+_decode_mark: Decoder[SnapshotMark] = Decoder(SnapshotMark)
+_decode_seal: Decoder[Seal] = Decoder(Seal)
+
+
+class Tail(msgspec.Struct, frozen=True):
+    """The position at which the log continues."""
+
+    sequence: int
+    salt: int
+    size: int
+    number: int
+    """Number of the next batch."""
+    last_start: int
+    """Start of the last valid batch. The bytes from here to `end` must be written again."""
+    end: int
+    used: int
+    """The bytes from `end` to here are torn and must be zeroed."""
+    seal: int | None
+    """CRC of the seal if the segment is closed and the next one does not exist yet."""
+
+
+class Recovered(msgspec.Struct, frozen=True):
+    """The state recovered from the log."""
+
+    hard_state: HardState
+    entries: tuple[Entry, ...]
+    """Contiguous; the first index is at most `mark.index + 1`."""
+    mark: SnapshotMark | None
+    """The snapshot that precedes `entries`."""
+    highest: dict[int, Index]
+    """The highest valid entry of each segment by sequence, ascending; 0 if it has none."""
+    tail: Tail | None
+    """None if there is no log yet."""
+
+
+def segment_name(sequence: int) -> str:
+    """Return the file name of a segment. Names sort by sequence."""
+    return f"{PREFIX}{sequence:016x}{SUFFIX}"
+
+
+def records_of(batches: Sequence[Persist]) -> list[Record]:
+    """Return the records for new log contents: received snapshots and entries."""
+    records: list[Record] = []
+    for batch in batches:
+        if batch.snapshot is not None:
+            records.append(Record(RecordKind.MARK, encode(batch.snapshot), reset=True))
+        if batch.entries:
+            records.append(Record(RecordKind.ENTRIES, encode(batch.entries)))
+    return records
+
+
+def hard_state_of(batches: Sequence[Persist], known: HardState) -> HardState:
+    """Return the hard state after `batches`; it never goes back behind `known`."""
+    for batch in batches:
+        if batch.hard_state is not None:
+            known = newer(known, batch.hard_state)
+    return known
+
+
+def hard_state_record(hard_state: HardState) -> Record:
+    return Record(RecordKind.HARD_STATE, encode(hard_state))
+
+
+def newer(known: HardState, found: HardState) -> HardState:
+    """Merge two hard states: the later term with its vote, and the higher commit index.
+
+    A hard state that a full disk refused may be written again, after a later one.
+    """
+    commit = max(known.commit, found.commit)
+    if found.term > known.term:
+        return HardState(found.term, found.vote, commit)
+    if found.term == known.term:
+        assert not known.vote or not found.vote or known.vote == found.vote
+        return HardState(known.term, NodeId(known.vote or found.vote), commit)
+    return HardState(known.term, known.vote, commit)
+
+
+def recover(segments: Mapping[str, bytes], identity: Identity) -> Recovered:
+    """Return the state recovered from the segments.
+
+    Args:
+        segments: The contents of the segments by file name.
+        identity: The expected owner.
+
+    Raises:
+        StorageError: `foreign`: the log belongs to another node, cluster or epoch.
+        DamagedError: Data, a segment or an entry is missing or damaged.
+
+    Cost:
+        About 1 µs per record, plus decoding.
+    """
+    state = _LogState()
+    tail: Tail | None = None
+    for name, header, contents, seal in _read(segments, identity):
+        state.begin(header.sequence)
+        for batch in contents.batches:
+            state.apply(batch, name)
+        last = contents.batches[-1]
+        tail = Tail(
+            sequence=header.sequence,
+            salt=header.salt,
+            size=len(segments[name]),
+            number=last.number + 1,
+            last_start=last.start,
+            end=contents.end,
+            used=contents.used,
+            seal=seal,
+        )
+    return state.finish(tail)
+
+
+def _read(
+    segments: Mapping[str, bytes], identity: Identity
+) -> Iterator[tuple[str, Header, Contents, int | None]]:
+    """Yield the segments in order, each with the CRC of its seal, if any.
+
+    Each has at least one batch.
+    """
+    names = sorted(segments)
+    previous: int | None = None
+    seal: int | None = None
+    for name in names:
+        header = decode_header(segments[name])
+        if header is None or segment_name(header.sequence) != name:
+            raise _damaged(name, 0, "the header of a segment")
+        _check_owner(header, identity, name)
+        if previous is not None and header.sequence != previous + 1:
+            raise _damaged(segment_name(previous + 1), 0, "a segment")
+        if previous is not None and header.previous != seal:
+            raise _damaged(name, 56, "the check of the seal before it")
+        contents = read_segment(segments[name], header.salt)
+        if contents.damaged is not None or not contents.batches:
+            # The first batch is durable before the segment gets its name.
+            raise _damaged(name, contents.damaged or HEADER_SIZE, "a record as it was written")
+        seal = _seal_crc(header, contents)
+        if name != names[-1] and (seal is None or contents.used > contents.end):
+            raise _damaged(name, contents.end, "the seal of a full segment")
+        yield name, header, contents, seal
+        previous = header.sequence
+
+
+def _check_owner(header: Header, identity: Identity, name: str) -> None:
+    wanted = (identity.node, identity.cluster.ljust(16, b"\0"), identity.epoch)
+    if (header.node, header.cluster, header.epoch) != wanted:
+        raise StorageError(
+            f"expected the log of node {identity.node} in cluster {identity.cluster.hex()} epoch "
+            f"{identity.epoch}, found {name} of node {header.node} in cluster "
+            f"{header.cluster.hex()} epoch {header.epoch}: choose another data directory",
+            reason="foreign",
+            file=name,
+        )
+
+
+def _seal_crc(header: Header, contents: Contents) -> int | None:
+    """Return the CRC of the seal at the end of the segment, or None if the segment is open."""
+    last = contents.batches[-1]
+    if last.records[-1].kind != RecordKind.SEAL:
+        return None
+    return check_of(encode_batch(last.records[-1:], last.number, header.salt))
+
+
+class _LogState:
+    """Rebuilds the state of the log by applying its records in order."""
+
+    def __init__(self) -> None:
+        self._hard_state = HardState()
+        self._entries: list[Entry] = []
+        self._mark: SnapshotMark | None = None
+        self._highest: dict[int, Index] = {}
+        self._sequence = 0
+
+    def begin(self, sequence: int) -> None:
+        self._sequence = sequence
+        self._highest[sequence] = Index(0)
+
+    def apply(self, batch: Batch, name: str) -> None:
+        for record in batch.records:
+            try:
+                self._record(record, name, batch.start)
+            except RemoteProtocolError as error:
+                raise _damaged(name, batch.start, "a record that can be read") from error
+
+    def _record(self, record: Record, name: str, offset: int) -> None:
+        match record.kind:
+            case RecordKind.HARD_STATE:
+                self._hard_state = newer(self._hard_state, _decode_hard_state(record.payload))
+            case RecordKind.ENTRIES:
+                self._append(_decode_entries(record.payload), name, offset)
+            case RecordKind.MARK:
+                self._snapshot(_decode_mark(record.payload), record.reset)
+            case RecordKind.SEAL:
+                if _decode_seal(record.payload).sequence != self._sequence + 1:
+                    raise _damaged(name, offset, "the seal of this segment")
+            case _:
+                raise _damaged(name, offset, "a record of a kind known to this version")
+
+    def _append(self, entries: list[Entry], name: str, offset: int) -> None:
+        """Append entries, replacing the log from their first index on.
+
+        If the log is empty, they may start at any index: a later snapshot mark may cover the
+        entries before them. `finish` checks that it does.
+        """
+        first = entries[0].index if entries else 0
+        if [e.index for e in entries] != list(range(first, first + len(entries))) or first < 1:
+            raise _damaged(name, offset, "entries without a gap")
+        if self._entries:
+            keep = first - self._entries[0].index
+            if keep > len(self._entries):
+                raise _damaged(name, offset, f"the entry {self._entries[-1].index + 1}")
+            del self._entries[max(keep, 0) :]
+        self._entries += entries
+        highest = max(self._highest[self._sequence], self._entries[-1].index)
+        self._highest[self._sequence] = Index(highest)
+
+    def _snapshot(self, mark: SnapshotMark, reset: bool) -> None:
+        if reset:
+            self._entries.clear()
+            for sequence in self._highest:
+                self._highest[sequence] = Index(0)
+        elif self._mark is not None and mark.index < self._mark.index:
+            return
+        elif not self._matches(mark):
+            # A member may apply an entry before its own log contains it.
+            self._entries.clear()
+        self._mark = mark
+
+    def _matches(self, mark: SnapshotMark) -> bool:
+        if not self._entries or mark.index < self._entries[0].index:
+            return True
+        position = mark.index - self._entries[0].index
+        return position < len(self._entries) and self._entries[position].term == mark.term
+
+    def finish(self, tail: Tail | None) -> Recovered:
+        """Validate the result and return it."""
+        mark, entries, hard_state = self._mark, self._entries, self._hard_state
+        covered = mark.index if mark is not None else 0
+        first = min(self._highest, default=1)
+        if (entries and entries[0].index > covered + 1) or (first > 1 and mark is None):
+            raise _damaged(segment_name(max(first - 1, 1)), 0, f"the entry {covered + 1}")
+        if entries and entries[-1].index < covered:
+            entries = []
+        last = entries[-1].index if entries else covered
+        term = entries[-1].term if entries else mark.term if mark is not None else 0
+        if term > hard_state.term:
+            raise _damaged(segment_name(first), 0, f"the hard state of term {term}")
+        commit = Index(max(covered, min(hard_state.commit, last)))
+        hard_state = HardState(hard_state.term, hard_state.vote, commit)
+        return Recovered(hard_state, tuple(entries), mark, self._highest, tail)
+
+
+def _damaged(name: str, offset: int, wanted: str) -> DamagedError:
+    return DamagedError(
+        f"the log is damaged: expected {wanted} in {name} at {offset}, found other bytes; "
+        "nothing was removed; this member must be replaced",
+        file=name,
+        offset=offset,
+    )

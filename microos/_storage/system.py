@@ -1,0 +1,360 @@
+"""A real directory. A lock protects it, and one thread does all its I/O in order.
+
+    task ──▶ queue ──▶ thread: pwritev, fdatasync ──run_sync_soon──▶ task
+
+A write and its sync are one job for the thread. A dedicated thread is faster than `trio.to_thread`:
+a synced write of 300 B takes 160–185 µs instead of 217–401 µs. It also preserves the order of
+operations. The queue needs no limit, because it holds at most one job per waiting task and those of
+cancelled tasks.
+
+If a waiting task is cancelled, it continues at once, but the thread still completes the job. The
+caller must therefore not modify its buffers before the job is done.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+import trio
+
+from microos._base.forks import close_in_children
+from microos._storage.disk import Buffer
+from microos.errors import StorageError
+
+LOCK = "lock"
+LOCK_SIZE = 200
+"""The lock file is shorter. It contains the process id, and where the file is (`_place`)."""
+
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+"""Random id of the last start of this machine (Linux, random(4))."""
+
+BUFFERS_MAX = 512
+"""Buffers per pwritev call. Linux allows 1024."""
+
+ZEROS = 64 * 1024
+
+T = TypeVar("T")
+
+
+class SystemDisk:
+    """A directory in the file system, locked until `close` or the end of the process."""
+
+    def __init__(self, thread: _Thread, directory: int, lock: int, predecessor_ended: bool) -> None:
+        self.predecessor_ended = predecessor_ended
+        self._thread = thread
+        self._directory = directory
+        self._lock = lock
+        self._open: dict[int, None] = {}
+        """Descriptors of open files. Only the thread uses this."""
+        self._closed = False
+        close_in_children(self, SystemDisk._close_copies)
+
+    def _close_copies(self) -> None:
+        if not self._closed:
+            os.close(self._lock)
+            os.close(self._directory)
+
+    @staticmethod
+    async def at(path: Path) -> SystemDisk:
+        """Lock the directory `path` for this process. Create it with mode 0700 if necessary.
+
+        Raises:
+            StorageError: `locked`: another process uses it. `failed`: the directory is unusable.
+        """
+        thread = _Thread()
+        try:
+            opened = await thread.run(partial(_open_and_lock, path))
+        except BaseException:
+            thread.stop()
+            raise
+        return SystemDisk(thread, *opened)
+
+    async def open(self, name: str, *, create: bool = False) -> SystemFile:
+        return SystemFile(self, await self._run(partial(self._open_here, name, create)))
+
+    async def rename(self, old: str, new: str) -> None:
+        directory = self._directory
+        await self._run(
+            partial(
+                os.rename,
+                _file_name(old),
+                _file_name(new),
+                src_dir_fd=directory,
+                dst_dir_fd=directory,
+            )
+        )
+
+    async def remove(self, name: str) -> None:
+        await self._run(partial(os.unlink, _file_name(name), dir_fd=self._directory))
+
+    async def names(self) -> Sequence[str]:
+        return await self._run(lambda: sorted(n for n in os.listdir(self._directory) if n != LOCK))
+
+    async def sync(self) -> None:
+        await self._run(partial(os.fsync, self._directory))
+
+    async def space(self) -> tuple[float, float]:
+        found = await self._run(partial(os.fstatvfs, self._directory))
+        return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+
+    def keep_in_use(self) -> None:
+        """Keep `predecessor_ended` false for later users of the directory until this process exits.
+
+        Closing the disk proves nothing about application threads that outlive their node.
+        """
+        with suppress(OSError):  # A file system that can't do this fails `_is_unused` too.
+            # Deliberately never closed: the operating system releases the lock with the process.
+            fcntl.flock(os.dup(self._directory), fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    async def close(self) -> None:
+        """Close the directory and release its lock after all pending operations. Idempotent."""
+        if self._closed:
+            return
+        self._closed = True
+        # Queue the job before waiting, so that a cancelled caller closes the disk too.
+        job = self._thread.begin(self._close_here)
+        self._thread.stop()
+        await job.wait()
+
+    async def _run(self, work: Callable[[], T]) -> T:
+        if self._closed:
+            raise OSError(errno.EBADF, "the disk was closed")
+        return await self._thread.run(work)
+
+    # Functions that run on the thread.
+
+    def _open_here(self, name: str, create: bool) -> int:
+        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
+        descriptor = os.open(_file_name(name), flags, 0o600, dir_fd=self._directory)
+        self._open[descriptor] = None
+        return descriptor
+
+    def _close_file_here(self, descriptor: int) -> None:
+        if descriptor in self._open:
+            del self._open[descriptor]
+            os.close(descriptor)
+
+    def _close_here(self) -> None:
+        for descriptor in [*self._open, self._directory, self._lock]:
+            with suppress(OSError):
+                os.close(descriptor)
+        self._open.clear()
+
+
+class SystemFile:
+    """An open file."""
+
+    def __init__(self, disk: SystemDisk, descriptor: int) -> None:
+        self._disk = disk
+        self._descriptor = descriptor
+        self._closed = False
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return await self._run(partial(_read, self._descriptor, offset, size))
+
+    async def write(self, data: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
+        await self._run(partial(_write, self._descriptor, data, offset, sync))
+
+    async def sync(self) -> None:
+        await self._run(partial(os.fdatasync, self._descriptor))
+
+    async def size(self) -> int:
+        return await self._run(lambda: os.fstat(self._descriptor).st_size)
+
+    async def resize(self, size: int, *, allocate: bool = False) -> None:
+        await self._run(partial(_resize, self._descriptor, size, allocate))
+
+    async def close(self) -> None:
+        if self._closed or self._disk._closed:
+            return
+        self._closed = True
+        work = partial(self._disk._close_file_here, self._descriptor)
+        await self._disk._thread.begin(work).wait()
+
+    async def _run(self, work: Callable[[], T]) -> T:
+        # The system reuses descriptor numbers, so never use one after closing it.
+        if self._closed:
+            raise OSError(errno.EBADF, "the file is closed")
+        return await self._disk._run(work)
+
+
+class _Thread:
+    """Runs jobs one at a time, in the order in which they were queued."""
+
+    def __init__(self) -> None:
+        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        # A daemon thread, so that a hanging disk cannot keep the process from ending.
+        threading.Thread(target=self._work, name="microos-disk", daemon=True).start()
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Run `work` on the thread; return its result or raise its exception."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        result: T = await self.begin(work).wait()
+        return result
+
+    def begin(self, work: Callable[[], Any]) -> _Job:
+        job = _Job(work)
+        self._jobs.put(job)
+        return job
+
+    def stop(self) -> None:
+        """End the thread after the jobs queued so far."""
+        self._jobs.put(None)
+
+    def _work(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            job.do()
+
+
+class _Job:
+    """A function to run on the thread, for a task that waits for its result."""
+
+    def __init__(self, work: Callable[[], Any]) -> None:
+        self._work = work
+        self._token = trio.lowlevel.current_trio_token()
+        self._ended = trio.Event()
+        self._value: Any = None
+        self._error: BaseException | None = None
+
+    def do(self) -> None:
+        """Run the function. Called on the thread."""
+        try:
+            self._value = self._work()
+        except BaseException as error:
+            self._error = error
+        with suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(self._ended.set)
+
+    async def wait(self) -> Any:
+        await self._ended.wait()
+        if self._error is not None:
+            raise self._error
+        return self._value
+
+
+def _open_and_lock(path: Path) -> tuple[int, int, bool]:
+    """Return the descriptors of the directory and of its lock file, and `predecessor_ended`."""
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except OSError as error:
+        raise _unusable(path, error) from error
+    try:
+        return directory, *_lock(path, directory)
+    except BaseException:
+        os.close(directory)
+        raise
+
+
+def _lock(path: Path, directory: int) -> tuple[int, bool]:
+    try:
+        lock = os.open(LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=directory)
+    except OSError as error:
+        raise _unusable(path, error) from error
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        place = _place(lock)
+        _, _, last_place = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
+        os.truncate(lock, 0)
+        os.pwrite(lock, f"{os.getpid()}\n".encode() + place, 0)
+        return lock, bool(place) and place == last_place and _is_unused(directory)
+    except BlockingIOError as error:
+        holder = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")[0].decode("ascii", "replace")
+        user = f"process {holder}" if holder else "another process"
+        os.close(lock)
+        raise StorageError(
+            f"data directory {path} is in use by {user}: stop it or choose another --data-dir",
+            reason="locked",
+            path=str(path),
+            holder=holder,
+        ) from error
+    except OSError as error:
+        os.close(lock)
+        raise _unusable(path, error) from error
+
+
+def _is_unused(directory: int) -> bool:
+    """Return whether every process that has called `keep_in_use` has exited."""
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(directory, fcntl.LOCK_UN)
+    except OSError:
+        return False
+    return True
+
+
+def _place(lock: int) -> bytes:
+    """Identify the lock file until the machine restarts. Empty if the system has no boot id.
+
+    The lock proves nothing about a process that has locked a copy of the file, or the same file on
+    another machine.
+    """
+    try:
+        boot = BOOT_ID.read_text().strip()
+    except OSError:
+        return b""
+    found = os.fstat(lock)
+    return f"{boot} {found.st_dev} {found.st_ino}\n".encode()
+
+
+def _unusable(path: Path, error: OSError) -> StorageError:
+    return StorageError(
+        f"data directory {path} cannot be used: {error.strerror}; "
+        "make it writable or choose another --data-dir",
+        reason="full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "failed",
+        path=str(path),
+    )
+
+
+def _read(descriptor: int, offset: int, size: int) -> bytes:
+    parts: list[bytes] = []
+    while size > 0 and (part := os.pread(descriptor, size, offset)):
+        parts.append(part)
+        offset += len(part)
+        size -= len(part)
+    return b"".join(parts)
+
+
+def _write(descriptor: int, data: Sequence[Buffer], offset: int, sync: bool) -> None:
+    views = [memoryview(part).cast("B") for part in data if len(part)]
+    while views:
+        written = os.pwritev(descriptor, views[:BUFFERS_MAX], offset)
+        offset += written
+        while views and written >= len(views[0]):
+            written -= len(views.pop(0))
+        if written:
+            views[0] = views[0][written:]
+    if sync:
+        os.fdatasync(descriptor)
+        if not os.fstat(descriptor).st_nlink:  # Another program has deleted the file.
+            raise FileNotFoundError(errno.ENOENT, "the file was deleted")
+
+
+def _resize(descriptor: int, size: int, allocate: bool) -> None:
+    old = os.fstat(descriptor).st_size
+    if size <= old or not allocate:
+        os.ftruncate(descriptor, size)
+        return
+    try:
+        os.posix_fallocate(descriptor, old, size - old)
+    except OSError as error:
+        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+            raise
+        # The file system cannot reserve blocks. Writing zeros also allocates them.
+        for offset in range(old, size, ZEROS):
+            _write(descriptor, [bytes(min(ZEROS, size - offset))], offset, False)
+
+
+def _file_name(name: str) -> str:
+    assert name not in ("", ".", "..", LOCK)
+    assert "/" not in name
+    return name

@@ -1,0 +1,437 @@
+"""The write-ahead log of a member: segments on disk, one sync per batch.
+
+    write(batches) ─▶ join ─▶ one write and one sync ─▶ durable
+
+    segment n   │ batches … │ reserve │ seal │          1. write segment n+1 under a temporary name
+    segment n+1 │ hard state, mark │ batches …          2. write the seal of n, rename n+1
+
+The space for the next segment is allocated before the full one is sealed. A full disk is therefore
+detected (`full`) before anything has changed. The reserve at the end of each segment still accepts
+hard states and snapshot marks, so a member with a full disk can vote. Every segment begins with the
+hard state and the newest mark. Older segments can be deleted once a snapshot covers their entries.
+
+A new commit index alone causes no write; it is stored with the next batch. This also keeps all
+bytes of a batch under one sync, which `records.py` relies on.
+
+Any other failed or cancelled write or sync closes the log permanently (`failed`). The state of the
+disk is then unknown, and a second sync could report success without writing the data.
+
+Source: Ongaro's dissertation, §3.8 (state that must be durable before an answer). Segments and
+batches follow etcd's WAL and LevelDB's log.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from itertools import takewhile
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Index
+from microos._storage.disk import Disk, File
+from microos._storage.files import (
+    TEMPORARY_SUFFIX,
+    DamagedError,
+    Identity,
+    is_quarantined,
+    read_file,
+    storage_error,
+    storage_faults,
+    write_temporary,
+)
+from microos._storage.records import (
+    HEADER_SIZE,
+    Record,
+    RecordKind,
+    Seal,
+    check_of,
+    decode_header,
+    encode_batch,
+    encode_header,
+    salt_of,
+)
+from microos._storage.recovery import (
+    PREFIX,
+    SUFFIX,
+    Recovered,
+    Tail,
+    hard_state_of,
+    hard_state_record,
+    newer,
+    records_of,
+    recover,
+    segment_name,
+)
+from microos._storage.snapshot import drop_others
+from microos.errors import StorageError
+from microos.raft.entry import HardState, Persist, SnapshotMark
+
+BROKEN = ".broken"
+BROKEN_KEPT = 3
+RESERVE = 64 * limits.KIB
+"""Space at the end of each segment for hard states and marks only. It holds about 600 of them."""
+
+SEAL_SIZE = 32
+ENTRY_OVERHEAD = 48
+
+
+async def set_aside_older(disk: Disk, identity: Identity) -> None:
+    """Rename the log and the snapshots of an earlier cluster epoch to `epoch-<n>-…`.
+
+    If interrupted, the next call continues: the last segment keeps its name until all others are
+    durable.
+    """
+    with storage_faults("the log of an earlier epoch"):
+        names = sorted(n for n in await disk.names() if not n.endswith(TEMPORARY_SUFFIX))
+        logs = [name for name in names if name.startswith(PREFIX)]
+        if not logs:
+            return
+        header = decode_header(await read_file(disk, logs[-1], HEADER_SIZE))
+        if header is None or header.epoch >= identity.epoch:
+            return
+        snapshots = [name for name in names if name.startswith("snap-")]
+        for group in ([*snapshots, *logs[:-1]], logs[-1:]):
+            for name in group:
+                await disk.rename(name, f"epoch-{header.epoch}-{name}")
+            await disk.sync()
+
+
+class Wal:
+    """The open log of one member. Several tasks may call its methods."""
+
+    def __init__(self, disk: Disk, identity: Identity, segment_bytes: int) -> None:
+        """Use `open` instead."""
+        assert segment_bytes >= 16 * SEAL_SIZE
+        self._disk = disk
+        self._identity = identity
+        self._segment_bytes = segment_bytes
+        self._reserve = min(RESERVE, segment_bytes // 8)
+        self._lock = trio.Lock()
+        self._failed = ""
+        self._file: File | None = None
+
+        self._hard_state = HardState()
+        self._written = HardState()
+        """The hard state on disk. `_hard_state` may have a newer commit index."""
+        self._entries_refused = False
+        """A full disk refused entries. Commit indexes received since then may refer to them."""
+        self._mark: SnapshotMark | None = None
+
+        self._highest: dict[int, Index] = {}
+        """The highest entry of each segment by sequence, ascending."""
+        self._sequence = 0
+        self._salt = 0
+        self._number = 1
+        self._last_crc = 0
+        """CRC of the last batch."""
+        self._offset = HEADER_SIZE
+        self._size = 0
+
+    @staticmethod
+    async def open(
+        disk: Disk, identity: Identity, *, segment_bytes: int = limits.SEGMENT_BYTES
+    ) -> tuple[Wal, Recovered]:
+        """Recover the log in the directory, or create one; return it with the recovered state.
+
+        A torn end is copied to a separate file and removed. Snapshots that the log does not refer
+        to are deleted.
+
+        Args:
+            segment_bytes: Size of new segments. A larger batch gets a larger segment.
+
+        Raises:
+            DamagedError: Nothing was changed. The member must not vote again.
+            StorageError: `foreign`, `full`, `failed`.
+        """
+        if await is_quarantined(disk):
+            raise DamagedError(
+                "the log was quarantined but no new identity was saved; repeat the quarantine"
+            )
+        wal = Wal(disk, identity, segment_bytes)
+        with storage_faults("the log"):
+            logs = [n for n in await disk.names() if n.startswith(PREFIX) and n.endswith(SUFFIX)]
+            segments = {name: await read_file(disk, name) for name in logs}
+            recovered = recover(segments, identity)
+            try:
+                await wal._start(recovered, segments)
+            except BaseException:
+                await wal._close_file()
+                raise
+        wal.check()
+        return wal, recovered
+
+    async def write(self, batches: Sequence[Persist]) -> None:
+        """Write the output of a Raft core, in order; durable on return if the core requires it.
+
+        Batches are joined into one write and one sync for up to `limits.WAL_BATCH_MAX` bytes.
+
+        Raises:
+            StorageError: `full`: some of the first batches may be durable, and nothing is damaged.
+                The caller may retry the same batches later. Batches with hard states alone are
+                still accepted. `failed`: permanent.
+        """
+        try:
+            self._lock.acquire_nowait()
+        except trio.WouldBlock:  # `acquire` always lets all other tasks run first.
+            await self._lock.acquire()
+        try:
+            with self._final_errors():
+                for group in _groups(batches):
+                    await self._write(group)
+        finally:
+            self._lock.release()
+
+    async def compact(self, mark: SnapshotMark) -> None:
+        """Record that the snapshot of `mark` is durable; delete the segments it covers.
+
+        Raises:
+            StorageError: `full`: nothing has changed. `failed`: permanent.
+        """
+        async with self._lock:
+            with self._final_errors():
+                if self._mark is None or mark.index > self._mark.index:
+                    await self._append([Record(RecordKind.MARK, encode(mark))], small=True)
+                    self._mark = mark
+                for sequence in self._covered(mark):
+                    # Delete one by one, oldest first, so that a crash cannot leave a gap.
+                    await self._disk.remove(segment_name(sequence))
+                    await self._disk.sync()
+                    del self._highest[sequence]
+
+    async def close(self) -> None:
+        """Write the pending commit index if there is space, then close. The disk stays open."""
+        async with self._lock:
+            if self._file is not None and not self._failed and self._hard_state != self._written:
+                with suppress(StorageError), self._final_errors():
+                    await self._append([], small=True)
+            self._failed = self._failed or "it was closed"
+            await self._close_file()
+
+    def check(self) -> None:
+        """Assert the invariants."""
+        first = self._sequence + 1 - len(self._highest)
+        assert list(self._highest) == list(range(first, self._sequence + 1))
+        assert self._offset > HEADER_SIZE
+        assert self._number > 1
+        assert newer(self._written, self._hard_state) == self._hard_state
+
+    # Writing.
+
+    async def _write(self, group: Sequence[Persist]) -> None:
+        records = records_of(group)
+        previous = self._hard_state
+        current = hard_state_of(group, previous)
+        if self._entries_refused and not records:
+            # The commit index may refer to the refused entries.
+            current = HardState(current.term, current.vote, previous.commit)
+        self._hard_state = current
+        moved = (current.term, current.vote) != (previous.term, previous.vote)
+        if not (records or moved):
+            return
+        try:
+            await self._append(records, small=not records)
+        except StorageError:
+            self._hard_state = previous
+            self._entries_refused |= bool(records)
+            raise
+        self._entries_refused &= not records
+        for batch in group:
+            if batch.snapshot is not None:
+                self._mark = batch.snapshot
+                self._highest = dict.fromkeys(self._highest, Index(0))
+            if batch.entries:
+                last = max(self._highest[self._sequence], batch.entries[-1].index)
+                self._highest[self._sequence] = last
+
+    async def _append(self, records: Sequence[Record], *, small: bool) -> None:
+        """Write one batch and sync it. Only `small` batches may use the reserve."""
+        hard_state = self._hard_state
+        if hard_state != self._written:
+            records = [*records, hard_state_record(hard_state)]
+        if not records:
+            return
+        batch = encode_batch(records, self._number, self._salt)
+        limit = self._size - SEAL_SIZE - (0 if small else self._reserve)
+        if self._offset + len(batch) > limit:
+            await self._roll(len(batch))
+            batch = encode_batch(records, self._number, self._salt)
+        assert self._file is not None
+        await self._file.write([batch], self._offset, sync=True)
+        self._offset += len(batch)
+        self._last_crc = check_of(batch)
+        self._number += 1
+        self._written = hard_state
+
+    async def _roll(self, room: int) -> None:
+        """Continue in a new segment with space for a batch of `room` bytes."""
+        seal = encode(Seal(self._sequence + 1, self._last_crc))
+        data = encode_batch([Record(RecordKind.SEAL, seal)], self._number, self._salt)
+        assert len(data) <= SEAL_SIZE
+        old, offset = self._file, self._offset
+        assert old is not None
+        new = await self._prepare_segment(self._sequence + 1, check_of(data), room)
+        await old.write([data], offset, sync=True)
+        await self._use_segment(new)
+        with suppress(OSError):
+            await old.close()
+
+    async def _prepare_segment(self, sequence: int, previous: int, room: int) -> _PreparedSegment:
+        """Write and sync a new segment under a temporary name, with all its space allocated."""
+        header = encode_header(self._identity, sequence, previous)
+        opening = [hard_state_record(self._written)]
+        if self._mark is not None:
+            opening.append(Record(RecordKind.MARK, encode(self._mark)))
+        batch = encode_batch(opening, 1, salt_of(header))
+        end = len(header) + len(batch)
+        size = max(self._segment_bytes, end + room + self._reserve + SEAL_SIZE)
+        name = segment_name(sequence)
+        try:
+            file = await write_temporary(self._disk, name, [header + batch], size)
+        except OSError as error:
+            raise storage_error(error, name) from error
+        return _PreparedSegment(sequence, file, salt_of(header), check_of(batch), end, size)
+
+    async def _use_segment(self, new: _PreparedSegment) -> None:
+        name = segment_name(new.sequence)
+        await self._disk.rename(name + TEMPORARY_SUFFIX, name)
+        await self._disk.sync()
+        self._file = new.file
+        self._sequence, self._salt, self._number = new.sequence, new.salt, 2
+        self._last_crc, self._offset, self._size = new.last, new.end, new.size
+        self._highest[new.sequence] = Index(0)
+
+    def _covered(self, mark: SnapshotMark) -> list[int]:
+        """Return the oldest segments that the snapshot covers completely, never the current one."""
+        older = [(s, highest) for s, highest in self._highest.items() if s != self._sequence]
+        return [s for s, _ in takewhile(lambda item: item[1] <= mark.index, older)]
+
+    @contextmanager
+    def _final_errors(self) -> Iterator[None]:
+        """Close the log permanently after any error in the block except `full`."""
+        if self._failed:
+            raise StorageError(
+                f"the log is closed because of an earlier error: {self._failed}; restart the node",
+                reason="failed",
+            )
+        try:
+            yield
+        except StorageError as error:
+            if error.reason != "full":
+                self._failed = str(error)
+            raise
+        except OSError as error:
+            # This includes ENOSPC: the space was already allocated, so the state of the disk is
+            # unknown.
+            self._failed = f"the disk failed: {error.strerror or error}"
+            raise StorageError(
+                f"{self._failed}; writes not yet synced may be lost; restart the node",
+                reason="failed",
+            ) from error
+        except BaseException:
+            self._failed = "a write was interrupted"
+            raise
+
+    # Opening.
+
+    async def _start(self, recovered: Recovered, segments: Mapping[str, bytes]) -> None:
+        """Repair the end of the log, make the recovered data durable, and prepare for writing."""
+        names = await self._disk.names()
+        tail = recovered.tail
+        if tail is None and any(name.startswith("snap-") for name in names):
+            raise DamagedError("the data directory has snapshots but no log; the log was deleted")
+        for name in names:
+            if name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX):
+                await self._disk.remove(name)
+        self._hard_state = self._written = recovered.hard_state
+        self._mark = recovered.mark
+        self._highest = dict(recovered.highest)
+        if tail is not None:
+            data = segments[segment_name(tail.sequence)]
+            self._file = await self._repair_tail(tail, data)
+            self._last_crc = check_of(data[tail.last_start : tail.end])
+            self._sequence, self._salt, self._number = tail.sequence, tail.salt, tail.number
+            self._offset, self._size = tail.end, tail.size
+        # After a failed sync of the directory, a visible name may not be durable.
+        await self._disk.sync()
+        if tail is None:
+            await self._use_segment(await self._prepare_segment(1, 0, 0))
+        elif tail.seal is not None:
+            new = await self._prepare_segment(tail.sequence + 1, tail.seal, 0)
+            await self._close_file()
+            await self._use_segment(new)
+        await drop_others(self._disk, self._mark)
+
+    async def _repair_tail(self, tail: Tail, data: bytes) -> File:
+        """Remove a torn end and write the last valid batch again; return the open segment.
+
+        A torn end is not zeroed in place, because power loss during the write could leave bytes
+        that look like damage. Instead, a new copy of the segment replaces the old one. Only if the
+        disk has no space for the copy is the segment repaired in place. In the worst case, the
+        member is then quarantined at its next start.
+        """
+        name = segment_name(tail.sequence)
+        if tail.used > tail.end:
+            await self._save_broken(tail.sequence, data[: tail.used])
+            try:
+                file = await write_temporary(self._disk, name, [data[: tail.end]], tail.size)
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+            else:
+                await self._disk.rename(name + TEMPORARY_SUFFIX, name)
+                return file
+        file = await self._disk.open(name)
+        self._file = file  # Ensures that the file is closed after an error.
+        rewritten = [data[tail.last_start : tail.end], bytes(tail.used - tail.end)]
+        await file.write(rewritten, tail.last_start, sync=True)
+        return file
+
+    async def _save_broken(self, sequence: int, data: bytes) -> None:
+        """Save a copy of the removed bytes for analysis, if there is space."""
+        with suppress(OSError):
+            file = await self._disk.open(f"{PREFIX}{sequence:016x}{BROKEN}", create=True)
+            try:
+                await file.resize(0)
+                await file.write([data], 0)
+            finally:
+                await file.close()
+        names = [n for n in await self._disk.names() if n.endswith(BROKEN)]
+        for name in names[:-BROKEN_KEPT]:
+            await self._disk.remove(name)
+
+    async def _close_file(self) -> None:
+        if self._file is not None:
+            with suppress(OSError):
+                await self._file.close()
+            self._file = None
+
+
+class _PreparedSegment(msgspec.Struct, frozen=True):
+    """A complete segment that still has its temporary name."""
+
+    sequence: int
+    file: File
+    salt: int
+    last: int
+    end: int
+    size: int
+
+
+def _groups(batches: Sequence[Persist]) -> Iterator[list[Persist]]:
+    """Yield the batches of one write: as many as fit, at least one."""
+    group: list[Persist] = []
+    size = 0
+    for batch in batches:
+        added = sum(len(entry.data) + ENTRY_OVERHEAD for entry in batch.entries)
+        if group and size + added > limits.WAL_BATCH_MAX:
+            yield group
+            group, size = [], 0
+        group.append(batch)
+        size += added
+    if group:
+        yield group

@@ -1,0 +1,1 @@
+"""Records log events, metrics and spans inside one process."""

@@ -1,0 +1,469 @@
+"""`Codec`: encodes, decodes and validates the values of one declared type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
+
+import msgspec
+
+from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
+from microos._base.extras import missing_extra
+from microos._values.errors import SUPPORTED, InvalidValueError, SubstituteError, redacted
+from microos._values.shapes import PRIMITIVES, Shape, shape_of, shape_of_value
+from microos._values.tags import MARKER, PREFIX, UNSET, is_tag, untagged, with_unset_fields
+from microos._values.writer import Format, Writer, differences, has_post_init
+from microos.errors import MicroosError
+
+T = TypeVar("T")
+
+SchemaMode = Literal["validation", "serialization"]
+"""Whether a JSON schema describes the data that is accepted or the data that is rendered."""
+
+_PACK: dict[Format, Callable[[Any], bytes]] = {
+    "msgpack": encode_in_order,
+    "document": encode_in_order,
+    "json": msgspec.json.Encoder().encode,
+}
+_PACK_PROBLEMS: dict[type, str] = {
+    UnicodeEncodeError: "a string contains a lone surrogate; pass bytes instead",
+    OverflowError: "an integer does not fit into 64 bits; pass a Decimal or a string",
+}
+_WOULD_CHANGE = (
+    "it would be read back differently; make validators idempotent, serializers lossless and the "
+    "members of unions distinguishable, and do not exclude fields that hold data"
+)
+
+
+class _Encoded(NamedTuple):
+    data: bytes
+    decoded: Any
+
+
+def codec_of(hint: Any, where: str) -> Codec[Any]:
+    """Return the codec of a declared type.
+
+    Args:
+        where: What declares the type, such as an endpoint. Error messages start with it.
+
+    Raises:
+        TypeError: Values of this type could not survive encoding.
+    """
+    try:
+        hash(hint)
+    except TypeError:
+        build: Callable[[Any, Any], Codec[Any]] = _cached_codec.__wrapped__
+    else:
+        build = _cached_codec
+    try:
+        # Unions compare equal in any order, but the order of their members matters to pydantic.
+        return build(hint, None if type(hint) is type else repr(hint))
+    except (TypeError, NameError) as error:
+        problem = " ".join(str(error).split())
+        remedy = SUPPORTED
+        if "unions" in problem:
+            remedy = "make its members pydantic models, or msgspec Structs with tag=True"
+        elif "ForwardRef" in problem:
+            remedy = "name classes directly, and declare a recursive alias with TypeAliasType"
+        raise TypeError(
+            f"{where}: the type {type_name(hint)} is not supported: {problem}; {remedy}"
+        ) from error
+
+
+@lru_cache(1024)
+def _cached_codec(hint: Any, spelling: str | None) -> Codec[Any]:
+    return Codec(hint)
+
+
+class Codec(Generic[T]):
+    """The codec of one declared type. Immutable and thread-safe. Use `codec_of` to get one."""
+
+    def __init__(self, hint: Any) -> None:
+        self.hint = hint
+        self.shape = shape_of(hint)
+        shapes = list(self.shape.walk())
+        self._has_models = any(shape.is_pydantic for shape in shapes)
+        self._pydantic = _pydantic_validator(hint, self.shape)
+        self._may_change = any(has_post_init(shape.cls) for shape in shapes) or (
+            self._has_models if self._pydantic is None else self._pydantic.may_change
+        )
+        """Whether decoding runs validators, which may return something other than their input."""
+        self.is_primitive = self._pydantic is None and all(map(_is_primitive, shapes))
+        """Whether msgspec can encode the values as they are, and no application code runs."""
+        self._may_have_tags = self.shape.cls not in (str, bytes, int, bool)
+        """In MessagePack. Large strings and bytes need not be searched for them."""
+        if self._pydantic is None:
+            if not self.is_primitive and hint is not Any:
+                _msgspec_schemas([hint], "validation")  # Only this checks nested custom types.
+            self._msgpack = msgspec.msgpack.Decoder(hint, dec_hook=_decode_custom).decode
+            self._json = msgspec.json.Decoder(hint, dec_hook=_decode_custom).decode
+
+    # Encoding.
+
+    def encode(self, value: T, where: str = "", format: Format = "msgpack") -> bytes:
+        """Validate a value and return its encoding.
+
+        Args:
+            where: What the value is written to. Error messages start with it.
+
+        Raises:
+            TypeError: The value is not of the declared type, or would be read back differently.
+                Its cause is an `InvalidValueError`.
+        """
+        try:
+            return self._verified(value, format).data
+        except InvalidValueError as error:
+            raise self._wrong_type(where, value, error) from error
+
+    def encode_argument(self, value: Any, where: str, format: Format = "msgpack") -> bytes:
+        """Return the encoding of an argument, and leave its validation to the callee.
+
+        A dict or an ORM object in place of a record is validated here, however, because only that
+        removes its undeclared fields.
+
+        Raises:
+            TypeError: The value cannot be encoded, or would be read back differently.
+            InvalidValueError: Such a dict or object is not valid.
+        """
+        try:
+            data = self._write(value, format, allows_substitutes=False)
+            if self._may_change:
+                try:
+                    decoded = self.decode(data, format)
+                except (InvalidValueError, MicroosError):
+                    return data  # The callee rejects it, as it would for any other caller.
+                self._is_normalized(value, decoded)
+            return data
+        except SubstituteError:
+            return self._verified(value, format).data
+        except InvalidValueError as error:
+            raise self._wrong_type(where, value, error) from error
+
+    def render(self, value: T, where: str) -> bytes:
+        """Validate a value and return it as ordinary JSON without tags, for an HTTP client.
+
+        Raises:
+            TypeError: The value is not of the declared type.
+        """
+        try:
+            validated = self._verified(value, "msgpack").decoded
+        except InvalidValueError as error:
+            raise self._wrong_type(where, value, error) from error
+        return self._render(validated)
+
+    def _render(self, value: Any) -> bytes:
+        if self._pydantic is not None:
+            rendered: bytes = self._pydantic.render(value)
+            return rendered
+        return msgspec.json.encode(value, enc_hook=_render_custom)
+
+    def _verified(self, value: Any, format: Format) -> _Encoded:
+        """Encode a value and read it back, after reducing it to the declared type if necessary."""
+        try:
+            data = self._write(value, format, allows_substitutes=False)
+        except InvalidValueError:
+            # pydantic comes first, because its validators may expect the ORM object itself.
+            reduced = self._pydantic and self._pydantic.from_attributes(value)
+            if reduced is None:
+                reduced = self.decode(self._write(value, format, allows_substitutes=True), format)
+        else:
+            reduced = self.decode(data, format)
+            if self._is_normalized(value, reduced):
+                return _Encoded(data, reduced)
+        data = self._write(reduced, format, allows_substitutes=True)
+        decoded = self.decode(data, format)
+        if not self._is_normalized(reduced, decoded):
+            raise InvalidValueError(_WOULD_CHANGE)
+        return _Encoded(data, decoded)
+
+    def _is_normalized(self, value: Any, decoded: Any) -> bool:
+        """Return whether validation has left a value as it was; raise if it has corrupted it."""
+        found = list(differences(value, decoded, self.shape)) if self._may_change else []
+        for path, is_corrupted in found:
+            if is_corrupted:
+                raise InvalidValueError(_WOULD_CHANGE, path)
+        return not found
+
+    def _write(self, value: Any, format: Format, *, allows_substitutes: bool) -> bytes:
+        if self.is_primitive and format == "msgpack":
+            # Only the writer converts subclasses such as numpy.float64, and escapes tag-like keys.
+            with suppress(*ENCODE_ERRORS):
+                data = encode_in_order(value)
+                if not (self._may_have_tags and MARKER in data):
+                    return data
+        writer = Writer(format, _write_model, allows_substitutes=allows_substitutes)
+        try:
+            plain = writer.write(value, self.shape)
+        except RecursionError:
+            raise InvalidValueError("it contains itself or is nested too deeply") from None
+        try:
+            return _PACK[format](plain)
+        except ENCODE_ERRORS as error:
+            raise InvalidValueError(_PACK_PROBLEMS.get(type(error), str(error))) from None
+
+    def _wrong_type(self, where: str, value: Any, error: InvalidValueError) -> TypeError:
+        expected, found = type_name(self.hint), type(value).__name__
+        if value is None:
+            found = "None (if it comes from a function given to `update`, that must return a value)"
+        if self.hint is Any:
+            problem = f"cannot encode the value: {error}"
+        elif found == expected:
+            problem = f"invalid {found}: {error}"
+        else:
+            problem = f"expected {expected}, found {found}: {error}"
+        return TypeError(f"{where}: {problem}" if where else problem)
+
+    # Decoding.
+
+    def decode(self, data: Any, format: Format = "msgpack", *, is_foreign: bool = False) -> T:
+        """Decode and validate a value.
+
+        Args:
+            data: A bytes-like object.
+            is_foreign: Whether something other than a codec has produced it. Tags then have no
+                meaning, so that an HTTP client cannot pass a field off as unset.
+
+        Raises:
+            InvalidValueError: The data is malformed or not of the declared type.
+            MicroosError: A validator raised it.
+        """
+        is_json = format == "json"
+        try:
+            has_tags = (is_json or self._may_have_tags) and not is_foreign and MARKER in bytes(data)
+            if self._pydantic is None and not has_tags and format != "document":
+                value: T = self._json(data) if is_json else self._msgpack(data)
+                return value
+            plain = msgspec.json.decode(data) if is_json else msgspec.msgpack.decode(data)
+        except MicroosError:
+            raise
+        except Exception as error:
+            plain = None
+            with suppress(*DECODE_ERRORS):
+                plain = msgspec.json.decode(data) if is_json else msgspec.msgpack.decode(data)
+            raise redacted(error, plain) from None
+        return self.convert(plain, format, has_tags=has_tags)
+
+    def convert(
+        self, plain: Any, format: Format, *, has_tags: bool = True, strict: bool = True
+    ) -> T:
+        """Validate plain data and return its value. The errors are those of `decode`.
+
+        Args:
+            strict: If false, msgspec also accepts strings for numbers and booleans.
+        """
+
+        def validate(data: Any) -> Any:
+            if self._pydantic is not None:
+                return self._pydantic.validate(data)
+            return msgspec.convert(
+                data,
+                self.hint,
+                strict=strict,
+                str_keys=format != "msgpack",
+                builtin_types=(bytes,) if format == "msgpack" else (),
+                dec_hook=_decode_custom,
+            )
+
+        try:
+            value: T
+            if has_tags and self._has_models:
+                value = _validate_models(plain, format, validate)
+            else:
+                value = validate(untagged(plain) if has_tags else plain)
+        except (InvalidValueError, MicroosError):
+            raise
+        except Exception as error:
+            raise redacted(error, plain) from None
+        return value
+
+
+def _is_primitive(shape: Shape) -> bool:
+    if shape.kind == "union":
+        # The members of a union may be indistinguishable without tags.
+        return len(shape.parts) < 2 or all(part.cls in PRIMITIVES for part in shape.parts)
+    return shape.kind != "record" and shape.cls in (*PRIMITIVES, list, tuple, set, frozenset, dict)
+
+
+def _pydantic_validator(hint: Any, shape: Shape) -> Any:
+    """Return the `_pydantic.Validator` of a type, or None if msgspec validates it."""
+    outer = list(shape.walk(into_models=False))
+    requires = {library for each in outer if not each.is_pydantic for library in each.requires}
+    if not shape.is_table and any(each.is_table for each in outer):
+        requires.add("msgspec")  # Its hook can call `model_validate` for each row.
+    if "pydantic" not in requires and (
+        "msgspec" in requires or not any(each.is_pydantic for each in outer)
+    ):
+        return None
+    if "msgspec" in requires:
+        raise TypeError(
+            "it mixes pydantic annotations with something that only msgspec can read (a Struct, "
+            "an attrs class, msgspec.Meta, an init=False field or a SQLModel table)"
+        )
+    try:
+        from microos._values.pydantic_support import Validator
+    except ImportError:
+        raise TypeError(missing_extra("this type", "pydantic")) from None
+    try:
+        return Validator(hint, shape)
+    except TypeError:
+        if "pydantic" in requires or shape.is_pydantic:
+            raise
+        return None  # For example, pydantic rejects `typing.TypedDict` on Python 3.11.
+
+
+# msgspec's hooks for the classes that it does not know.
+
+
+def _decode_custom(cls: Any, plain: Any) -> Any:
+    if hasattr(cls, "__pydantic_validator__"):
+        return _cached_codec(cls, None).convert(plain, "msgpack", has_tags=False)
+    base = _primitive_base(cls)
+    return cls(msgspec.convert(plain, base))
+
+
+def _render_custom(value: Any) -> Any:
+    if hasattr(type(value), "__pydantic_validator__"):
+        return msgspec.Raw(codec_of(type(value), "a value")._render(value))
+    return _primitive_base(type(value))(value)
+
+
+def _primitive_base(cls: Any) -> Any:
+    for base in (int, float, str):
+        if isinstance(cls, type) and issubclass(cls, base):
+            return base
+    raise TypeError(f"{type_name(cls)} objects cannot be encoded")
+
+
+def _write_model(model: Any, format: Format) -> Any:
+    try:
+        data = codec_of(type(model), "a value").encode_argument(model, "", format)
+    except TypeError as error:
+        cause = error.__cause__
+        raise cause if isinstance(cause, InvalidValueError) else error from None
+    return msgspec.json.decode(data) if format == "json" else msgspec.msgpack.decode(data)
+
+
+# Unset fields.
+
+
+def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any]) -> Any:
+    """Validate tagged data, and restore which fields of its models were set.
+
+    Every field is transmitted, because a default may be random or may differ between versions. An
+    unset field must nevertheless bypass validation if possible: defaults are often invalid, as in
+    `name: str = None`, and validators inspect `model_fields_set`. So the first pass omits the
+    fields that held their defaults, and a second pass adds those whose values it got wrong.
+    """
+    writer, marked = Writer(format, _write_model), with_unset_fields(plain, [])
+    omit = {
+        (id(fields), key)
+        for fields in marked
+        for key, is_default in fields[UNSET].items()
+        if is_default and key in fields
+    }
+    while True:
+        try:
+            value = validate(untagged(plain, omit))
+        except (InvalidValueError, *DECODE_ERRORS) as error:
+            if not omit:
+                raise
+            try:  # The reader's type may require a field that the writer's type does not.
+                value, omit = validate(untagged(plain)), set()
+            except (InvalidValueError, *DECODE_ERRORS):
+                raise error from None
+        models, restored = list(_models(plain, value, writer)) if marked else [], set()
+        for fields, model in models:
+            for key, field in shape_of_value(model).fields.items():
+                if (id(fields), key) in omit:
+                    default = writer.write(getattr(model, field.name), field.shape)
+                    if default == fields[key] or repr(default) == repr(fields[key]):  # NaN.
+                        restored.add((id(fields), key))
+        if restored == omit:
+            break
+        omit = restored
+    for fields, model in models:
+        declared = shape_of_value(model).fields
+        model.model_fields_set.difference_update(
+            declared[key].name for key in fields[UNSET] if key in declared
+        )
+    return value
+
+
+def _models(plain: Any, value: Any, writer: Writer) -> Iterator[tuple[dict[str, Any], Any]]:
+    """Yield each map that lists unset fields, together with the model that it has become."""
+    shape = shape_of_value(value)
+    if shape.is_root_model:
+        yield from _models(plain, value.root, writer)
+        return
+    if shape.is_model and type(plain) is dict and UNSET in plain:
+        yield plain, value
+    if is_tag(plain):
+        ((name, plain),) = plain.items()
+        if name == PREFIX + "dict" and isinstance(value, Mapping):
+            value = list(value.items())
+    pairs: Any
+    if shape.kind == "dict" and type(plain) is dict:
+        items = [item for key, item in plain.items() if key != UNSET]
+        if all(key in plain for key in value):  # A TypedDict may have reordered its keys.
+            items = [plain[key] for key in value]
+        pairs = zip(items, value.values(), strict=False)
+    elif type(plain) is dict:
+        nested = [f for f in shape.fields.values() if type(plain.get(f.key)) in (dict, list)]
+        pairs = [(plain[f.key], getattr(value, f.name, None)) for f in nested]
+    elif type(plain) is list and isinstance(value, msgspec.Struct):
+        pairs = zip(reversed(plain), reversed(msgspec.structs.astuple(value)), strict=False)
+    elif type(plain) is list and isinstance(value, set | frozenset):
+        members = {repr(writer.write(item, shape_of_value(item))): item for item in value}
+        pairs = ((inner, members.get(repr(inner))) for inner in plain)
+    elif type(plain) is list and isinstance(value, Sequence):
+        pairs = zip(plain, value, strict=False)
+    else:
+        return
+    for inner, item in pairs:
+        if inner and type(inner) in (dict, list):
+            yield from _models(inner, item, writer)
+
+
+# JSON schemas.
+
+
+def json_schemas(
+    codecs: Sequence[Codec[Any]], mode: SchemaMode = "validation"
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Return the JSON schema of each type, and the definitions that they refer to."""
+    hints = [codec.hint for codec in codecs if codec._pydantic is None]
+    from_msgspec, definitions = _msgspec_schemas(hints, mode)
+    schemas = [
+        from_msgspec.pop(0) if codec._pydantic is None else codec._pydantic.json_schema(mode)
+        for codec in codecs
+    ]
+    _hoist_definitions([schemas, list(definitions.values())], definitions)
+    return schemas, definitions
+
+
+def _msgspec_schemas(
+    hints: Sequence[Any], mode: SchemaMode
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    def custom(cls: Any) -> dict[str, Any]:
+        if not hasattr(cls, "__pydantic_validator__"):
+            return msgspec.json.schema(_primitive_base(cls))
+        schema: dict[str, Any] = _cached_codec(cls, None)._pydantic.json_schema(mode)
+        return schema
+
+    schemas, definitions = msgspec.json.schema_components(hints, schema_hook=custom)
+    return list(schemas), definitions
+
+
+def _hoist_definitions(part: Any, definitions: dict[str, Any]) -> None:
+    """Move the definitions that pydantic nests within its schemas to the shared ones."""
+    if isinstance(part, dict):
+        definitions.update(part.pop("$defs", {}))
+    if isinstance(part, dict | list):
+        for child in part.values() if isinstance(part, dict) else part:
+            _hoist_definitions(child, definitions)
+
+
+UNTYPED: Codec[Any] = Codec(Any)
+"""The codec of values without a declared type."""

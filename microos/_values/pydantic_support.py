@@ -1,0 +1,214 @@
+"""The part of the codec that calls pydantic. Only types that involve pydantic import it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from copy import deepcopy
+from functools import lru_cache, partial
+from typing import Any, get_args
+
+import pydantic
+import pydantic_core
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
+
+from microos._values.errors import InvalidValueError, without_input
+from microos._values.shapes import WHOLE_MODEL, Shape
+
+ERRORS_SHOWN = 5
+
+_FIXED_MESSAGES = set(get_args(pydantic_core.core_schema.ErrorType)) - {
+    *("value_error", "assertion_error", "union_tag_invalid", "get_attribute_error"),
+}
+"""The types of errors whose messages cannot contain the input."""
+
+_WIRE_FORM_ERRORS = {
+    *("is_instance_of", "dataclass_exact_type", "decimal_type", "uuid_type"),
+    *("date_type", "datetime_type", "time_type", "time_delta_type"),
+    *("tuple_type", "set_type", "frozen_set_type"),
+}
+"""The errors with which strict mode rejects the plain form of a valid value."""
+
+_HOOKS = (
+    *("custom_init", "post_init", "serialization", "serialization_exclude", "validation_alias"),
+    *("strip_whitespace", "to_lower", "to_upper"),
+    *("str_strip_whitespace", "str_to_lower", "str_to_upper"),
+)
+"""The keys of a core schema that may make a value differ from its decoded copy."""
+
+
+class Validator:
+    """Validates plain data with pydantic.
+
+    Raises:
+        TypeError: pydantic does not support the type, or could not read back what it writes.
+    """
+
+    def __init__(self, hint: Any, shape: Shape) -> None:
+        try:
+            self._adapter = pydantic.TypeAdapter[Any](hint)
+            self._adapter.rebuild(raise_errors=True)
+            _check(shape, "a part of it", root=shape)
+            for model in shape.walk():
+                if model.is_pydantic:
+                    _check_fields(model)
+        except (pydantic.PydanticUserError, NameError, pydantic_core.SchemaError) as error:
+            raise TypeError(str(error).partition("\n")[0].rstrip(".")) from None
+        self._validate = hint.model_validate if shape.is_table else self._adapter.validate_python
+        schemas = list(_nodes(self._adapter.core_schema))
+        self._is_strict = any(schema.get("strict") is True for schema in schemas)
+        self.may_change = self._is_strict or any(map(_may_change, schemas))
+        """Whether a valid value may be read back differently."""
+        self._names = {field.name for each in shape.walk() for field in each.fields.values()}
+        self._names |= {key for each in shape.walk() for key in each.fields}
+        # A field whose only alias is an AliasPath is written under its name.
+        has_paths = any(isinstance(schema.get("validation_alias"), list) for schema in schemas)
+        self._options: dict[str, Any] = {"by_name": True} if has_paths else {}
+
+    def validate(self, plain: Any) -> Any:
+        """Return plain data as a value of the type. Validators may modify `plain`.
+
+        Raises:
+            InvalidValueError: The data is not valid.
+        """
+        try:
+            if self._is_strict:
+                return self._validate_strict(plain)
+            return self._validate(plain, **self._options)
+        except pydantic.ValidationError as error:
+            found = [self._redacted(each, plain) for each in error.errors()[:ERRORS_SHOWN]]
+        if len(found) == 1:
+            raise found[0]
+        others = "; ".join(dict.fromkeys(map(str, found[1:])))
+        raise InvalidValueError(f"{found[0].problem} (also: {others})", found[0].path)
+
+    def _validate_strict(self, plain: Any) -> Any:
+        """Enforce strict mode, except where it demands instances that no wire format has."""
+        attempts = [partial(self._validate, deepcopy(plain))]
+        with suppress(pydantic_core.PydanticSerializationError):  # JSON lacks arbitrary bytes.
+            attempts.append(partial(self._adapter.validate_json, pydantic_core.to_json(plain)))
+        for attempt in attempts:
+            try:
+                return attempt(**self._options)
+            except pydantic.ValidationError as error:
+                failure = error
+        if not all(each["type"] in _WIRE_FORM_ERRORS for each in failure.errors()):
+            raise failure
+        return self._validate(plain, strict=False, **self._options)
+
+    def from_attributes(self, value: Any) -> Any:
+        """Return a value in which models replace ORM objects, or None if it is not valid."""
+        with suppress(pydantic.ValidationError):
+            return self._validate(value, from_attributes=True, **self._options)
+
+    def _redacted(self, error: pydantic_core.ErrorDetails, plain: Any) -> InvalidValueError:
+        problem, path = error["msg"], "$"
+        if error["type"] not in _FIXED_MESSAGES:
+            problem = without_input(problem, error["input"])
+        # The location also contains dict keys, which are data, and the labels of union members.
+        for index, step in enumerate(error["loc"], 1):
+            is_field = step in self._names or (
+                index == len(error["loc"]) and error["type"] in ("missing", "extra_forbidden")
+            )
+            if isinstance(plain, list | tuple) and isinstance(step, int):
+                path, plain = f"{path}[{step}]", plain[step] if step < len(plain) else None
+            elif isinstance(plain, dict) and (is_field or step in plain):
+                path, plain = path + (f".{step}" if is_field else "[...]"), plain.get(step)
+        return InvalidValueError(problem, path)
+
+    def render(self, value: Any) -> bytes:
+        """Return a value as JSON in the way that pydantic presents it to HTTP clients."""
+        try:
+            return self._adapter.dump_json(value, by_alias=True, warnings=False)
+        except pydantic_core.PydanticSerializationError:
+            dumped = self._adapter.dump_python(value, by_alias=True, warnings=False)
+            return pydantic_core.to_json(dumped, bytes_mode="base64", inf_nan_mode="null")
+
+    def json_schema(self, mode: JsonSchemaMode) -> dict[str, Any]:
+        """Return the JSON schema of the type, with its definitions under `$defs`."""
+        return self._adapter.json_schema(mode=mode, schema_generator=_LenientSchema)
+
+
+class _LenientSchema(GenerateJsonSchema):
+    """Describes a type with a custom serializer as any value, instead of failing."""
+
+    ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
+
+    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
+        return {}
+
+
+def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
+    """Yield every dict within a core schema."""
+    if isinstance(schema, dict):
+        yield schema
+        opaque = ("default", "metadata") if isinstance(schema.get("type"), str) else ()
+        schema = [item for key, item in schema.items() if key not in opaque]
+    if isinstance(schema, list | tuple):
+        for item in schema:
+            yield from _nodes(item)
+
+
+def _may_change(schema: dict[str, Any]) -> bool:
+    kind = str(schema.get("type"))
+    has_hook = any(map(schema.get, _HOOKS)) or schema.get("init") is False
+    return has_hook or kind.startswith(("function", "union", "json"))
+
+
+def _check_fields(model: Shape) -> None:
+    """Raise TypeError if a model has a field that could never be read back."""
+    serialized = model.serialized
+    for field in model.fields.values():
+        where = f"{model.cls.__name__}.{field.name}"
+        if field.info.exclude:
+            if field.info.is_required():
+                raise TypeError(f"{where} is required but excluded from serialization")
+        elif field.name not in serialized and WHOLE_MODEL not in serialized:
+            _check(field.shape, where)
+
+
+def _check(shape: Shape, where: str, root: Shape | None = None) -> None:
+    """Raise TypeError if a type contains objects that exist only within one process."""
+    for inner in shape.walk(into_models=False):
+        if inner.is_table and inner is not root:
+            raise TypeError(f"{where} is a SQLModel table, which pydantic does not validate")
+        if inner.kind == "custom":
+            schema = _adapter(inner).core_schema
+            if schema["type"] == "generator" or (
+                schema["type"] in ("is-instance", "is-subclass", "callable")
+                and "serialization" not in schema
+            ):
+                raise TypeError(f"{where} has no serializer")
+
+
+@lru_cache(1024)
+def _adapter(shape: Shape) -> pydantic.TypeAdapter[Any]:
+    config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+    return pydantic.TypeAdapter(shape.hint, config=config)
+
+
+def json_format(shape: Shape) -> str:
+    """Return the JSON Schema format of a custom shape, or else its type, or an empty string."""
+    schema = _adapter(shape).json_schema(schema_generator=_LenientSchema)
+    return "" if "contentMediaType" in schema else str(schema.get("format", schema.get("type", "")))
+
+
+def dump(shape: Shape, value: Any, write: Callable[[Any], Any]) -> Any:
+    """Return a value of a custom shape as plain data, using `write` for pydantic's output."""
+    return _serialize(partial(_adapter(shape).dump_python, value), write)
+
+
+def dump_model(cls: Any, model: Any, fields: Collection[str], write: Callable[[Any], Any]) -> Any:
+    """Return some fields of a model as plain data by name, using `write` for pydantic's output."""
+    include = None if WHOLE_MODEL in fields or "root" in fields else set(fields)
+    serialize = partial(cls.__pydantic_serializer__.to_python, model, include=include)
+    return _serialize(serialize, write)
+
+
+def _serialize(serialize: Callable[..., Any], write: Callable[[Any], Any]) -> Any:
+    # Python mode comes first because JSON mode masks secrets and replaces NaN.
+    for mode in ("python", "json"):
+        # The message of a serialization error quotes the value.
+        with suppress(InvalidValueError, pydantic_core.PydanticSerializationError):
+            return write(serialize(mode=mode, by_alias=False, round_trip=True, warnings=False))
+    raise InvalidValueError("pydantic cannot serialize it; give its type a serializer")

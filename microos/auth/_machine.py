@@ -1,0 +1,452 @@
+"""State machine 6: accounts, signing keys, logins, revoked tokens and rules.
+
+A login is a family of refresh tokens, of which only the newest is valid:
+
+    code ──Exchange──▶ login, token 1 ──Refresh──▶ token 2 ──Refresh──▶ token 3
+                         ▲                           │
+                         └─ ends ◀── token 1 or the code is used again: it was copied
+
+A program that gets no answer sends the same token again. So the last use can be repeated once,
+within `REPETITION`. This replaces the token in the lost answer. If a thief has repeated it, the
+program has the replaced token, and its next use ends the login.
+
+All ends are log time, so all nodes agree on them. Log time stands still while the cluster does.
+
+Source: RFC 9700 (OAuth 2.0 Security Best Current Practice), §4.14 on refresh tokens.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import SessionId, packed
+from microos._security.access import LEEWAY, AuditRecord, Mode, Rule
+from microos.auth._messages import (
+    Account,
+    AddKey,
+    AddRule,
+    Answer,
+    Authorize,
+    Changed,
+    Code,
+    Command,
+    Create,
+    Delete,
+    Done,
+    Exchange,
+    Granted,
+    Login,
+    Refresh,
+    RemoveRule,
+    Revoke,
+    SetMode,
+    SigningKey,
+    Update,
+    decode_command,
+)
+from microos.errors import RemoteProtocolError
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, Refused, RefusedError
+
+NUMBER = 6
+
+SECOND = 1_000_000
+"""Of log time [µs]."""
+
+ACCESS_LIFETIME = 3600
+"""Longest lifetime of an access token [s]."""
+
+KEPT = ACCESS_LIFETIME + 2 * int(LEEWAY)
+"""Replaced keys and revocations are kept for this time [s]. The clock of the node that issues a
+token may be fast, and that of the node that checks it slow."""
+
+CODE_LIFETIME = 600
+"""Of an authorization code [s]."""
+
+LOGIN_LIFETIME = 14 * 24 * 3600
+"""Of a refresh token that is not used [s]."""
+
+REPETITION = 10
+"""A program may repeat a request for new tokens within this time [s]."""
+
+LOGINS_OF_ONE = 100
+"""If there are too many logins, those of an account with more than this end first."""
+
+FREQUENT = ("log in", "end login", "revoke token")
+"""Actions that the audit forgets first."""
+
+
+class _State(msgspec.Struct, frozen=True, array_like=True):
+    revision: int = 0
+    mode: Mode = "off"
+    accounts: tuple[Account, ...] = ()
+    keys: tuple[SigningKey, ...] = ()
+    rules: tuple[Rule, ...] = ()
+    last_rule: int = 0
+    codes: tuple[Code, ...] = ()
+    logins: tuple[Login, ...] = ()
+    revoked: tuple[tuple[str, int], ...] = ()
+    audit: tuple[AuditRecord, ...] = ()
+
+
+_decode_state: Decoder[_State] = Decoder(_State)
+
+
+class AuthMachine:
+    """Accounts, keys, logins and rules of the cluster."""
+
+    number = NUMBER
+    name = "accounts"
+    version = 1
+
+    def __init__(self) -> None:
+        self._replace(_State())
+
+    def _replace(self, state: _State) -> None:
+        self.revision = state.revision
+        """Position of the last command in the log."""
+        self.mode = state.mode
+        self.accounts = {account.name: account for account in state.accounts}
+        self.keys = {key.id: key for key in state.keys}
+        """Oldest first. The last one signs."""
+        self.rules = {rule.number: rule for rule in state.rules}
+        self._last_rule = state.last_rule
+        self.codes = {code.digest: code for code in state.codes}
+        """Oldest first."""
+        self.logins = {login.id: login for login in state.logins}
+        """The one that was used last comes last."""
+        self.revoked = dict(state.revoked)
+        """When access tokens and ended logins can be forgotten, by id [µs]. Oldest first."""
+        self.audit = deque(state.audit, limits.ACCOUNT_CHANGES)
+        """Oldest first."""
+
+    # The interface of a replicated state machine.
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        """Apply one command. Cost: O(1), apart from rare ones that are O(accounts or logins)."""
+        self._forget(stamp.time)
+        self.revision = packed(stamp.epoch, stamp.index)
+        try:
+            answer = self._apply(decode_command(command), stamp.time)
+        except RefusedError as error:
+            answer = error.refused
+        except RemoteProtocolError:
+            answer = Refused(
+                "RejectedError",
+                "bad_request",
+                "auth: the command cannot be decoded; all nodes must run compatible versions",
+            )
+        # A new login does not change what is allowed.
+        return Outcome(encode(answer), () if isinstance(answer, Granted) else (Changed(),))
+
+    def _apply(self, command: Command, now: int) -> Answer:
+        match command:
+            case Create(_, account):
+                self._expect_room("accounts", len(self.accounts), limits.ACCOUNTS_MAX)
+                if account.name in self.accounts:
+                    raise RefusedError(
+                        "ConflictError",
+                        "exists",
+                        f"there is already an account {account.name!r}; choose another name",
+                    )
+                self._put(account, version=1, ends_tokens=True)
+                self._log(command, "create account", account.name)
+                return Done(1)
+            case Update(_, account, ends_tokens):
+                present = self._account(account.name)
+                if present.version != account.version:
+                    raise RefusedError(
+                        "ConflictError",
+                        "version",
+                        f"account {account.name!r} has version {present.version}, and the change "
+                        f"expects version {account.version}; read it again",
+                    )
+                changes = _differences(present, account)
+                self._put(account, version=present.version + 1, ends_tokens=ends_tokens)
+                self._log(command, "change account", account.name, changes)
+                return Done(present.version + 1)
+            case Delete(_, name):
+                self._account(name)
+                del self.accounts[name]
+                self._end_logins_of(name)
+                self._log(command, "delete account", name)
+                return Done()
+            case AddKey():
+                return self._add_key(command, now)
+            case AddRule(_, rule):
+                self._expect_room("rules", len(self.rules), limits.RULES_MAX)
+                rule = msgspec.structs.replace(rule, number=0)
+                number = next((n for n, r in self.rules.items() if _unnumbered(r) == rule), 0)
+                if not number:
+                    number = self._last_rule = self._last_rule + 1
+                    self.rules[number] = msgspec.structs.replace(rule, number=number)
+                    self._log(command, "add rule", str(number), str(self.rules[number]))
+                return Done(number)
+            case RemoveRule(_, number):
+                if number not in self.rules:
+                    raise RefusedError(
+                        "RejectedError",
+                        "bad_request",
+                        f"there is no rule {number}; `microos policy list` shows them",
+                    )
+                self._log(command, "remove rule", str(number), str(self.rules.pop(number)))
+                return Done(number)
+            case SetMode(_, mode):
+                self.mode = mode
+                self._log(command, "set mode of the rules", mode)
+                return Done()
+            case Authorize(_, code):
+                user = self.accounts.get(code.account)
+                if user is None or user.valid_from != code.valid_from:
+                    # The node has not known this yet, so it has accepted an old password.
+                    raise _invalid(f"the account {code.account!r} was changed at this moment")
+                if len(self.codes) >= limits.CODES_MAX:
+                    # Refusing the new one would let a single user keep all others out.
+                    del self.codes[next(iter(self.codes))]
+                ends = now + CODE_LIFETIME * SECOND
+                self.codes.pop(code.digest, None)  # The new one comes last.
+                self.codes[code.digest] = msgspec.structs.replace(code, ends=ends, login="")
+                self._log(command, "log in", code.account, f"with {code.client}")
+                return Done()
+            case Exchange():
+                return self._exchange(command, now)
+            case Refresh():
+                return self._refresh(command, now)
+            case Revoke(_, id, account):
+                self._end(id, account, now)
+                self._log(command, "revoke token", account)
+                return Done()
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        """Do nothing: accounts do not belong to sessions."""
+        return ()
+
+    # Accounts and keys.
+
+    def _put(self, account: Account, *, version: int, ends_tokens: bool) -> None:
+        valid_from = self.revision if ends_tokens else self.accounts[account.name].valid_from
+        self.accounts[account.name] = msgspec.structs.replace(
+            account, version=version, valid_from=valid_from
+        )
+        if ends_tokens:
+            self._end_logins_of(account.name)
+
+    def _account(self, name: str) -> Account:
+        account = self.accounts.get(name)
+        if account is None:
+            raise RefusedError(
+                "ConflictError",
+                "absent",
+                f"there is no account {name!r}; `microos account list` shows them",
+            )
+        return account
+
+    def _add_key(self, command: AddKey, now: int) -> Answer:
+        newest = next(reversed(self.keys), "")
+        if newest == command.after and command.key.id not in self.keys:
+            if len(self.keys) >= limits.SIGNING_KEYS_MAX:
+                raise RefusedError(
+                    "LimitError",
+                    "count",
+                    f"there are already {limits.SIGNING_KEYS_MAX} signing keys; the oldest ends "
+                    "within an hour",
+                )
+            if newest:
+                self.keys[newest] = msgspec.structs.replace(self.keys[newest], replaced=max(1, now))
+            self.keys[command.key.id] = msgspec.structs.replace(command.key, replaced=0)
+            self._log(command, "replace signing key", command.key.id)
+        return Done()
+
+    # Logins.
+
+    def _exchange(self, command: Exchange, now: int) -> Answer:
+        code = self.codes.get(command.digest)
+        if code is None or code.client != command.client:
+            raise _invalid("the code is unknown, expired, or belongs to another client")
+        if code.login:
+            if code.login in self.logins:
+                self._log(command, "end login", code.account, "its code was used again")
+            self._end(code.login, code.account, now)
+            raise _invalid("the code was used before, so its login was ended")
+        if (code.redirect, code.challenge) != (command.redirect, command.challenge):
+            del self.codes[command.digest]
+            raise _invalid("the redirect URL or the PKCE verifier does not fit the code")
+        if command.login in self.logins or command.login in self.revoked:
+            raise _invalid("the new login has the id of an earlier one")  # Ids are random.
+        self.codes[command.digest] = msgspec.structs.replace(code, login=command.login)
+        self._expect_active(code.account, code.client)
+        if len(self.logins) >= limits.LOGINS_MAX:
+            del self.logins[self._dispensable_login()]
+        login = Login(
+            command.login,
+            code.client,
+            code.account,
+            code.scopes,
+            command.refresh,
+            now + LOGIN_LIFETIME * SECOND,
+        )
+        self.logins[login.id] = login
+        return Granted(login)
+
+    def _dispensable_login(self) -> str:
+        """Return the login that ends because there are too many. Cost: O(logins)."""
+        ((account, count),) = Counter(login.account for login in self.logins.values()).most_common(
+            1
+        )
+        if count <= LOGINS_OF_ONE:
+            return next(iter(self.logins))
+        # One user must not end the logins of all others.
+        return next(id for id, login in self.logins.items() if login.account == account)
+
+    def _refresh(self, command: Refresh, now: int) -> Answer:
+        login = self.logins.get(command.login)
+        if login is None or login.client != command.client:
+            raise _invalid("the refresh token is unknown, expired, or belongs to another client")
+        is_repetition = command.refresh == login.previous and now < login.previous_ends
+        if command.refresh != login.refresh and not is_repetition:
+            self._end(login.id, login.account, now)
+            self._log(command, "end login", login.account, "an old refresh token was used again")
+            raise _invalid("the refresh token was used before, so its login was ended")
+        self._expect_active(login.account, login.client)
+        del self.logins[login.id]
+        ends = now + LOGIN_LIFETIME * SECOND
+        login = msgspec.structs.replace(
+            login,
+            refresh=command.next,
+            ends=ends,
+            previous=command.refresh,
+            previous_ends=0 if is_repetition else now + REPETITION * SECOND,
+        )
+        self.logins[login.id] = login
+        return Granted(login)
+
+    def _expect_active(self, *names: str) -> None:
+        for name in names:
+            account = self.accounts.get(name)
+            if account is None or account.is_disabled:
+                raise _invalid(f"the account {name!r} is disabled or deleted")
+
+    def _end(self, id: str, name: str, now: int) -> None:
+        """End a login, or an access token, with the tokens that were made from it.
+
+        Args:
+            name: The account. If there are too many revocations, all its tokens end.
+        """
+        self.logins.pop(id, None)
+        self.revoked.pop(id, None)
+        if len(self.revoked) < limits.REVOKED_MAX:
+            self.revoked[id] = now + KEPT * SECOND
+        elif name in self.accounts:
+            self._put(self.accounts[name], version=self.accounts[name].version, ends_tokens=True)
+
+    def _end_logins_of(self, account: str) -> None:
+        for code in list(self.codes.values()):
+            if account in (code.account, code.client):
+                del self.codes[code.digest]
+        # Their access tokens end because of `Account.valid_from`.
+        for login in list(self.logins.values()):
+            if account in (login.account, login.client):
+                del self.logins[login.id]
+
+    # Limits and the audit.
+
+    def _forget(self, now: int) -> None:
+        """Remove what has expired. All four are ordered by their ends."""
+        while self.codes and next(iter(self.codes.values())).ends <= now:
+            del self.codes[next(iter(self.codes))]
+        while self.logins and next(iter(self.logins.values())).ends <= now:
+            del self.logins[next(iter(self.logins))]
+        while self.revoked and next(iter(self.revoked.values())) <= now:
+            del self.revoked[next(iter(self.revoked))]
+        while self.keys:
+            oldest = next(iter(self.keys.values()))
+            if not oldest.replaced or oldest.replaced + KEPT * SECOND > now:
+                break
+            del self.keys[oldest.id]
+
+    def _expect_room(self, what: str, count: int, most: int) -> None:
+        if count >= most:
+            raise RefusedError(
+                "LimitError", "count", f"there are already {most} {what}; remove some first"
+            )
+
+    def _log(self, command: Command, action: str, target: str, details: str = "") -> None:
+        if len(self.audit) >= limits.ACCOUNT_CHANGES:
+            # Any user can cause many of these, and must not remove the others by it.
+            found = (n for n, record in enumerate(self.audit) if record.action in FREQUENT)
+            del self.audit[next(found, 0)]
+        self.audit.append(AuditRecord(command.about, action, target, details))
+
+    # Snapshots and invariants.
+
+    def freeze(self) -> bytes:
+        return encode(
+            _State(
+                self.revision,
+                self.mode,
+                tuple(self.accounts.values()),
+                tuple(self.keys.values()),
+                tuple(self.rules.values()),
+                self._last_rule,
+                tuple(self.codes.values()),
+                tuple(self.logins.values()),
+                tuple(self.revoked.items()),
+                tuple(self.audit),
+            )
+        )
+
+    def restore(self, data: bytes) -> None:
+        """Replace the state.
+
+        Raises:
+            RemoteProtocolError: The data is not a state of this machine.
+        """
+        self._replace(_decode_state(data) if data else _State())
+
+    def check(self) -> None:
+        """Assert all invariants. Cost: O(state)."""
+        assert all(name == account.name for name, account in self.accounts.items())
+        assert all(account.version > 0 for account in self.accounts.values())
+        assert all(account.valid_from <= self.revision for account in self.accounts.values())
+        replaced = [key.replaced for key in self.keys.values()]
+        assert not replaced or (replaced[-1] == 0 and all(replaced[:-1]))
+        assert replaced[:-1] == sorted(replaced[:-1])
+        _check_order(code.ends for code in self.codes.values())
+        _check_order(login.ends for login in self.logins.values())
+        _check_order(self.revoked.values())
+        assert not self.logins.keys() & self.revoked.keys()
+
+
+def _check_order(ends: Iterable[int]) -> None:
+    found = list(ends)
+    assert found == sorted(found)
+
+
+def _unnumbered(rule: Rule) -> Rule:
+    return msgspec.structs.replace(rule, number=0)
+
+
+def _invalid(why: str) -> RefusedError:
+    """Return the refusal that OAuth calls `invalid_grant`."""
+    return RefusedError("UnauthorizedError", "invalid_grant", f"{why}; log in again")
+
+
+def _differences(old: Account, new: Account) -> str:
+    """Return the changes of an account in words, without secrets."""
+    found = []
+    if old.secret != new.secret:
+        found.append("secret")
+    if old.is_disabled != new.is_disabled:
+        found.append("disabled" if new.is_disabled else "enabled")
+    if old.scopes != new.scopes:
+        found.append(f"scopes: {' '.join(new.scopes) or 'none'}")
+    if old.redirects != new.redirects:
+        found.append("redirect URLs")
+    if old.metadata != new.metadata:
+        found.append("metadata")
+    return ", ".join(found)

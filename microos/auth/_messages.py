@@ -1,0 +1,228 @@
+"""The records and commands of the accounts, as the log contains them.
+
+A command contains no secret: passwords and client secrets as Argon2id hashes, codes and refresh
+tokens as SHA-256, private keys sealed with the cluster secret.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos._security.access import About, Mode, Number, Rule, Text
+from microos.raft.machine import Refused
+
+Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_TEXT)]
+Texts = Annotated[tuple[Text, ...], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
+Metadata = Annotated[dict[Name, Text], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
+Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+"""SHA-256 of a secret text."""
+
+LogTime = Annotated[int, msgspec.Meta(ge=0)]
+"""[µs]. The end of a login may lie after the latest time of an entry (`raft/messages.py`)."""
+
+
+class Account(msgspec.Struct, frozen=True, array_like=True):
+    """A user, a service, or a program that users log in with."""
+
+    name: Name
+    secret: Text = ""
+    """The hash of its password or client secret. Empty: it has none. Then it gets tokens only for
+    users who log in with it."""
+    scopes: Texts = ()
+    """The scopes that its tokens may have."""
+    redirects: Texts = ()
+    """The URLs to which a login may return. A program without any cannot use logins."""
+    metadata: Metadata = {}
+    """Copied into its tokens."""
+    is_user: bool = False
+    """Whether it logs in on the login page, and not as a client."""
+    is_disabled: bool = False
+    version: Number = 0
+    """Number of its changes."""
+    valid_from: Number = 0
+    """Tokens that were issued at an earlier revision of the log are void."""
+
+    def __repr__(self) -> str:
+        return f"<Account {self.name}: {' '.join(self.scopes) or 'no scopes'}>"
+
+
+class SigningKey(msgspec.Struct, frozen=True, array_like=True):
+    """A key that signs tokens."""
+
+    id: Name
+    public: Digest
+    sealed: Annotated[bytes, msgspec.Meta(max_length=256)]
+    """Its private half, sealed with the cluster secret."""
+    created: Number = 0
+    """On the clock of the node that made it [ms since 1970]."""
+    replaced: LogTime = 0
+    """When a newer key replaced it; 0: it signs."""
+
+
+class Login(msgspec.Struct, frozen=True, array_like=True):
+    """A user who has logged in with a program. It ends when its refresh token is not used."""
+
+    id: Name
+    client: Name
+    account: Name
+    scopes: Texts
+    refresh: Digest
+    """Of the refresh token that is valid now."""
+    ends: LogTime
+    previous: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    """Of the refresh token before it, which is accepted once more until `previous_ends`."""
+    previous_ends: LogTime = 0
+
+
+class Code(msgspec.Struct, frozen=True, array_like=True):
+    """An authorization code: a program exchanges it for tokens, once."""
+
+    digest: Digest
+    client: Name
+    account: Name
+    scopes: Texts
+    redirect: Text
+    challenge: Text
+    """Of PKCE, S256."""
+    ends: LogTime = 0
+    login: str = ""
+    """The login that it has started. A second use ends it."""
+    valid_from: Number = 0
+    """Of the user's account, on the node that has checked the password."""
+
+
+# Commands.
+
+
+class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Create an account. Its name must be free."""
+
+    about: About
+    account: Account
+
+
+class Update(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Replace an account of a certain version."""
+
+    about: About
+    account: Account
+    """`version` is the version that it replaces."""
+    ends_tokens: bool = False
+    """Whether its tokens and logins end."""
+
+
+class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Delete an account, and end its tokens and logins."""
+
+    about: About
+    name: Name
+
+
+class AddKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Sign with a new key."""
+
+    about: About
+    key: SigningKey
+    after: Text
+    """The id of the key that it replaces. If there is a newer one, nothing changes."""
+
+
+class AddRule(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Add a rule, unless there is an equal one."""
+
+    about: About
+    rule: Rule
+
+
+class RemoveRule(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    about: About
+    number: Number
+
+
+class SetMode(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    about: About
+    mode: Mode
+
+
+class Authorize(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """A user has logged in: store the code that the program will exchange."""
+
+    about: About
+    code: Code
+
+
+class Exchange(msgspec.Struct, frozen=True, array_like=True, tag=9):
+    """Exchange a code for a login."""
+
+    about: About
+    digest: Digest
+    """Of the code."""
+    client: Name
+    redirect: Text
+    challenge: Text
+    """Computed from the verifier that the program sent."""
+    login: Name
+    """The id of the new login."""
+    refresh: Digest
+
+
+class Refresh(msgspec.Struct, frozen=True, array_like=True, tag=10):
+    """Replace a refresh token by a new one. Using an old one ends the login, but the last use can
+    be repeated once."""
+
+    about: About
+    client: Name
+    login: Name
+    refresh: Digest
+    next: Digest
+
+
+class Revoke(msgspec.Struct, frozen=True, array_like=True, tag=11):
+    """End an access token, or a login with all its tokens."""
+
+    about: About
+    id: Name
+    account: Text = ""
+    """For the audit."""
+
+
+Command = (
+    Create
+    | Update
+    | Delete
+    | AddKey
+    | AddRule
+    | RemoveRule
+    | SetMode
+    | Authorize
+    | Exchange
+    | Refresh
+    | Revoke
+)
+
+
+class Done(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The command was applied."""
+
+    number: int = 0
+    """The new version of an account, or the number of a rule."""
+
+
+class Granted(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The result of `Exchange` and `Refresh`."""
+
+    login: Login
+
+
+Answer = Refused | Done | Granted
+
+decode_command: Decoder[Command] = Decoder(Command)
+decode_answer: Decoder[Answer] = Decoder(Answer)
+
+
+class Changed(msgspec.Struct, frozen=True):
+    """Tokens that were valid may now be void, or rules have changed."""

@@ -1,0 +1,507 @@
+"""State machine 2: the cluster's configuration, as documents by (namespace, name).
+
+Documents are stored as MessagePack in its shortest encoding, with keys in the order written, so
+their checksums are the same on every node.
+
+`version` counts the changes of a document. It continues after a delete and a new creation, so a
+compare-and-set never mistakes a new document for an old one. `revision` is the position of a change
+in the log. Patches are applied here and not by the client, so nodes can change different fields of
+one document at the same time.
+
+Each change adds an audit record. Each record contains a hash of the previous one, so altered or
+missing records are detected. The newest `AUDIT_RECORDS_MAX` records are kept. The versions of
+the `DOCUMENTS_MAX` documents deleted last are remembered.
+
+The history keeps the last `HISTORY_VERSIONS` versions of each document with their values. All
+earlier versions together take at most `HISTORY_BYTES_MAX`.
+
+All members must accept and refuse the same values. So the decision must not depend on limits of
+a library or on the depth of the caller's stack.
+"""
+
+from collections import deque
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import Any
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode, encode_in_order
+from microos._base.types import Revision, SessionId, Version, packed
+from microos._values.tags import is_tag, mark_as_set
+from microos.config._messages import (
+    AuditRecord,
+    Changed,
+    Command,
+    Delete,
+    Document,
+    Patch,
+    Put,
+    Result,
+    Written,
+    decode_command,
+)
+from microos.errors import RemoteProtocolError
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, RefusedError
+
+NUMBER = 2
+
+_Key = tuple[str, str]
+"""(namespace, name)."""
+
+_NO_CHAIN = bytes(32)
+_NEVER_WRITTEN = Document(b"", Version(0), Revision(0))
+_decode_value: Decoder[Any] = Decoder(Any)
+
+
+class _FrozenDocument(msgspec.Struct, frozen=True, array_like=True):
+    namespace: str
+    name: str
+    document: bytes | None
+    """None: deleted, and only the version is remembered."""
+    version: Version
+    revision: Revision
+    author: str = ""
+    hlc: int = 0
+    reason: str = ""
+
+
+class _State(msgspec.Struct, frozen=True, array_like=True):
+    documents: tuple[_FrozenDocument, ...]
+    """Sorted by revision."""
+    chain_start: bytes
+    """Hash before the first audit record."""
+    audit: tuple[AuditRecord, ...]
+    earlier: tuple[_FrozenDocument, ...] = ()
+    """Earlier versions, in the order in which they were replaced."""
+
+
+_decode_state: Decoder[_State] = Decoder(_State)
+
+
+class ConfigMachine:
+    """All documents of the cluster."""
+
+    number = NUMBER
+    name = "config"
+    version = 1
+
+    def __init__(self) -> None:
+        self._clear()
+
+    def _clear(self) -> None:
+        self._documents: dict[_Key, Document] = {}
+        self._deleted: dict[_Key, Document] = {}
+        """Deleted documents, oldest first."""
+        self._bytes = 0
+        """Size of all documents together."""
+        self._earlier: dict[Revision, tuple[_Key, Document]] = {}
+        """Earlier versions of all documents, in the order in which they were replaced."""
+        self._earlier_of: dict[_Key, deque[Revision]] = {}
+        self._earlier_bytes = 0
+        self._audit: deque[AuditRecord] = deque()
+        self._chain_start = _NO_CHAIN
+        self._chain = _NO_CHAIN
+
+    # The interface of a replicated state machine.
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        """Apply one command. Cost: O(document)."""
+        try:
+            result, events = self._apply(_command(command), stamp)
+        except RefusedError as error:
+            return Outcome(encode(error.refused))
+        return Outcome(encode(result), events)
+
+    def _apply(self, command: Command, stamp: Stamp) -> tuple[Result, tuple[object, ...]]:
+        key = (command.namespace, command.name)
+        present = self.get(*key)
+        before = self._known(key)
+        version, revision = before.version, before.revision
+        _expect(command, present, version)
+        document = _wanted(command, present)
+        if isinstance(command, Delete) and document == (present and present.document):
+            return Written(version, revision), ()  # Nothing to delete.
+        self._expect_room(key, present, document)
+        version = Version(version + 1)
+        revision = Revision(packed(stamp.epoch, stamp.index))
+        about = command.author, command.hlc, command.reason
+        self._forget(key)
+        self._remember(key, Document(document or b"", version, revision, *about))
+        if before.version:
+            self._add_to_history(key, before)
+        checksum = b"" if document is None else sha256(document).digest()
+        author, hlc, reason = about
+        self._add_to_audit(
+            AuditRecord(revision, *key, version, author, hlc, checksum, _NO_CHAIN, reason)
+        )
+        return Written(version, revision), (Changed(*key, version, revision, document, author),)
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        """Do nothing: documents do not belong to sessions."""
+        return ()
+
+    # Changes of the tables. Only `_forget` and `_remember` update them.
+
+    def _forget(self, key: _Key) -> None:
+        self._deleted.pop(key, None)
+        present = self._documents.pop(key, None)
+        if present is not None:
+            self._bytes -= len(present.document)
+
+    def _remember(self, key: _Key, item: Document) -> None:
+        if not item.document:
+            self._deleted[key] = item
+            if len(self._deleted) > limits.DOCUMENTS_MAX:
+                forgotten = next(iter(self._deleted))
+                self._forget(forgotten)
+                while forgotten in self._earlier_of:  # Its versions would begin at 1 again.
+                    self._drop_earlier(self._earlier_of[forgotten][0])
+            return
+        self._documents[key] = item
+        self._bytes += len(item.document)
+
+    def _add_to_history(self, key: _Key, item: Document) -> None:
+        """Keep an earlier version; remove the oldest ones beyond the limits."""
+        self._earlier[item.revision] = (key, item)
+        self._earlier_bytes += len(item.document)
+        revisions = self._earlier_of.setdefault(key, deque())
+        revisions.append(item.revision)
+        if len(revisions) >= limits.HISTORY_VERSIONS:
+            self._drop_earlier(revisions[0])
+        while (
+            self._earlier_bytes > limits.HISTORY_BYTES_MAX
+            or len(self._earlier) > limits.AUDIT_RECORDS_MAX
+        ):
+            self._drop_earlier(next(iter(self._earlier)))
+
+    def _drop_earlier(self, revision: Revision) -> None:
+        key, item = self._earlier.pop(revision)
+        self._earlier_bytes -= len(item.document)
+        # The version that was replaced first is also the first of its document.
+        self._earlier_of[key].popleft()
+        if not self._earlier_of[key]:
+            del self._earlier_of[key]
+
+    def _expect_room(self, key: _Key, present: Document | None, document: bytes | None) -> None:
+        """Refuse growth beyond the limits. Deleting and shrinking are always allowed."""
+        if document is None:
+            return
+        if len(document) > limits.DOCUMENT_MAX:
+            raise RefusedError(
+                "LimitError",
+                "size",
+                f"config document {key[1]!r} would have {len(document)} bytes, and at most "
+                f"{limits.DOCUMENT_MAX} are allowed; split it",
+            )
+        if present is None and len(self._documents) >= limits.DOCUMENTS_MAX:
+            raise RefusedError(
+                "LimitError",
+                "count",
+                f"config document {key[1]!r} cannot be created: there are already "
+                f"{limits.DOCUMENTS_MAX}; delete some first",
+            )
+        grown = len(document) - (0 if present is None else len(present.document))
+        if grown > 0 and self._bytes + grown > limits.DOCUMENTS_BYTES_MAX:
+            raise RefusedError(
+                "LimitError",
+                "quota",
+                f"config document {key[1]!r} cannot grow: all documents together may have "
+                f"{limits.DOCUMENTS_BYTES_MAX} bytes; delete some first",
+            )
+
+    def _add_to_audit(self, record: AuditRecord) -> None:
+        self._chain = _chained(self._chain, record)
+        self._audit.append(msgspec.structs.replace(record, chain=self._chain))
+        if len(self._audit) > limits.AUDIT_RECORDS_MAX:
+            self._chain_start = self._audit.popleft().chain
+
+    # Local reads of the state that this member has applied.
+
+    @property
+    def count(self) -> int:
+        """The number of documents."""
+        return len(self._documents)
+
+    def get(self, namespace: str, name: str) -> Document | None:
+        """Return a document, or None if it does not exist."""
+        return self._documents.get((namespace, name))
+
+    def version_of(self, namespace: str, name: str) -> Version:
+        """Return the number of changes of a document, including deletes; 0 if it never existed."""
+        return self._known((namespace, name)).version
+
+    def history(self, namespace: str, name: str) -> tuple[Document, ...]:
+        """Return the versions of a document that are kept, oldest first."""
+        key = (namespace, name)
+        earlier = (self._earlier[revision][1] for revision in self._earlier_of.get(key, ()))
+        known = self._known(key)
+        return (*earlier, known) if known.version else tuple(earlier)
+
+    def names(self, namespace: str) -> tuple[str, ...]:
+        """Return the names of all documents, sorted. Cost: O(n log n)."""
+        return tuple(sorted(name for space, name in self._documents if space == namespace))
+
+    def documents(self) -> tuple[tuple[str, str, Document], ...]:
+        """Return the namespace, the name and the content of all documents."""
+        return tuple((*key, item) for key, item in self._documents.items())
+
+    def audit(self) -> tuple[AuditRecord, ...]:
+        """Return the newest audit records, oldest first."""
+        return tuple(self._audit)
+
+    def first_broken(self) -> Revision | None:
+        """Return the revision of the first audit record that does not match its hash, if any."""
+        return _first_broken(self._chain_start, self._audit)
+
+    def _known(self, key: _Key) -> Document:
+        """Return the current version of a document, which may be deleted or 0."""
+        return self._documents.get(key) or self._deleted.get(key, _NEVER_WRITTEN)
+
+    # Snapshots and invariants.
+
+    def freeze(self) -> bytes:
+        documents = [_frozen(*known) for known in self._documents.items()]
+        documents += [_frozen(*known) for known in self._deleted.items()]
+        # A log entry changes at most one document, so revisions are unique.
+        documents.sort(key=lambda item: item.revision)
+        earlier = tuple(_frozen(*known) for known in self._earlier.values())
+        return encode(_State(tuple(documents), self._chain_start, tuple(self._audit), earlier))
+
+    def restore(self, data: bytes) -> None:
+        """Replace the state.
+
+        Raises:
+            RemoteProtocolError: The data is not a state of this machine, or its audit chain is
+                broken.
+        """
+        state = _decode_state(data) if data else _State((), _NO_CHAIN, ())
+        broken = _first_broken(state.chain_start, state.audit)
+        if broken is not None:
+            raise RemoteProtocolError(
+                f"config snapshot: the audit record of revision {broken:#x} does not match its hash"
+            )
+        self._clear()
+        for item in state.documents:
+            key = (item.namespace, item.name)
+            self._forget(key)
+            self._remember(key, _thawed(item))
+        for item in state.earlier:
+            self._add_to_history((item.namespace, item.name), _thawed(item))
+        self._chain_start = state.chain_start
+        self._audit.extend(state.audit)
+        self._chain = state.audit[-1].chain if state.audit else state.chain_start
+
+    def check(self) -> None:
+        """Assert all invariants. Cost: O(state)."""
+        for key, item in self._documents.items():
+            assert item.version > 0
+            assert key not in self._deleted
+            assert item.document == _canonical(item.document)
+        assert self._bytes == sum(len(item.document) for item in self._documents.values())
+        assert len(self._documents) <= limits.DOCUMENTS_MAX >= len(self._deleted)
+        assert self._bytes <= limits.DOCUMENTS_BYTES_MAX
+        assert len(self._audit) <= limits.AUDIT_RECORDS_MAX >= len(self._earlier)
+        assert self._earlier_bytes == sum(len(e.document) for _, e in self._earlier.values())
+        assert self._earlier_bytes <= limits.HISTORY_BYTES_MAX
+        assert sorted(r for rs in self._earlier_of.values() for r in rs) == sorted(self._earlier)
+        assert all(len(rs) < limits.HISTORY_VERSIONS for rs in self._earlier_of.values())
+        assert self.first_broken() is None
+        assert self._chain == (self._audit[-1].chain if self._audit else self._chain_start)
+
+
+def _frozen(key: _Key, item: Document) -> _FrozenDocument:
+    return _FrozenDocument(
+        *key,
+        item.document or None,
+        item.version,
+        item.revision,
+        item.author,
+        item.hlc,
+        item.reason,
+    )
+
+
+def _thawed(item: _FrozenDocument) -> Document:
+    about = item.author, item.hlc, item.reason
+    return Document(item.document or b"", item.version, item.revision, *about)
+
+
+def _command(data: bytes) -> Command:
+    """Decode a command and check everything that does not depend on the state."""
+    try:
+        command = decode_command(data)
+    except RemoteProtocolError:
+        raise RefusedError(
+            "RejectedError",
+            "bad_request",
+            "config: the command cannot be decoded; all nodes must run compatible versions",
+        ) from None
+    path = () if isinstance(command, Put) else command.path
+    if not command.name or not all(path) or (isinstance(command, Patch) and not path):
+        raise RefusedError(
+            "RejectedError", "bad_request", "config: a path needs a name and no empty part"
+        )
+    if sum(len(part) + 1 for part in (command.name, *path)) - 1 > limits.CONFIG_PATH_TEXT:
+        raise RefusedError(
+            "LimitError",
+            "size",
+            f"config: a path has at most {limits.CONFIG_PATH_TEXT} characters; shorten it",
+        )
+    if len(command.namespace) > limits.NAME_TEXT or len(command.author) > limits.LABEL_TEXT:
+        raise RefusedError(
+            "LimitError",
+            "size",
+            f"config: a namespace has at most {limits.NAME_TEXT} characters "
+            f"and an author at most {limits.LABEL_TEXT}",
+        )
+    if len(command.reason) > limits.CONFIG_REASON_TEXT:
+        raise RefusedError(
+            "LimitError",
+            "size",
+            f"config: a reason has at most {limits.CONFIG_REASON_TEXT} characters; shorten it",
+        )
+    return command
+
+
+def _expect(command: Command, present: Document | None, version: Version) -> None:
+    """Refuse a change that requires another version."""
+    wanted = command.if_version
+    if wanted is None or wanted == version or (wanted == 0 and present is None):
+        return
+    state = "" if present is not None or not version else " (deleted)"
+    raise RefusedError(
+        "ConflictError",
+        "version",
+        f"config document {command.name!r} is at version {version}{state}, not {wanted}; "
+        "read it again and repeat the change",
+    )
+
+
+def _wanted(command: Command, present: Document | None) -> bytes | None:
+    """Return the document after the command in canonical form, or None if it is deleted."""
+    match command:
+        case Put():
+            return _canonical(command.document)
+        case Delete(path=()):
+            return None
+        case Delete():
+            return None if present is None else _without(present.document, command.path)
+        case Patch():
+            return _with(present, (command.name, *command.path), _value(command.value))
+
+
+def _with(present: Document | None, path: tuple[str, ...], value: Any) -> bytes:
+    """Return a document with one field set.
+
+    Args:
+        path: Begins with the name of the document.
+    """
+    root = None if present is None else _decode_value(present.document)
+    root = {} if root is None else root
+    parent = root
+    for depth, field in enumerate(path[1:], 1):
+        if not isinstance(parent, dict) or is_tag(parent):
+            upper = ".".join(path[:depth])
+            raise RefusedError(
+                "RejectedError",
+                "bad_request",
+                f"config {upper!r} is {_kind(parent)}, so {'.'.join(path)!r} cannot be set; "
+                f"set {upper!r} to a map first",
+            )
+        mark_as_set(parent, field)
+        if depth == len(path) - 1:
+            parent[field] = value
+        else:
+            parent = _child(parent, field)
+    return _canonical(encode_in_order(root))
+
+
+def _child(parent: dict[str, Any], field: str) -> Any:
+    """Return the value of a field; create a map if it is missing or nil."""
+    if parent.get(field) is None:
+        parent[field] = {}
+    return parent[field]
+
+
+def _kind(value: object) -> str:
+    """Return the kind of a plain value that is not a map, for messages."""
+    match value:
+        case bool():
+            return "a boolean"
+        case int() | float():
+            return "a number"
+        case str():
+            return "a text"
+        case bytes():
+            return "a byte string"
+        case dict():
+            return "a single value"
+        case _:
+            return "a list"
+
+
+def _without(document: bytes, path: tuple[str, ...]) -> bytes:
+    root = parent = _decode_value(document)
+    for field in path[:-1]:
+        parent = parent.get(field) if isinstance(parent, dict) else None
+    if isinstance(parent, dict):
+        parent.pop(path[-1], None)
+    return encode_in_order(root)
+
+
+def _canonical(data: bytes) -> bytes:
+    return encode_in_order(_value(data))
+
+
+def _value(data: bytes) -> Any:
+    """Decode a plain value.
+
+    All faults have the same message: members with other library versions may find another fault
+    first, but must give the same answer.
+    """
+    try:
+        value = _decode_value(data)
+    except (RemoteProtocolError, TypeError):
+        plain = False
+    else:
+        plain = is_plain(value)
+    if not plain:
+        raise RefusedError(
+            "RejectedError",
+            "bad_request",
+            "config: a value may contain only maps with text keys, lists, texts, byte strings, "
+            f"numbers, booleans and null, nested at most {limits.DOCUMENT_DEPTH_MAX} deep",
+        )
+    return value
+
+
+def is_plain(value: Any, depth: int = limits.DOCUMENT_DEPTH_MAX) -> bool:
+    """Return whether a document may contain the value."""
+    match value:
+        case dict():
+            return depth > 0 and all(
+                isinstance(key, str) and is_plain(child, depth - 1) for key, child in value.items()
+            )
+        case list():
+            return depth > 0 and all(is_plain(child, depth - 1) for child in value)
+        case None | bool() | int() | float() | str() | bytes():
+            return True
+        case _:
+            return False
+
+
+def _chained(chain: bytes, record: AuditRecord) -> bytes:
+    # The reason is hashed separately, so that records of earlier versions of microos stay valid.
+    plain = (*msgspec.structs.astuple(record)[:7], b"")
+    return sha256(chain + encode(plain) + record.reason.encode()).digest()
+
+
+def _first_broken(chain: bytes, records: Iterable[AuditRecord]) -> Revision | None:
+    for record in records:
+        chain = _chained(chain, record)
+        if record.chain != chain:
+            return record.revision
+    return None

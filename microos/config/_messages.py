@@ -1,0 +1,116 @@
+"""Commands, results and events of the config state machine.
+
+Commands and results are MessagePack arrays that begin with their tag. A document is the
+MessagePack of a plain value: nil, booleans, integers, floats, strings, bytes, arrays, and maps
+with string keys.
+"""
+
+import msgspec
+
+from microos._base.codec import Decoder
+from microos._base.types import Revision, Version
+from microos.raft.machine import Refused
+
+# Commands. `if_version` is the required version: 0 if the document must not exist, None for any.
+
+
+class Put(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Create or replace a document."""
+
+    namespace: str
+    name: str
+    document: bytes
+    if_version: int | None = None
+    author: str = ""
+    hlc: int = 0
+    """The author's clock. Only displayed."""
+    reason: str = ""
+    """Why it was changed. Only displayed."""
+
+
+class Patch(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Set one field of a document. Missing maps on its path are created."""
+
+    namespace: str
+    name: str
+    path: tuple[str, ...]
+    value: bytes
+    if_version: int | None = None
+    author: str = ""
+    hlc: int = 0
+    reason: str = ""
+
+
+class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Delete one field of a document, or the document if the path is empty."""
+
+    namespace: str
+    name: str
+    path: tuple[str, ...] = ()
+    if_version: int | None = None
+    author: str = ""
+    hlc: int = 0
+    reason: str = ""
+
+
+Command = Put | Patch | Delete
+decode_command: Decoder[Command] = Decoder(Command)
+
+# Results.
+
+
+class Written(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The command was applied."""
+
+    version: Version
+    """New version of the document. Unchanged if there was nothing to delete."""
+    revision: Revision
+
+
+Result = Refused | Written
+decode_answer: Decoder[Result] = Decoder(Result)
+
+# Events.
+
+
+class Changed(msgspec.Struct, frozen=True):
+    """A document was changed or deleted."""
+
+    namespace: str
+    name: str
+    version: Version
+    revision: Revision
+    document: bytes | None
+    """MessagePack, or None if it was deleted."""
+    author: str = ""
+
+
+# Reads.
+
+
+class Document(msgspec.Struct, frozen=True):
+    """One version of a document."""
+
+    document: bytes
+    """MessagePack, identical on every node. Empty if it was deleted."""
+    version: Version
+    revision: Revision
+    author: str = ""
+    hlc: int = 0
+    reason: str = ""
+
+
+class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
+    """One change, its author, and a hash over this and all earlier records."""
+
+    revision: Revision
+    namespace: str
+    name: str
+    version: Version
+    author: str
+    hlc: int
+    checksum: bytes
+    """SHA-256 of the document after the change; empty if it was deleted."""
+    chain: bytes
+    """SHA-256 of the previous record's `chain` and of this record without `chain`."""
+    reason: str = ""

@@ -1,0 +1,117 @@
+"""Secret values in config documents. They are sealed with a key derived from the cluster secret.
+
+    {"password": {"microos.sealed": key id + nonce + ciphertext}}
+
+Only the program that reads the value opens it. The log, snapshots, history, audit and the answers
+to the command line contain the sealed value, or `(secret)` in its place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal
+
+import msgspec
+
+from microos._base.codec import encode
+from microos._security.keyring import Keyring, SealError
+from microos.errors import RejectedError
+
+FIELD = "microos.sealed"
+MASK = "(secret)"
+_MARK = FIELD.encode()
+_MASKED = encode(MASK)
+
+Secrets = Literal["open", "masked", "sealed"]
+"""How secrets are returned: in clear, as `(secret)`, or as they are stored."""
+
+
+def is_sealed(value: Any) -> bool:
+    """Return whether a plain value is a sealed one."""
+    return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(FIELD), bytes)
+
+
+def seal(data: bytes, keyring: Keyring, nonce: bytes) -> bytes:
+    """Return an encoded value as a sealed one, encoded as well."""
+    return encode({FIELD: keyring.seal_value(data, nonce)})
+
+
+def sealed_again(value: Any, keyring: Keyring, entropy: Callable[[int], bytes]) -> Any:
+    """Return a plain value whose secrets are sealed with the present cluster secret."""
+
+    def again(secret: Any) -> Any:
+        sealed = secret[FIELD]
+        if keyring.is_current(sealed):
+            return secret
+        try:
+            return {FIELD: keyring.seal_value(keyring.open_value(sealed), entropy(12))}
+        except SealError:
+            return secret  # Its key was removed too early.
+
+    return resolve(value, [], again)
+
+
+def opener(secrets: Secrets, keyring: Keyring | None, path: str) -> Callable[[Any], Any]:
+    """Return the function that `resolve` applies to sealed values.
+
+    Args:
+        path: For messages.
+    """
+
+    def opened(value: Any) -> Any:
+        if secrets == "masked":
+            return MASK
+        if secrets == "sealed":
+            return value
+        if keyring is None:
+            raise RejectedError(
+                f"config {path!r} contains a secret, and this program has no cluster secret; "
+                "set MICROOS_SECRET"
+            )
+        try:
+            return msgspec.msgpack.decode(keyring.open_value(value[FIELD]))
+        except SealError as error:
+            raise RejectedError(
+                f"config {path!r} was sealed with a cluster secret that this program does not "
+                "have; add the old one to MICROOS_SECRET, or set the value again"
+            ) from error
+
+    return opened
+
+
+def may_contain_secrets(document: bytes) -> bool:
+    """Return False if an encoded document contains no sealed value. Cost: a search for a text."""
+    return _MARK in document
+
+
+def contains_mask(document: bytes) -> bool:
+    """Return whether an encoded value contains the text `(secret)` where a secret was hidden."""
+    return _MASKED in document
+
+
+def keeps_secrets(old: Any, new: Any) -> bool:
+    """Return whether no secret of a plain value is replaced by something in clear."""
+    if is_sealed(old):
+        return new is None or is_sealed(new)
+    if isinstance(old, dict) and isinstance(new, dict):
+        return all(keeps_secrets(value, new.get(key)) for key, value in old.items())
+    return True
+
+
+def resolve(value: Any, fields: list[str], opened: Callable[[Any], Any]) -> Any:
+    """Return the value of a field of a document, with its secrets opened by `opened`."""
+    for field in fields:
+        if is_sealed(value):
+            value = opened(value)
+            if value == MASK or is_sealed(value):
+                return value
+        value = value.get(field) if isinstance(value, dict) else None
+    return _each(value, opened)
+
+
+def _each(value: Any, opened: Callable[[Any], Any]) -> Any:
+    if is_sealed(value):
+        return opened(value)
+    if isinstance(value, dict):
+        return {key: _each(inner, opened) for key, inner in value.items()}
+    return [_each(inner, opened) for inner in value] if isinstance(value, list) else value

@@ -1,0 +1,149 @@
+"""Reads config documents from files and from a URL, in threads.
+
+A file is read again when its identity, size or time changes. This also detects a file that was
+replaced, or a symbolic link that leads to another file.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError
+from urllib.request import HTTPRedirectHandler, Request, build_opener
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.extras import missing_extra
+from microos.config._layers import Reader, documents_of
+
+TIMEOUT = 10.0
+"""Longest time to read a source [s]."""
+
+REDIRECTS_MAX = 3
+
+Documents = dict[str, bytes]
+
+
+class FileReader:
+    """Reads a TOML, JSON or YAML file."""
+
+    def __init__(self, path: str) -> None:
+        self._path = Path(path)
+        self._seen: object = None
+        self._documents: Documents = {}
+        self._fault = ""
+
+    def read(self) -> Documents:
+        status = self._path.stat()
+        seen = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
+        if seen != self._seen:
+            with self._path.open("rb") as file:
+                data = file.read(limits.CONFIG_SOURCE_MAX + 1)
+            self._seen, self._fault = seen, ""
+            try:
+                self._documents = parse(self._path.suffix, data)
+            except ValueError as error:
+                self._fault = str(error)
+        if self._fault:  # The file is not parsed again until it changes.
+            raise ValueError(self._fault)
+        return self._documents
+
+
+class _Redirects(HTTPRedirectHandler):
+    max_redirections = REDIRECTS_MAX
+
+
+class UrlReader:
+    """Reads a TOML or JSON document over HTTP. An unchanged one is not sent again."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self._validators: dict[str, str] = {}
+        self._documents: Documents = {}
+
+    def read(self) -> Documents:
+        deadline = time.monotonic() + TIMEOUT
+        request = Request(self._url, headers=self._validators)
+        try:
+            with build_opener(_Redirects).open(request, timeout=TIMEOUT) as answer:
+                data = b""
+                while chunk := answer.read1(64 * limits.KIB):
+                    data += chunk
+                    if len(data) > limits.CONFIG_SOURCE_MAX:
+                        break
+                    if time.monotonic() > deadline:
+                        raise TimeoutError(f"the answer took longer than {TIMEOUT:g} s")
+                suffix = ".toml" if "toml" in answer.headers.get_content_type() else ""
+                self._documents = parse(suffix or Path(self._url).suffix, data)
+                headers = (("If-None-Match", "ETag"), ("If-Modified-Since", "Last-Modified"))
+                self._validators = {
+                    ask: value for ask, name in headers if (value := answer.headers[name])
+                }
+        except HTTPError as error:
+            error.close()
+            if error.code != 304:
+                raise
+        return self._documents
+
+
+def parse(suffix: str, data: bytes) -> Documents:
+    """Return the documents in a text.
+
+    Args:
+        suffix: `.toml`, `.yaml` or `.yml`; any other is read as JSON.
+
+    Raises:
+        ValueError: It is empty, too long or not valid.
+    """
+    if len(data) > limits.CONFIG_SOURCE_MAX:
+        raise ValueError(f"expected at most {limits.CONFIG_SOURCE_MAX} bytes")
+    if not data:  # Valid TOML, but a full disk or a write in progress leaves such a file, too.
+        raise ValueError("it is empty; write a comment if it is to have no values")
+    try:
+        return documents_of(_decoded(suffix, data))
+    except RecursionError as error:
+        raise ValueError("it is nested too deep") from error
+
+
+def _decoded(suffix: str, data: bytes) -> Any:
+    if suffix == ".toml":
+        import tomllib
+
+        return tomllib.loads(data.decode())
+    if suffix in (".yaml", ".yml"):
+        try:
+            import yaml
+        except ImportError:
+            raise ValueError(missing_extra("YAML", "yaml")) from None
+        try:
+            return yaml.safe_load(data)
+        except yaml.YAMLError as error:
+            raise ValueError(" ".join(str(error).split())) from error
+    try:
+        return msgspec.json.decode(data)
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from error
+
+
+async def read(reader: Reader, limiter: trio.CapacityLimiter) -> Documents:
+    """Return the documents of a source without blocking the event loop.
+
+    Args:
+        limiter: Of one token, so that a source that hangs keeps one thread at most.
+
+    Raises:
+        Exception: Any. `TimeoutError` after `TIMEOUT`.
+    """
+    with trio.move_on_after(TIMEOUT):
+        return await trio.to_thread.run_sync(reader.read, abandon_on_cancel=True, limiter=limiter)
+    raise TimeoutError(f"it did not answer within {TIMEOUT:g} s")
+
+
+def reason_of(error: Exception) -> str:
+    """Return why a source cannot be read, in one line."""
+    inner = getattr(error, "reason", None)  # `URLError` wraps the error of the socket.
+    error = inner if isinstance(inner, Exception) else error
+    return getattr(error, "strerror", None) or str(error) or type(error).__name__

@@ -1,0 +1,128 @@
+"""Conversion of plain config values to the type that an application has declared.
+
+Files and environment variables often contain strings where the type has something else. `"100"` is
+therefore accepted as a number, `"true"` as a boolean, and `"1m30s"`, `"PT1M30S"` or 90 as a
+`timedelta`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
+from enum import Enum
+from types import NoneType
+from typing import Any, TypeVar
+
+import msgspec
+
+from microos._base.codec import DECODE_ERRORS
+from microos._values import Codec, InvalidValueError
+from microos._values.shapes import ANY, Field, Shape, members_of, union_of
+
+T = TypeVar("T")
+
+UNITS = {"d": 86_400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
+_BOOLEANS = {
+    **dict.fromkeys(("true", "1", "yes", "on"), True),
+    **dict.fromkeys(("false", "0", "no", "off"), False),
+}
+_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|us|d|h|m|s)")
+_DURATION = re.compile(rf"(?:{_PART.pattern})+")
+
+
+def converted(path: str, plain: Any, codec: Codec[T]) -> T:
+    """Return plain data as a value of the declared type.
+
+    Raises:
+        InvalidValueError: It is not valid. The error's path starts with `path`.
+    """
+    plain = _with_durations(plain, codec.shape)
+    try:
+        return codec.convert(plain, "document")
+    except InvalidValueError as error:
+        located = InvalidValueError(error.problem, path + error.path[1:])
+    try:
+        return codec.convert(plain, "document", strict=False)
+    except InvalidValueError:
+        raise located from None
+
+
+def seconds_of(text: str) -> float | None:
+    """Return the seconds of a duration such as `1m30s`, or None if the text is not one."""
+    if not _DURATION.fullmatch(text):
+        return None
+    return sum(float(number) * UNITS[unit] for number, unit in _PART.findall(text))
+
+
+def _with_durations(plain: Any, shape: Shape) -> Any:
+    """Return a copy in which strings such as `1m30s` are durations where the type expects them."""
+    if isinstance(plain, dict):
+        return {key: _with_durations(item, _inner(shape, key)[1]) for key, item in plain.items()}
+    if isinstance(plain, list):
+        items = union_of(part for member in members_of(shape) for part in member.parts)
+        return [_with_durations(item, items) for item in plain]
+    if isinstance(plain, str) and (seconds := seconds_of(plain)) is not None:
+        classes = {member.cls for member in members_of(shape)}
+        if timedelta in classes and str not in classes and seconds < timedelta.max.total_seconds():
+            return timedelta(seconds=seconds)
+    return plain
+
+
+def _inner(shape: Shape, name: str) -> tuple[str, Shape]:
+    """Return the key and the shape of a field. Its name may be in lowercase, as in a variable."""
+    for member in members_of(shape):
+        if member.kind == "dict":
+            return name, member.parts[1]
+        fields: Iterable[Field] = [member.fields[name]] if name in member.fields else ()
+        for field in fields or member.fields.values():
+            if name in (field.key, field.key.lower(), field.name):
+                return field.key, field.shape
+    return name, ANY
+
+
+def parse_assignments(
+    assignments: Iterable[str], root: Sequence[str] = (), shape: Shape = ANY
+) -> Iterator[tuple[str, Any]]:
+    """Yield the path and the value of assignments such as `orders.per_minute=100`.
+
+    Args:
+        root: The path at which `shape` is declared. Values outside it have no declared type.
+    """
+    for assignment in assignments:
+        path, _, text = assignment.partition("=")
+        names, declared = path.split("."), ANY
+        if names[: len(root)] == list(root):
+            declared = shape
+            for index in range(len(root), len(names)):
+                names[index], declared = _inner(declared, names[index])
+        yield ".".join(names), _parsed(text, declared)
+
+
+def _parsed(text: str, shape: Shape) -> Any:
+    """Return a string from the environment as JSON, unless its type is written as a string."""
+    members = members_of(shape)
+    if [member.cls for member in members] == [bool] and text.lower() in _BOOLEANS:
+        return _BOOLEANS[text.lower()]
+    try:
+        value = msgspec.json.decode(text.encode("utf-8", "surrogateescape"))
+    except DECODE_ERRORS:
+        return text
+    takes_text = [_takes_text(member) for member in members]
+    if value is None:
+        return None if shape.is_nullable or not all(takes_text) else text
+    if all(takes_text):
+        return text
+    # Without a type that settles it, "1.10" and "1234e56" must not turn into other numbers.
+    is_open = any(takes_text) or any(member.kind == "any" for member in members)
+    is_respelled = isinstance(value, int | float) and msgspec.json.encode(value) != text.encode()
+    is_too_large = isinstance(value, int) and not -(1 << 63) <= value < 1 << 64
+    return text if is_too_large or (is_open and is_respelled) else value
+
+
+def _takes_text(shape: Shape) -> bool:
+    if shape.kind not in ("scalar", "custom"):
+        return False
+    if issubclass(shape.cls, Enum):
+        return all(isinstance(member.value, str) for member in shape.cls)
+    return not issubclass(shape.cls, int | float | timedelta | NoneType)

@@ -1,0 +1,456 @@
+"""Records in Cassandra 5 or newer, with cassandra-driver.
+
+    cassandra://USER:PASSWORD@10.0.0.5,10.0.0.6:9042/shop    "shop" is a keyspace that exists
+    cassandra+tls://…
+
+Writes are lightweight transactions. Each field has a storage-attached index (SAI), which finds
+exact values, and ranges of numbers and times. For other conditions, and to sort, this module reads
+rows and compares them, but at most `READ_MAX` per page.
+
+Unsorted searches return rows in the order in which Cassandra stores them, by the hashes of their
+ids ("tokens").
+"""
+
+from __future__ import annotations
+
+import heapq
+import operator
+import ssl
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from itertools import chain, islice
+from typing import Any
+
+from microos._base.extras import missing_extra
+from microos.db._address import parse_address
+from microos.db._backend import NEVER, Condition, Fields, Kind, Query, Row, Value, Write
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+
+try:
+    import cassandra as driver  # type: ignore[import-untyped]
+    from cassandra.auth import PlainTextAuthProvider  # type: ignore[import-untyped]
+    from cassandra.cluster import (  # type: ignore[import-untyped]
+        EXEC_PROFILE_DEFAULT,
+        Cluster,
+        ExecutionProfile,
+        NoHostAvailable,
+    )
+    from cassandra.concurrent import (  # type: ignore[import-untyped]
+        execute_concurrent_with_args,
+    )
+    from cassandra.connection import ConnectionException  # type: ignore[import-untyped]
+    from cassandra.policies import (  # type: ignore[import-untyped]
+        DCAwareRoundRobinPolicy,
+        FallthroughRetryPolicy,
+        TokenAwarePolicy,
+    )
+    from cassandra.protocol import ErrorMessage  # type: ignore[import-untyped]
+    from cassandra.query import UNSET_VALUE, tuple_factory  # type: ignore[import-untyped]
+except ImportError as error:
+    raise ImportError(missing_extra("the Cassandra backend", "cassandra")) from error
+
+READ_MAX = 10_000
+"""Most rows that a search reads."""
+
+READ_TOGETHER = 100
+"""Rows in one answer of the server. Each may have a megabyte."""
+
+PURGED = 1000
+"""Rows that `purge` deletes together."""
+
+INDEX_TIMEOUT = 5.0
+"""Longest wait for an index that is new, or on a server that has just started [s]."""
+
+STATEMENTS = 1000
+"""Prepared statements that are kept."""
+
+TYPES: Mapping[str, Kind] = {
+    "text": "text",
+    "bigint": "integer",
+    "double": "float",
+    "boolean": "boolean",
+    "varint": "time",
+}
+"""The types of columns. Times are in µs since 1970, because `timestamp` has only milliseconds."""
+
+COLUMNS = ("_id", "_version", "_created", "_expires", "_data")
+OPERATORS = {"eq": "=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
+COMPARISONS: Mapping[str, Callable[[Any, Any], bool]] = {
+    **{name: getattr(operator, name) for name in ("eq", "lt", "gt")},
+    "lte": operator.le,
+    "gte": operator.ge,
+    "in": lambda found, values: found in values,
+}
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class _Client:
+    """A connected session of the driver."""
+
+    def __init__(self, session: Any) -> None:
+        self.session = session
+        self.prepare = lru_cache(STATEMENTS)(session.prepare)
+        self.users = 0
+        """Number of calls that use it."""
+
+
+class Cassandra:
+    """A keyspace."""
+
+    blocks = True
+    has_transactions = False
+
+    def __init__(self, url: str, threads: int) -> None:
+        self._address = parse_address(url, 9042, "cassandra+tls")
+        self._keyspace = self._address.name
+        if not self._keyspace:
+            raise ValueError("the URL of a Cassandra database ends with its keyspace: /NAME")
+        self._client: _Client | None = None
+        self._connecting = threading.Lock()
+        # Transactions on one row delay each other, up to a timeout.
+        self._writing = [threading.Lock() for _ in range(8 * threads)]
+
+    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+        """See `Backend`."""
+        if isinstance(error, NoHostAvailable):
+            # Writes are not repeated, so none was sent.
+            errors = error.errors.values() if isinstance(error.errors, dict) else ()
+            refused = any(isinstance(each, driver.AuthenticationFailed) for each in errors)
+            return RejectedError if refused else UnavailableError
+        if isinstance(error, driver.RequestValidationException | driver.AuthenticationFailed):
+            return RejectedError
+        if isinstance(error, driver.Unavailable | driver.UnresolvableContactPoints):
+            return UnavailableError
+        others = driver.DriverException | ConnectionException | ErrorMessage
+        return UncertainError if isinstance(error, others) else None
+
+    def identify(self, proposed: str) -> str:
+        """See `Backend`."""
+        self._create("_database", "key int PRIMARY KEY, id text")
+        path = self._path("_database")
+        read = f"SELECT id FROM {path} WHERE key = 0"
+        found = list(self._execute(read))
+        if not found:
+            self._execute(f"INSERT INTO {path} (key, id) VALUES (0, ?) IF NOT EXISTS", [proposed])
+            found = list(self._execute(read))
+        return str(found[0][0])
+
+    def time(self) -> float:
+        """See `Backend`."""
+        (row,) = self._execute("SELECT toUnixTimestamp(now()) FROM system.local")
+        return float(row[0]) / 1000
+
+    def _path(self, table: str) -> str:
+        return f'"{self._keyspace}"."{table}"'
+
+    def _create(self, table: str, columns: str) -> None:
+        """Create a table unless it exists."""
+        # With different ids, tables that two nodes create at the same time would conflict.
+        id = uuid.uuid5(uuid.NAMESPACE_URL, f"microos/{self._keyspace}/{table}")
+        self._execute(f"CREATE TABLE IF NOT EXISTS {self._path(table)} ({columns}) WITH id = {id}")
+
+    def tables(self) -> Mapping[str, Fields]:
+        """See `Backend`."""
+        rows = list(
+            self._execute(
+                "SELECT table_name, column_name, type FROM system_schema.columns "
+                "WHERE keyspace_name = ?",
+                [self._keyspace],
+            )
+        )
+        found: dict[str, dict[str, Kind]] = {table: {} for table, name, _ in rows if name == "_id"}
+        for table, name, kind in rows:
+            if table in found and not name.startswith("_"):
+                found[table][name] = TYPES[kind]
+        return found
+
+    def prepare(self, table: str, fields: Fields) -> None:
+        """See `Backend`."""
+        # `_ends` is `_expires` of rows with a lifetime. Only these are in its index.
+        columns = '"_version" bigint, "_created" bigint, "_expires" bigint, "_ends" bigint'
+        self._create(table, f'"_id" text PRIMARY KEY, {columns}, "_data" text')
+        types = {kind: name for name, kind in TYPES.items()}
+        if fields:
+            added = ", ".join(f'"{name}" {types[kind]}' for name, kind in fields.items())
+            self._execute(f"ALTER TABLE {self._path(table)} ADD IF NOT EXISTS ({added})")
+        for name in ("_ends", *fields):
+            index = f'INDEX IF NOT EXISTS ON {self._path(table)} ("{name}")'
+            self._execute(f"CREATE {index} USING 'sai'")
+
+    def read(self, table: str, id: str) -> Row | None:
+        """See `Backend`."""
+        statement = f'SELECT {_names(COLUMNS)} FROM {self._path(table)} WHERE "_id" = ?'
+        row = self._execute(statement, [id]).one()
+        return None if row is None else Row(*row)
+
+    def write(self, writes: Sequence[Write]) -> bool:
+        """See `Backend`."""
+        (write,) = writes
+        row = write.row
+        values: dict[str, Any] = {
+            "_version": row.version,
+            "_created": row.created,
+            "_expires": row.expires,
+            "_ends": None if row.expires == NEVER else row.expires,
+            "_data": row.data,
+            **{name: _stored(value) for name, value in write.fields.items()},
+        }
+        with self._connected() as client:
+            known = client.session.cluster.metadata.keyspaces[self._keyspace].tables
+            if write.table in known:
+                values = {**dict.fromkeys(known[write.table].columns), **values}
+                del values["_id"]
+        if write.version:
+            # The new row has no value in the other columns.
+            changes = ", ".join(f'"{name}" = ?' for name in values)
+            statement = (
+                f'UPDATE {self._path(write.table)} SET {changes} WHERE "_id" = ? IF "_version" = ?'
+            )
+            return self._change(statement, row.id, [*values.values(), row.id, write.version])
+        # Cassandra would store a tombstone for each None.
+        values = {name: UNSET_VALUE if v is None else v for name, v in values.items()}
+        places = ", ".join("?" * len(values))
+        return self._change(
+            f'INSERT INTO {self._path(write.table)} ({_names(values)}, "_id") VALUES ({places}, ?) '
+            "IF NOT EXISTS",
+            row.id,
+            [*values.values(), row.id],
+        )
+
+    def delete(self, table: str, id: str, version: int) -> bool:
+        """See `Backend`."""
+        statement = f'DELETE FROM {self._path(table)} WHERE "_id" = ? IF "_version" = ?'
+        return self._change(statement, id, [id, version])
+
+    def _change(self, statement: str, id: str, values: Sequence[Any]) -> bool:
+        """Execute a lightweight transaction; return whether its condition was true."""
+        with self._writing[hash(id) % len(self._writing)]:
+            return bool(self._execute(statement, values, repeat=False).was_applied)
+
+    def search(self, table: str, query: Query) -> Sequence[Row]:
+        """See `Backend`."""
+        if not query.order and not query.reverse:
+            rows = self._rows(table, query, query.after and query.after[1])
+            return [row for row, _ in islice(rows, query.limit)]
+        conditions, after = query.conditions, None
+        if query.after is not None:
+            value, id = query.after
+            after = (_stored(value) if query.order else "", id)
+            if query.order:  # Leaves out most rows of earlier pages.
+                comparison = "lte" if query.reverse else "gte"
+                conditions += (Condition(query.order, comparison, value),)
+        select, is_next = heapq.nsmallest, operator.gt
+        if query.reverse:
+            select, is_next = heapq.nlargest, operator.lt
+        rows = self._rows(table, Query(query.now, conditions, query.order))
+        sortable = (
+            ((value if query.order else "", row.id), row)
+            for row, value in rows
+            if value is not None or not query.order
+        )
+        following = (each for each in sortable if after is None or is_next(each[0], after))
+        return [row for _, row in select(query.limit, following, key=operator.itemgetter(0))]
+
+    def count(self, table: str, query: Query) -> int:
+        """See `Backend`."""
+        selections, others = _selections(query)
+        if others:
+            return sum(1 for _ in self._rows(table, query))
+        return sum(
+            count
+            for where, values in selections
+            for (count,) in self._execute(
+                f"SELECT COUNT(*) FROM {self._path(table)} WHERE {where} ALLOW FILTERING", values
+            )
+        )
+
+    def _rows(
+        self, table: str, query: Query, after: str | None = None
+    ) -> Iterator[tuple[Row, Any]]:
+        """Yield the selected rows in the order of their tokens, with their values of `order`.
+
+        Args:
+            after: Begin after the row with this id.
+        """
+        selections, others = _selections(query)
+        fields = [*(each.field for each in others), query.order or "_id"]
+        columns = f'token("_id"), {_names((*COLUMNS, *fields))}'
+        together = READ_TOGETHER if others or not query.limit else query.limit
+        results = []
+        with self._connected():  # The results read further rows.
+            for where, values in selections:
+                if after is not None:
+                    where, values = f'token("_id") > token(?) AND {where}', [after, *values]
+                select = f"SELECT {columns} FROM {self._path(table)}"
+                result = self._execute(f"{select} WHERE {where} ALLOW FILTERING", values, together)
+                results.append(chain(result))  # `merge` needs iterators that do not begin again.
+            merged = heapq.merge(*results, key=operator.itemgetter(0))
+            for number, (_, *found) in enumerate(merged):
+                if number == READ_MAX:
+                    raise RejectedError(
+                        f"table {table!r}: Cassandra has no index for this search, and more than "
+                        f"{READ_MAX} records would be read; add a condition with an exact value, "
+                        "or leave out the order"
+                    )
+                row, compared = found[: len(COLUMNS)], found[len(COLUMNS) :]
+                if all(map(_is_true, others, compared)):
+                    yield Row(*row), compared[-1]
+
+    def purge(self, table: str, now: int) -> bool:
+        """See `Backend`."""
+        expired = (
+            f'SELECT "_id", "_version" FROM {self._path(table)} WHERE "_ends" <= ? LIMIT {PURGED}'
+        )
+        rows = list(self._execute(expired, [now]))
+        with self._connected() as client:
+            delete = client.prepare(
+                f'DELETE FROM {self._path(table)} WHERE "_id" = ? IF "_version" = ?'
+            )
+            execute_concurrent_with_args(client.session, delete, rows)
+        return len(rows) == PURGED
+
+    # Connections.
+
+    def _execute(
+        self,
+        statement: str,
+        values: Sequence[Any] = (),
+        together: int | None = None,
+        *,
+        repeat: bool = True,
+    ) -> Any:
+        """Execute a statement; return the result of the driver.
+
+        Args:
+            together: Rows in one answer. The result reads the others later. None: all.
+            repeat: Whether the driver may send it to another server after an error.
+        """
+        deadline = time.monotonic() + INDEX_TIMEOUT
+        may_reconnect = self._client is not None
+        while True:
+            try:
+                with self._connected() as client:
+                    if not values:
+                        return client.session.execute(statement)
+                    bound = client.prepare(statement).bind(values)
+                    bound.fetch_size = together
+                    if not repeat:
+                        bound.retry_policy = FallthroughRetryPolicy()
+                    return client.session.execute(bound)
+            except NoHostAvailable:
+                if not may_reconnect:
+                    raise
+                may_reconnect = False  # Writes were not sent, and others can be repeated.
+            except driver.ReadFailure as error:
+                if "INDEX_NOT_AVAILABLE" not in str(error) or time.monotonic() > deadline:
+                    raise
+                time.sleep(0.05)
+
+    @contextmanager
+    def _connected(self) -> Iterator[_Client]:
+        """Use the session. Connect first if necessary."""
+        with self._connecting:
+            if self._client is None:
+                self._client = self._connect()
+            client = self._client
+            client.users += 1
+        try:
+            yield client
+        except NoHostAvailable:
+            # The driver would wait before it tries the servers again.
+            with self._connecting:
+                if self._client is client:
+                    self._client = None
+            raise
+        finally:
+            with self._connecting:
+                client.users -= 1
+            self._end_unused(client)
+
+    def _connect(self) -> _Client:
+        profile = ExecutionProfile(
+            load_balancing_policy=TokenAwarePolicy(DCAwareRoundRobinPolicy()),
+            consistency_level=driver.ConsistencyLevel.QUORUM,
+            row_factory=tuple_factory,
+        )
+        credentials = self._address.credentials
+        cluster = Cluster(
+            self._address.servers,
+            auth_provider=PlainTextAuthProvider(*credentials) if credentials else None,
+            ssl_context=ssl.create_default_context() if self._address.is_encrypted else None,
+            execution_profiles={EXEC_PROFILE_DEFAULT: profile},
+            protocol_version=5,
+            schema_event_refresh_window=0,  # `write` needs all columns.
+        )
+        try:
+            return _Client(cluster.connect())
+        except BaseException:
+            cluster.shutdown()
+            raise
+
+    def close(self) -> None:
+        """See `Backend`."""
+        with self._connecting:
+            client, self._client = self._client, None
+        if client is not None:
+            self._end_unused(client)
+
+    def _end_unused(self, client: _Client) -> None:
+        """Close the connections of a session that no call will use."""
+        if client is not self._client and not client.users:
+            client.session.cluster.shutdown()
+
+
+def _names(columns: Any) -> str:
+    return ", ".join(f'"{name}"' for name in columns)
+
+
+def _selections(query: Query) -> tuple[list[tuple[str, list[Any]]], list[Condition]]:
+    """Return the conditions in CQL, and those that Cassandra cannot decide.
+
+    The rows are those of all returned statements together.
+    """
+    where, values = ['"_expires" > ?'], [query.now]
+    others: list[Condition] = []
+    alternatives: Condition | None = None
+    for condition in query.conditions:
+        value = condition.value
+        if condition.operator == "in" and alternatives is None:
+            alternatives = condition
+        elif (
+            condition.operator == "in"
+            or value is None
+            or (condition.operator != "eq" and isinstance(value, str | bool))
+        ):
+            others.append(condition)
+        else:
+            where.append(f'"{condition.field}" {OPERATORS[condition.operator]} ?')
+            values.append(_stored(value))
+    text = " AND ".join(where)
+    if alternatives is None:
+        return [(text, values)], others
+    text += f' AND "{alternatives.field}" = ?'
+    different = dict.fromkeys(map(_stored, alternatives.value))
+    return [(text, [*values, value]) for value in different], others
+
+
+def _is_true(condition: Condition, found: Any) -> bool:
+    """Return whether a stored value fulfils a condition."""
+    value = condition.value
+    if found is None or value is None:
+        return found is value
+    expected = list(map(_stored, value)) if condition.operator == "in" else _stored(value)
+    return COMPARISONS[condition.operator](found, expected)
+
+
+def _stored(value: Value | None) -> Any:
+    """Return a value as Cassandra stores it."""
+    if isinstance(value, datetime):
+        return (value - EPOCH) // timedelta(microseconds=1)
+    # Cassandra distinguishes -0.0 from 0.0.
+    return value + 0.0 if isinstance(value, float) else value

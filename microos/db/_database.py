@@ -1,0 +1,300 @@
+"""One database, as the nodes that serve it use it: checks, conditions, lifetimes and paging.
+
+    write ─▶ read the row ─▶ does the condition hold? ─▶ write it if its version is still the same
+                 ▲                                            │ no
+                 └────────────────────────────────────────────┘
+
+A version is the time of the write, and higher than the version before. So a record that was deleted
+and created again has another version.
+
+All methods block. They run in worker threads.
+"""
+
+from __future__ import annotations
+
+import threading
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos.db import _outbox as outbox
+from microos.db._backend import NEVER, Backend, Fields, Query, Row, Value, Write
+from microos.db._fields import TableFields
+from microos.db._messages import Found, Mode, Schema, Search
+from microos.errors import (
+    ConflictError,
+    LimitError,
+    OverloadedError,
+    RejectedError,
+    RemoteProtocolError,
+)
+from microos.event._record import Record
+
+ATTEMPTS = 100
+"""A write is repeated this often if others write the same record at the same time."""
+
+PURGE_TIME = 1_000_000
+"""Time after which `purge` leaves the other expired records to its next call [µs]."""
+
+
+class Database:
+    """A database that this node serves.
+
+    Args:
+        wall: Returns the time since 1970 [s].
+    """
+
+    def __init__(self, name: str, backend: Backend, wall: Callable[[], float]) -> None:
+        self.name = name
+        self.backend = backend
+        self._wall = wall
+        self._tables: dict[str, TableFields] = {}
+        self._preparing = threading.Lock()
+
+    # Reading.
+
+    def read(self, schema: Schema, id: str) -> Row | None:
+        """Return a record, or None if there is none."""
+        self._table(schema)
+        row = self.backend.read(schema.name, id)
+        return None if row is None or row.expires <= self.now() else row
+
+    def search(self, schema: Schema, search: Search) -> Found:
+        """Return one page of the selected records.
+
+        Raises:
+            RejectedError: A field is not indexed, or a value does not fit it.
+        """
+        table = self._table(schema)
+        if not 0 < search.limit <= limits.DB_PAGE_MAX:
+            raise LimitError(
+                f"search in table {schema.name!r}: the limit must be 1 to {limits.DB_PAGE_MAX}, "
+                f"found {search.limit}; read further pages with `after`"
+            )
+        order = search.order_by
+        if order:
+            table.kind(order)
+        conditions = table.conditions(search.where)
+        if conditions is None:
+            return Found((), "")
+        after = _position(search.after, order) if search.after else None
+        query = Query(self.now(), conditions, order, search.reverse, after, search.limit + 1)
+        found = self.backend.search(schema.name, query)
+        rows: list[Row] = []
+        size = 0
+        for row in found[: search.limit]:
+            if size > limits.DB_PAGE_BYTES:
+                break
+            rows.append(row)
+            size += len(row.data.encode())
+        if len(rows) == len(found):
+            return Found(tuple(rows), "")
+        value = table.values(rows[-1].data)[order] if order else None
+        cursor = urlsafe_b64encode(encode((order, value, rows[-1].id)))
+        return Found(tuple(rows), cursor.decode())
+
+    def count(self, schema: Schema, where: dict[str, Any]) -> int:
+        """Return the number of records that fulfil the conditions."""
+        table = self._table(schema)
+        conditions = table.conditions(where)
+        if conditions is None:
+            return 0
+        return self.backend.count(schema.name, Query(self.now(), conditions))
+
+    # Writing.
+
+    def write(
+        self,
+        schema: Schema,
+        id: str,
+        data: str,
+        mode: Mode,
+        version: int | None,
+        ttl: float | None,
+        events: Sequence[Record] = (),
+    ) -> int:
+        """Write a record; return its new version.
+
+        Args:
+            data: JSON.
+            version: The record must have it; 0: it must not exist.
+            ttl: Lifetime [s].
+            events: Are published if, and only if, the record is written (`db/_outbox.py`).
+
+        Raises:
+            ConflictError: `exists`, `absent` or `version`.
+            RejectedError: A value does not fit its field.
+        """
+        table = self._table(schema)
+        values = table.values(data)
+        if events:
+            self._table(outbox.SCHEMA)
+            if not self.backend.has_transactions:
+                raise RejectedError(
+                    f"database {self.name!r} has no transactions, so it cannot store events "
+                    "together with a record; write the record, and then publish them"
+                )
+        # Most new records do not exist, so this saves a request.
+        found = None if mode == "create" else self.backend.read(schema.name, id)
+        for _ in range(ATTEMPTS):
+            now = self.now()
+            present = found if found is not None and found.expires > now else None
+            self._check(schema, id, present, mode, version)
+            before = 0 if found is None else found.version
+            new = max(now, before + 1)
+            row = Row(
+                id,
+                new,
+                new if present is None else present.created,
+                NEVER if ttl is None else int(min(now + ttl * 1e6, NEVER)),
+                data,
+            )
+            writes = [Write(schema.name, row, values, before)]
+            if self.backend.write([*writes, *outbox.writes(schema.name, row, events)]):
+                return new
+            found = self.backend.read(schema.name, id)
+        raise self._overloaded(schema, id)
+
+    def delete(self, schema: Schema, id: str, version: int | None) -> None:
+        """Delete a record, whether or not it exists.
+
+        Raises:
+            ConflictError: It does not have the required version.
+        """
+        self._table(schema)
+        for _ in range(ATTEMPTS):
+            found = self.backend.read(schema.name, id)
+            present = found if found is not None and found.expires > self.now() else None
+            if version is not None:
+                self._check(schema, id, present, "put", version)
+            if found is None or self.backend.delete(schema.name, id, found.version):
+                return
+        raise self._overloaded(schema, id)
+
+    def purge(self) -> None:
+        """Remove expired records from the tables that were used, for about a second at most."""
+        end = self.now() + PURGE_TIME
+        self._forget_changed()
+        for name in list(self._tables):
+            while self.backend.purge(name, self.now()) and self.now() < end:
+                pass
+
+    def _forget_changed(self) -> None:
+        """Forget the tables that others have changed. Their next use reads them again.
+
+        Other nodes may have added fields. A restored copy of the database may lack tables.
+        """
+        with self._preparing:
+            found = self.backend.tables()
+            for name, known in list(self._tables.items()):
+                if found.get(name) != known.kinds:
+                    del self._tables[name]
+
+    def _check(
+        self, schema: Schema, id: str, present: Row | None, mode: Mode, version: int | None
+    ) -> None:
+        where = f"table {schema.name!r}, record {id!r}"
+        if present is None:
+            if mode == "update" or version:
+                raise ConflictError(f"{where}: there is no such record", reason="absent")
+        elif mode == "create":
+            raise ConflictError(
+                f"{where}: it exists already; use `put` to replace it",
+                reason="exists",
+                version=present.version,
+            )
+        elif version not in (None, present.version):
+            raise ConflictError(
+                f"{where}: it has changed: the required version is {version}, and it has "
+                f"{present.version}; read it again",
+                reason="version",
+                version=present.version,
+            )
+
+    def _overloaded(self, schema: Schema, id: str) -> OverloadedError:
+        return OverloadedError(
+            f"table {schema.name!r}, record {id!r}: nothing was written, because others write it "
+            "all the time; write it less often"
+        )
+
+    def now(self) -> int:
+        """Return the time since 1970 [µs]."""
+        return int(self._wall() * 1e6)
+
+    # Tables and fields.
+
+    def tables(self) -> Mapping[str, Fields]:
+        """Return all tables with their fields."""
+        return self.backend.tables()
+
+    def _table(self, schema: Schema) -> TableFields:
+        """Return a table. At its first use, create it, and add its new fields."""
+        known = self._tables.get(schema.name)
+        if known is None or not (schema.fields or {}).items() <= known.kinds.items():
+            with self._preparing:
+                known = self._tables[schema.name] = self._prepared(schema)
+        return known
+
+    def _prepared(self, schema: Schema) -> TableFields:
+        tables = self.backend.tables()
+        found = tables.get(schema.name)
+        if schema.fields is None:
+            if found is None:
+                names = ", ".join(tables) or "none"
+                raise RejectedError(
+                    f"database {self.name!r} has no table {schema.name!r}; its tables are: {names}"
+                )
+            return TableFields(schema.name, found)
+        known = found or {}
+        for name, kind in schema.fields.items():
+            if known.get(name, kind) != kind:
+                raise RejectedError(
+                    f"table {schema.name!r}: the field {name!r} contains values of kind "
+                    f"{known[name]}, and this program declares it as {kind}; rename the field"
+                )
+        new = {name: kind for name, kind in schema.fields.items() if name not in known}
+        if found is None:
+            _check_case("table", [schema.name], tables)
+        _check_case(f"table {schema.name!r}: the field", new, known)
+        if len(known) + len(new) > limits.DB_FIELDS:
+            raise LimitError(
+                f"table {schema.name!r}: at most {limits.DB_FIELDS} fields can be indexed; move "
+                "some into an object within the record"
+            )
+        if new or found is None:
+            self.backend.prepare(schema.name, new)
+        return TableFields(schema.name, {**known, **new})
+
+
+def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:
+    """Raise a RejectedError if two names differ only in case, because some databases ignore it."""
+    names = {name.lower(): name for name in known}
+    for name in new:
+        other = names.setdefault(name.lower(), name)
+        if other != name:
+            raise RejectedError(f"{what} {name!r} differs from {other!r} only in case; rename it")
+
+
+_decode_position: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
+
+
+def _position(cursor: str, order: str) -> tuple[Value | None, str]:
+    """Return the value and the id in a cursor.
+
+    Raises:
+        RejectedError: It belongs to a search in another order, or it is no cursor.
+    """
+    try:
+        found, value, id = _decode_position(urlsafe_b64decode(cursor))
+    except (ValueError, RemoteProtocolError) as error:
+        raise RejectedError(
+            f"`after` must be the `next` of an earlier page, found {cursor!r}"
+        ) from error
+    if found != order:
+        raise RejectedError(
+            f"`after` belongs to a search with order_by={found!r}, and this one has {order!r}; "
+            "use the same order for all pages"
+        )
+    return value, id

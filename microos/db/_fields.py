@@ -1,0 +1,182 @@
+"""The indexed fields of a table: values of records, and conditions on them.
+
+    {"customer": "ann", "total__gte": 10}  ─▶  customer = "ann" and total >= 10
+
+The serving node checks all values, because databases compare values of different kinds differently.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from datetime import UTC, date, datetime
+from math import copysign, isinf
+from typing import Annotated, Any
+from uuid import UUID
+
+import msgspec
+
+from microos._base import limits
+from microos._values import Codec, InvalidValueError
+from microos.db._backend import Condition, Fields, Kind, Value
+from microos.errors import LimitError, RejectedError
+
+TYPES: Mapping[Kind, Any] = {
+    "text": str,
+    "integer": Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)],
+    "float": float,
+    "boolean": bool,
+    "time": datetime,
+}
+"""The types of values, as they are decoded."""
+
+COMPARISONS = ("lt", "lte", "gt", "gte")
+
+
+class TableFields:
+    """The indexed fields of one table."""
+
+    def __init__(self, table: str, kinds: Fields) -> None:
+        self.kinds = kinds
+        self._where = f"table {table!r}"
+        # The names of the attributes do not matter, and so cannot be wrong.
+        attributes = {f"field_{i}": name for i, name in enumerate(kinds)}
+        members = [
+            (attribute, Any if kinds[name] == "text" else TYPES[kinds[name]] | None, None)
+            for attribute, name in attributes.items()
+        ]
+        self._codec = Codec[Any](msgspec.defstruct("Fields", members, rename=attributes))
+
+    def kind(self, field: str) -> Kind:
+        """Return the kind of a field.
+
+        Raises:
+            RejectedError: It is not indexed.
+        """
+        kind = self.kinds.get(field)
+        if kind is None:
+            names = ", ".join(self.kinds) or "none"
+            raise RejectedError(
+                f"{self._where} cannot be searched by {field!r}; its indexed fields are: {names}"
+            )
+        return kind
+
+    def values(self, data: str) -> dict[str, Value]:
+        """Return the indexed values of a record, without the fields that have none.
+
+        Args:
+            data: JSON.
+
+        Raises:
+            RejectedError: The record does not fit the fields.
+        """
+        if not self.kinds:
+            return {}
+        try:
+            found = msgspec.structs.astuple(self._codec.decode(data.encode(), "json"))
+        except InvalidValueError as error:
+            raise RejectedError(
+                f"{self._where}: the record does not fit the fields of the table: {error}"
+            ) from error
+        values: dict[str, Value] = {}
+        for field, value in zip(self.kinds, found, strict=True):
+            if self.kinds[field] == "text" and not isinstance(value, str | None):
+                if not isinstance(value, UUID | date):  # These are tagged within a union.
+                    raise RejectedError(
+                        f"{self._where}: the record does not fit the fields of the table: "
+                        f"Expected `str`, got `{type(value).__name__}` - at `$.{field}`"
+                    )
+                value = str(value)
+            if value is not None and value == value:  # No condition can match NaN.
+                value = self._indexed(field, value)
+                values[field] = value[: limits.DB_TEXT] if isinstance(value, str) else value
+        return values
+
+    def conditions(self, where: Mapping[str, Any]) -> tuple[Condition, ...] | None:
+        """Return conditions as backends get them, or None if no record can fulfil them.
+
+        Args:
+            where: Values by name of the field, which an operator may follow: `total__gte`.
+
+        Raises:
+            RejectedError: A field is not indexed, or a value does not fit it.
+        """
+        found: list[Condition] = []
+        for name, value in where.items():
+            field, operator = name, "eq"
+            if name not in self.kinds and "__" in name:
+                field, _, operator = name.rpartition("__")
+            kind = self.kind(field)
+            if operator == "eq" and value is None:
+                found.append(Condition(field, "eq", None))
+            elif operator in ("eq", *COMPARISONS):
+                found.append(Condition(field, operator, self._searched(field, value)))
+            elif operator == "in" and isinstance(value, list):
+                if len(value) > limits.DB_PAGE_MAX:
+                    raise LimitError(
+                        f"{self._where}: {name} has {len(value)} values, and at most "
+                        f"{limits.DB_PAGE_MAX} are allowed; search several times"
+                    )
+                if not value:
+                    return None
+                found.append(Condition(field, "in", [self._searched(field, v) for v in value]))
+            elif operator == "prefix" and kind == "text":
+                prefix = self._searched(field, value)
+                found.append(Condition(field, "gte", prefix))
+                end = _after_prefix(prefix)
+                if end:
+                    found.append(Condition(field, "lt", end))
+            else:
+                raise RejectedError(
+                    f"{self._where}: {name} is not a valid condition; use {field}, or {field}__ "
+                    f"with {', '.join(COMPARISONS)}, in with a list, or prefix for texts"
+                )
+        return tuple(found)
+
+    def _searched(self, field: str, value: Any) -> Any:
+        """Return a value of a search as backends get it."""
+        kind = self.kinds[field]
+        try:
+            found = self._indexed(field, msgspec.convert(value, TYPES[kind]))
+        except msgspec.ValidationError:
+            raise RejectedError(
+                f"{self._where}: the field {field!r} has values of kind {kind}, and the search has "
+                f"a {type(value).__name__}"
+            ) from None
+        if isinstance(found, str) and len(found) >= limits.DB_TEXT:
+            raise LimitError(
+                f"{self._where}: only the first {limits.DB_TEXT} characters of {field!r} are "
+                f"indexed; search for a shorter text with {field}__prefix"
+            )
+        return found
+
+    def _indexed(self, field: str, value: Any) -> Any:
+        """Return a value as backends get it. Times without a zone are taken for UTC."""
+        if isinstance(value, datetime):
+            if value.tzinfo is None:
+                return value.replace(tzinfo=UTC)
+            try:
+                return value.astimezone(UTC)
+            except OverflowError as error:
+                raise RejectedError(
+                    f"{self._where}: the field {field!r} has a time outside "
+                    "the years 1 to 9999 in UTC; use None for unknown times"
+                ) from error
+        if isinstance(value, float) and isinf(value):  # MySQL and OpenSearch lack infinity.
+            return copysign(sys.float_info.max, value)
+        if isinstance(value, str) and "\0" in value:
+            raise RejectedError(
+                f"{self._where}: the field {field!r} has a text with a zero character, which "
+                "databases cannot index; remove it"
+            )
+        return value
+
+
+def _after_prefix(prefix: str) -> str:
+    """Return the first text after all that begin with `prefix`; empty if there is none."""
+    prefix = prefix.rstrip("\U0010ffff")
+    if not prefix:
+        return ""
+    following = ord(prefix[-1]) + 1
+    # UTF-8 cannot encode surrogates.
+    return prefix[:-1] + chr(0xE000 if following == 0xD800 else following)

@@ -1,0 +1,289 @@
+"""Records in OpenSearch, with opensearch-py.
+
+    opensearch://USER:PASSWORD@10.0.0.5,10.0.0.6:9200/shop    with http
+    opensearch+https://…                                      with https
+
+The index of a table is named `shop-TABLE`, or `microos-TABLE` if the URL contains no name. The
+client can use Elasticsearch, too, but no test does that.
+
+Searches see all earlier writes, because each refreshes the index first.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from typing import Any
+
+from microos._base.extras import missing_extra
+from microos.db._address import parse_address
+from microos.db._backend import Fields, Kind, Query, Row, Value, Write
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+
+try:
+    from opensearchpy import OpenSearch as Client
+    from opensearchpy import Urllib3HttpConnection, exceptions
+    from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
+except ImportError as error:
+    raise ImportError(missing_extra("the OpenSearch backend", "opensearch")) from error
+
+PURGED = 1000
+"""Rows that `purge` deletes together."""
+
+ROW = {
+    # OpenSearch cannot sort by `_id`, and allows only 512 bytes there. So `_id` is a hash.
+    "_key": {"type": "keyword"},
+    "_written": {"type": "long"},
+    "_created": {"type": "long"},
+    "_expires": {"type": "long"},
+    "_data": {"type": "keyword", "index": False, "doc_values": False},
+}
+"""The fields of a row, in the order of `Row`."""
+
+TYPES: Mapping[Kind, Mapping[str, Any]] = {
+    "text": {"type": "keyword"},
+    "integer": {"type": "long"},
+    "float": {"type": "double"},
+    "boolean": {"type": "boolean"},
+    # `date` has only milliseconds, and `date_nanos` ends in 2262.
+    "time": {"type": "long", "meta": {"unit": "micros"}},
+}
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class _Connection(Urllib3HttpConnection):
+    """A connection that logs no errors, because the node reports them."""
+
+    def log_request_fail(self, *arguments: Any, **options: Any) -> None:
+        pass
+
+
+class OpenSearch:
+    """The indexes whose names have one beginning."""
+
+    blocks = True
+    has_transactions = False
+
+    def __init__(self, url: str, threads: int) -> None:
+        kind = url.partition(":")[0].partition("+")[0]
+        address = parse_address(url, 9200, f"{kind}+https")
+        name = address.name or "microos"
+        if not re.fullmatch("[a-z][a-z0-9_]*", name):
+            raise ValueError(
+                "the name in the URL of an OpenSearch database consists of small letters, digits "
+                f"and underscores, found {name!r}"
+            )
+        self._prefix = f"{name}-"
+        self._options: dict[str, Any] = {
+            "hosts": [{"host": host, "port": port} for host, port in address.servers],
+            "http_auth": address.credentials,
+            "use_ssl": address.is_encrypted,
+            "connection_class": _Connection,
+            "maxsize": threads,
+            "max_retries": 0,  # A repeated write would find its own version.
+        }
+        self._client = Client(**self._options)
+
+    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+        """See `Backend`."""
+        if isinstance(error, exceptions.ConnectionError):
+            was_connected = not isinstance(error.info, ConnectTimeoutError | NewConnectionError)
+            return UncertainError if was_connected else UnavailableError
+        if isinstance(error, exceptions.TransportError):
+            status = int(error.status_code)
+            if status in (429, 503):
+                return UnavailableError
+            return UncertainError if status >= 500 else RejectedError
+        return RejectedError if isinstance(error, exceptions.OpenSearchException) else None
+
+    def identify(self, proposed: str) -> str:
+        """See `Backend`."""
+        index = f"{self._prefix}_database"
+        self._create(index, {})
+        self._client.create(index=index, id="id", body={"id": proposed}, ignore=409)
+        return str(self._client.get(index=index, id="id")["_source"]["id"])
+
+    def time(self) -> float:
+        """See `Backend`."""
+        statistics = self._client.nodes.stats(node_id="_local", metric="os")
+        (node,) = statistics["nodes"].values()
+        return float(node["timestamp"]) / 1000
+
+    def _create(self, index: str, mappings: Mapping[str, Any]) -> None:
+        """Create an index unless it exists."""
+        # With an alias, a write to an index that was deleted does not create another one.
+        body = {
+            "aliases": {index: {}},
+            "settings": {"auto_expand_replicas": "0-1"},
+            "mappings": {"dynamic": False, **mappings},
+        }
+        if self._client.indices.exists_alias(name=index):
+            return
+        try:
+            self._client.indices.create(index=f"{index}.1", body=body)
+        except exceptions.RequestError as error:
+            if error.error != "resource_already_exists_exception":
+                raise
+
+    def tables(self) -> Mapping[str, Fields]:
+        """See `Backend`."""
+        found: dict[str, dict[str, Kind]] = {}
+        for index in self._client.indices.get_mapping(index=f"{self._prefix}*").values():
+            mappings = index["mappings"]
+            if "_meta" in mappings:
+                found[mappings["_meta"]["table"]] = {
+                    name: next(kind for kind, type in TYPES.items() if type == field)
+                    for name, field in mappings["properties"].items()
+                    if not name.startswith("_")
+                }
+        return found
+
+    def prepare(self, table: str, fields: Fields) -> None:
+        """See `Backend`."""
+        index = self._index(table)
+        self._create(index, {"_meta": {"table": table}, "properties": ROW})
+        properties = {name: TYPES[kind] for name, kind in fields.items()}
+        self._client.indices.put_mapping(index=index, body={"properties": properties})
+
+    def _index(self, table: str) -> str:
+        """Return the index of a table. Its name cannot have capital letters."""
+        return self._prefix + re.sub("[A-Z]", lambda letter: f"{letter[0].lower()}-", table)
+
+    def read(self, table: str, id: str) -> Row | None:
+        """See `Backend`."""
+        found = self._find(table, id)
+        return _row(found) if found else None
+
+    def _find(self, table: str, id: str) -> Any:
+        """Return a document with its position in the log of writes, or None."""
+        found = self._client.get(index=self._index(table), id=_hash(id), ignore=404)
+        return found if found.get("found") else None
+
+    def write(self, writes: Sequence[Write]) -> bool:
+        """See `Backend`."""
+        (write,) = writes
+        fields = {name: _stored(value) for name, value in write.fields.items()}
+        row = write.row
+        values = (row.id, row.version, row.created, row.expires, row.data)
+        document = {**dict(zip(ROW, values, strict=True)), **fields}
+        condition: dict[str, Any] = {"op_type": "create"}
+        if write.version:
+            condition = self._position(write.table, row.id, write.version)
+            if not condition:
+                return False
+        result = self._client.index(
+            index=self._index(write.table),
+            id=_hash(row.id),
+            body=document,
+            require_alias=True,
+            ignore=409,
+            **condition,
+        )
+        return "error" not in result
+
+    def delete(self, table: str, id: str, version: int) -> bool:
+        """See `Backend`."""
+        condition = self._position(table, id, version)
+        if not condition:
+            return False
+        result = self._client.delete(
+            index=self._index(table), id=_hash(id), ignore=(404, 409), **condition
+        )
+        return bool(result.get("result") == "deleted")
+
+    def _position(self, table: str, id: str, version: int) -> dict[str, Any]:
+        """Return the condition that a row still has a version; empty if it has another one."""
+        found = self._find(table, id)
+        if not found or found["_source"]["_written"] != version:
+            return {}
+        return {"if_seq_no": found["_seq_no"], "if_primary_term": found["_primary_term"]}
+
+    def search(self, table: str, query: Query) -> Sequence[Row]:
+        """See `Backend`."""
+        keys = [query.order, "_key"] if query.order else ["_key"]
+        selected = _selected(query)
+        if query.order:
+            selected["bool"]["filter"].append({"exists": {"field": query.order}})
+        body = {
+            "query": selected,
+            "sort": [{key: "desc" if query.reverse else "asc"} for key in keys],
+            "size": query.limit,
+            "track_total_hits": False,
+        }
+        if query.after is not None:
+            body["search_after"] = [_stored(value) for value in query.after][-len(keys) :]
+        return [_row(hit) for hit in self._search(table, body)]
+
+    def _search(self, table: str, body: Mapping[str, Any]) -> list[Any]:
+        index = self._index(table)
+        self._client.indices.refresh(index=index)
+        hits: list[Any] = self._client.search(index=index, body=body)["hits"]["hits"]
+        return hits
+
+    def count(self, table: str, query: Query) -> int:
+        """See `Backend`."""
+        index = self._index(table)
+        self._client.indices.refresh(index=index)
+        return int(self._client.count(index=index, body={"query": _selected(query)})["count"])
+
+    def purge(self, table: str, now: int) -> bool:
+        """See `Backend`."""
+        body = {
+            "query": {"range": {"_expires": {"lte": now}}},
+            "size": PURGED,
+            "_source": False,
+            "seq_no_primary_term": True,
+        }
+        deletes = [
+            {
+                "delete": {
+                    "_id": hit["_id"],
+                    "if_seq_no": hit["_seq_no"],
+                    "if_primary_term": hit["_primary_term"],
+                }
+            }
+            for hit in self._search(table, body)
+        ]
+        if deletes:
+            self._client.bulk(index=self._index(table), body=deletes)
+        return len(deletes) == PURGED
+
+    def close(self) -> None:
+        """See `Backend`."""
+        # urllib3 closes the connections of a client that is not used any more.
+        self._client = Client(**self._options)
+
+
+def _hash(id: str) -> str:
+    return sha256(id.encode()).hexdigest()
+
+
+def _row(document: Any) -> Row:
+    return Row(*(document["_source"][name] for name in ROW))
+
+
+def _selected(query: Query) -> dict[str, Any]:
+    """Return the conditions in the query language of OpenSearch."""
+    required: list[Any] = [{"range": {"_expires": {"gt": query.now}}}]
+    excluded = []
+    for condition in query.conditions:
+        field, value = condition.field, condition.value
+        if condition.operator == "in":
+            required.append({"terms": {field: list(map(_stored, value))}})
+        elif value is None:
+            excluded.append({"exists": {"field": field}})
+        elif condition.operator == "eq":
+            required.append({"term": {field: _stored(value)}})
+        else:
+            required.append({"range": {field: {condition.operator: _stored(value)}}})
+    return {"bool": {"filter": required, "must_not": excluded}}
+
+
+def _stored(value: Value | None) -> Any:
+    """Return a value as OpenSearch stores it."""
+    if isinstance(value, datetime):
+        return (value - EPOCH) // timedelta(microseconds=1)
+    # OpenSearch distinguishes -0.0 from 0.0.
+    return value + 0.0 if isinstance(value, float) else value

@@ -1,0 +1,119 @@
+"""Events that are committed together with a record, and published soon afterwards.
+
+    write ─▶ one transaction: the record, and a row in `microos_outbox` for each event
+                                                    │
+    leader task, on one node ─▶ publish the oldest rows ─▶ delete them
+
+If the node fails in between, the next one publishes the same events with the same ids, and their
+topic ignores those that it has. The events of a record keep the order of its versions.
+
+The first write with events creates the table. Listing tables is too expensive for frequent polling,
+so the node that served that write announces it to the others.
+
+A topic at its quota accepts no events. They stay in the table, and those of other topics overtake
+them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.codec import encode
+from microos._base.hashing import u64
+from microos.db._backend import NEVER, Row, Write
+from microos.db._messages import Schema, Search
+from microos.errors import LimitError, UncertainError
+from microos.event._events import TIMEOUT, Events
+from microos.event._record import Record, decode_record
+
+SCHEMA = Schema("microos_outbox", {})
+
+INTERVAL = 0.2
+"""Time between two looks for new events [s]."""
+
+LONG_INTERVAL = 5.0
+"""Seconds between polls while a topic is at its quota or the outbox table doesn't exist."""
+
+REPORT_INTERVAL = 60.0
+"""Time between two reports that a topic is at its quota [s]."""
+
+WRITE_TIME = 60.0
+"""Every write is committed within this time [s]."""
+
+_decode = msgspec.json.Decoder(bytes).decode
+
+
+def writes(table: str, row: Row, events: Sequence[Record]) -> Iterator[Write]:
+    """Yield the writes that store events together with a record."""
+    writer = u64(f"{table}/{row.id}".encode())
+    for number, event in enumerate(events):
+        # Sorted by time. The id is also that of the event, so it must never be used twice.
+        id = f"{row.version:016x}-{writer:016x}-{number}"
+        data = msgspec.json.encode(encode(event)).decode()
+        yield Write(SCHEMA.name, Row(id, row.version, row.version, NEVER, data), {}, 0)
+
+
+async def publish_events(
+    use: Callable[[Callable[[Any], Any]], Awaitable[Any]],
+    is_announced: Callable[[], bool],
+    events: Events,
+    clock: Clock,
+) -> None:
+    """Publish the events of a database, until cancelled.
+
+    Args:
+        use: Calls a function with the `Database`.
+        is_announced: Returns whether a node has announced that the outbox exists.
+
+    Raises:
+        LimitError: A topic has been at its quota. The node logs it, and calls this function again.
+    """
+
+    async def publish(records: Sequence[Record]) -> None:
+        if records:
+            await events.store(records[0].topic, records, TIMEOUT)
+            # One after the other, each would wait behind the requests of users.
+            ids = [record.id for record in records]
+            await use(lambda database: database.backend.remove(SCHEMA.name, ids))
+
+    # The node that created the table may have stopped before its announcement got here.
+    list_tables_at = clock.now()
+    while not is_announced():
+        if clock.now() >= list_tables_at:
+            if SCHEMA.name in await use(lambda database: database.tables()):
+                break
+            list_tables_at = clock.now() + LONG_INTERVAL
+        await clock.sleep_until(clock.now() + INTERVAL)
+
+    after, full = "", dict[str, LimitError]()
+    report = clock.now() + REPORT_INTERVAL
+    while True:
+        search = Search(after=after, limit=limits.DB_PAGE_MAX)
+        found, now = await use(lambda d: (d.search(SCHEMA, search), d.now()))  # noqa: B023
+        records = [replace(decode_record(_decode(row.data)), id=row.id) for row in found.rows]
+        records = [record for record in records if record.topic not in full]
+        try:
+            await publish(records)
+        except (LimitError, UncertainError):
+            for record in records:
+                if record.topic not in full:
+                    try:
+                        await publish([record])
+                    except LimitError as error:
+                        full[record.topic] = error
+        if found.next and records:
+            continue
+        # Events of a write that is not committed yet may belong before the next page.
+        if found.next and found.rows[-1].version < now - WRITE_TIME * 1e6:
+            after = found.next
+            continue
+        if full and clock.now() > report:
+            raise next(iter(full.values()))
+        await clock.sleep_until(clock.now() + (LONG_INTERVAL if full else INTERVAL))
+        after, full = "", {}

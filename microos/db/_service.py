@@ -1,0 +1,420 @@
+"""A database, as a node serves it: connections, calls of other nodes, and health.
+
+    call ─▶ handler ─▶ worker thread ─▶ `Database` ─▶ backend
+
+The node checks the database every five seconds. While it does not answer, the service is critical,
+so callers use another node. The check also connects again after a secret in the URL has changed.
+It has a thread and a connection of its own, so it does not wait for slow requests.
+
+All nodes use the clock of the database. So a node whose own clock is ahead does not remove records
+that have not expired.
+
+All nodes that serve a database under one name must use the same one. Its id is in the config of the
+cluster, so a node with another database is refused.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
+from urllib.parse import quote, unquote, urlsplit
+
+import msgspec
+
+from microos._cluster.kernel import Kernel
+from microos._cluster.statistics import QueueStatistics
+from microos._telemetry.log_record import text_of
+from microos.config._config import Config, Value
+from microos.db._backend import Kind, Row, open_backend
+from microos.db._database import Database
+from microos.db._messages import Data, Found, Id, Mode, Schema, Search
+from microos.db._outbox import INTERVAL as OUTBOX_INTERVAL
+from microos.db._outbox import SCHEMA as OUTBOX
+from microos.db._workers import Workers
+from microos.discovery._discovery import Discovery
+from microos.errors import (
+    ConflictError,
+    MicroosError,
+    RejectedError,
+    UnauthorizedError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.event._record import Record
+from microos.event._topic import check_own_topic
+from microos.service._current import current_call
+from microos.service._service import Service
+
+R = TypeVar("R")
+
+CHECK_INTERVAL = 5.0
+CHECK_TIMEOUT = 5.0
+"""[s]"""
+
+CLAIM_TIMEOUT = 5.0
+"""Longest wait for the config [s]."""
+
+IN_BRACES = r"\{([^{}]+)\}"
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    """The database that has a name in this cluster."""
+
+    id: str
+    node: str
+    """The name of the first node that has served it."""
+
+
+Assignments = dict[str, Assignment]
+
+
+def assignments(config: Config) -> Value[Assignments]:
+    """Return the databases of the cluster by name, as a document of the config."""
+    return config.value("databases", Assignments, namespace="microos")
+
+
+class ServedDatabase:
+    """A database that this node serves.
+
+    Args:
+        node: The name of this node.
+        url: Names in braces are replaced by values of the config.
+        threads: Most requests at once. Others wait.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        discovery: Discovery,
+        config: Config,
+        *,
+        name: str,
+        node: str,
+        url: str,
+        threads: int,
+    ) -> None:
+        self.name = name
+        self.service = f"db.{name}"
+        self.access = kernel.access
+        self._kernel = kernel
+        self._discovery = discovery
+        self._config = config
+        self._assignments = assignments(config)
+        self._node = node
+        self._template = url
+        self._threads = threads
+        self._workers = Workers(threads)
+        self._checks = Workers(1)
+        self._url = ""
+        """The one in use, with its secrets."""
+        self._config_values: list[str] = []
+        """Those in the URL."""
+        self._database: Database | None = None
+        """None until the URL is complete."""
+        self._timer_origin: float | None = None
+        """Time since 1970 at which the timer of this node was 0, by the clock of the database [s].
+        None: the database uses the clock of this machine."""
+        self._id = ""
+        """Of the database; empty until it has answered."""
+        self._fault: MicroosError | None = UnavailableError("it has not answered yet")
+        """Why the database may not be used. A failure of the server does not count."""
+        self._has_used_outbox = False
+
+    async def use(self, function: Callable[[Database], R], *, writes: bool = False) -> R:
+        """Call a function that uses the database.
+
+        Raises:
+            UnavailableError: The database does not answer, or may not be used. Nothing was written.
+            UncertainError: The connection was lost while the function wrote.
+            RejectedError: The database refuses it.
+        """
+        if self._fault is not None:
+            raise UnavailableError(
+                f"node {self._node!r} cannot use the database {self.name!r} yet: {self._fault}",
+                reason="connection_lost",
+            )
+        assert self._database is not None
+        return await self._run(self._database, function, self._workers, writes=writes)
+
+    async def _run(
+        self,
+        database: Database,
+        function: Callable[[Database], R],
+        workers: Workers,
+        *,
+        writes: bool = False,
+    ) -> R:
+        try:
+            if not database.backend.blocks:
+                return function(database)
+            return await workers.run(partial(function, database))
+        except MicroosError:
+            raise
+        except Exception as error:
+            kind = database.backend.meaning_of(error)
+            if kind is None:
+                raise
+            if kind is UncertainError and not writes:
+                kind = UnavailableError
+            text = f"database {self.name!r}: {self._without_secrets(text_of(error))}"
+            if issubclass(kind, UnavailableError | UncertainError):
+                text = f"{text}; check the database and its URL"
+                raise kind(text, reason="connection_lost") from error
+            raise kind(text) from error
+
+    def _without_secrets(self, text: str) -> str:
+        """Return the first line of a driver's message. Some drivers repeat the URL."""
+        text = text.strip().partition("\n")[0].rstrip(".")
+        password = urlsplit(self._url).password or ""
+        for secret in (*self._config_values, unquote(password), password):
+            text = text.replace(secret, "(secret)") if secret else text
+        return text
+
+    # Health.
+
+    async def check(self) -> None:
+        """Connect again if necessary, and remove expired records.
+
+        Raises:
+            MicroosError: The database cannot be used now.
+        """
+        before = self._id
+        database = await self.connect()
+        if self._id != before:
+            self.announce()
+        await self._run(database, Database.purge, self._checks)
+
+    async def connect(self) -> Database:
+        """Make sure that the database can be used, and that it is the right one.
+
+        Raises:
+            ConflictError: Other nodes serve another database under this name.
+            MicroosError: It cannot be used now.
+        """
+        try:
+            database = await self._opened()
+            proposed = self._kernel.runtime.entropy(16).hex()
+            id = await self._run(database, partial(self._identify, proposed), self._checks)
+            await self._claim(id, is_kept=database.backend.blocks)
+        except MicroosError as error:
+            if self._fault is not None or isinstance(error, ConflictError):
+                self._fault = error
+            raise
+        self._id, self._fault = id, None
+        return database
+
+    def _identify(self, proposed: str, database: Database) -> str:
+        """Return the id of a database, and read its clock."""
+        id, time = database.backend.identify(proposed), database.backend.time()
+        self._timer_origin = None if time is None else time - self._kernel.runtime.clock.timer()
+        return id
+
+    def _time(self) -> float:
+        """Return the time since 1970 by the clock of the database [s]."""
+        clock = self._kernel.runtime.clock
+        return clock.wall() if self._timer_origin is None else self._timer_origin + clock.timer()
+
+    def announce(self) -> None:
+        """Announce the database to all members."""
+        labels = {"kind": self._template.partition(":")[0], "id": self._id}
+        if self._has_used_outbox:
+            labels["outbox"] = "yes"
+        self._discovery.announce(self.service, labels=labels)
+
+    def announce_outbox(self) -> None:
+        """Tell the node that publishes this database's events that the outbox exists."""
+        if not self._has_used_outbox:
+            self._has_used_outbox = True
+            self.announce()
+
+    def is_outbox_announced(self) -> bool:
+        """Return whether any node has called `announce_outbox`. No I/O."""
+        return any("outbox" in each.labels for each in self._discovery.instances(self.service))
+
+    async def run_outbox(self, publish_events: Callable[[], Awaitable[None]]) -> None:
+        """Publish events, and resign during an outage only if another node can take over.
+
+        A leader task that fails backs off for up to a minute, which would delay the first events
+        after the outage. The health check reports the outage itself.
+        """
+        clock = self._kernel.runtime.clock
+        while True:
+            try:
+                await publish_events()
+            except UnavailableError as error:
+                if error.reason != "connection_lost" or any(
+                    each.node != self._kernel.node and each.health != "critical"
+                    for each in self._discovery.instances(self.service)
+                ):
+                    raise
+            await clock.sleep_until(clock.now() + OUTBOX_INTERVAL)
+
+    async def _opened(self) -> Database:
+        """Return the database. Open it again if a secret in its URL has changed."""
+        paths = re.findall(IN_BRACES, self._template)
+        if any(self._config.get(path) is None for path in paths):
+            # This node may not have caught up with the config.
+            await self._kernel.barrier(timeout=CLAIM_TIMEOUT)
+        values = [self._config.get(path) for path in paths]
+        if None in values:
+            path = paths[values.index(None)]
+            raise UnavailableError(
+                f"database {self.name!r}: its URL needs the config {path!r}, which is not set; "
+                f"run `microos config set {path} VALUE --text --secret`",
+                reason="storage",
+            )
+        url, before = self._template, self._database
+        for path, value in zip(paths, values, strict=True):
+            url = url.replace(f"{{{path}}}", quote(str(value), safe=""))
+        if before is None or url != self._url:
+            # Importing a driver takes up to seconds.
+            backend = await self._kernel.runtime.work(partial(open_backend, url, self._threads + 1))
+            self._url, self._config_values = url, [str(value) for value in values]
+            self._database = Database(self.name, backend, self._time)
+            if before is not None:
+                await self._run(before, lambda old: old.backend.close(), self._checks)
+        assert self._database is not None
+        return self._database
+
+    async def _claim(self, id: str, *, is_kept: bool) -> None:
+        """Assign the name to the database with this id, unless it belongs to another one.
+
+        Args:
+            is_kept: It is not in the memory of this process. So after a restart it is the same one,
+                unless its file is missing or its server is another one.
+        """
+        known = self._assignments.current.get(self.name)
+        if known is not None and known.id == id:
+            return
+
+        def change(known: Assignments) -> Assignments:
+            found = known.get(self.name)
+            if found is not None and found.id == id:
+                return known  # Another node was faster.
+            if found is not None:
+                others = [
+                    instance.name
+                    for instance in self._discovery.instances(self.service)
+                    if instance.labels.get("id") == found.id and instance.name != self._node
+                ]
+                node = (others or [found.node])[0]
+                if is_kept or node != self._node:
+                    than = "before" if node == self._node else f"that of node {node!r}"
+                    raise ConflictError(
+                        f"node {self._node!r} cannot serve the database {self.name!r}: it is "
+                        f"another one than {than}; use the same URL or another name. If the other "
+                        f"database is gone for good, run `microos db forget {self.name}`",
+                        reason="version" if node == self._node else "exists",
+                    )
+            return {**known, self.name: Assignment(id, self._node)}
+
+        await self._assignments.update(change, timeout=CLAIM_TIMEOUT)
+
+    def queues(self) -> tuple[QueueStatistics, ...]:
+        """Return the state of the queue for `node.statistics()`."""
+        return (self._workers.statistics(self.service),)
+
+    async def close(self) -> None:
+        """Close the connections."""
+        if self._database is not None:
+            await self._run(self._database, lambda old: old.backend.close(), self._checks)
+
+
+class DatabaseService(Service):
+    """The service of a database. Its handlers run in the node's own thread."""
+
+    is_reserved = True
+    _passes_errors_through = True
+
+
+def service_of(served: ServedDatabase, publish_events: Callable[[], Awaitable[None]]) -> Service:
+    """Return the service that answers the calls of table handles.
+
+    Args:
+        publish_events: Runs on one of the nodes that serve the database (`db/_outbox.py`).
+    """
+    # Its endpoints are internal, because their schemas would make the record of the node long.
+    # The rules about data protect them, so those about calls need not.
+    service = DatabaseService(served.service)
+
+    def require(resource: str) -> None:
+        """Raise an UnauthorizedError unless the caller may do something with data."""
+        if served.access.guards_data:
+            call = current_call()
+            served.access.check(resource, call.caller, call.identity)
+
+    def may_read(table: str) -> bool:
+        try:
+            require(f"db.read/{served.name}.{table}")
+        except UnauthorizedError:
+            return False
+        return True
+
+    def require_write(schema: Schema) -> None:
+        require(f"db.write/{served.name}.{schema.name}")
+        if schema.name == OUTBOX.name:
+            raise RejectedError(
+                f"table {schema.name!r} contains events that will be published, so programs cannot "
+                "write it; pass `publish` when you write a record"
+            )
+
+    @service.rpc(idempotent=True, internal=True, public=True)
+    async def read(schema: Schema, id: Id) -> Row | None:
+        require(f"db.read/{served.name}.{schema.name}")
+        return await served.use(lambda database: database.read(schema, id))
+
+    @service.rpc(idempotent=True, internal=True, public=True)
+    async def search(schema: Schema, search: Search) -> Found:
+        require(f"db.read/{served.name}.{schema.name}")
+        return await served.use(lambda database: database.search(schema, search))
+
+    @service.rpc(idempotent=True, internal=True, public=True)
+    async def count(schema: Schema, where: dict[str, Any]) -> int:
+        require(f"db.read/{served.name}.{schema.name}")
+        return await served.use(lambda database: database.count(schema, where))
+
+    @service.rpc(idempotent=True, internal=True, public=True)
+    async def tables() -> dict[str, dict[str, Kind]]:
+        found = await served.use(Database.tables)
+        return {name: dict(fields) for name, fields in found.items() if may_read(name)}
+
+    # A write may replace a later one if it is repeated, so it is not idempotent.
+
+    @service.rpc(internal=True, public=True)
+    async def write(
+        schema: Schema,
+        id: Id,
+        data: Data,
+        mode: Mode,
+        if_version: int | None,
+        ttl: float | None,
+        events: list[Record],
+    ) -> int:
+        require_write(schema)
+        for event in events:
+            check_own_topic(event.topic)
+            require(f"event.write/{event.topic}")
+        version = await served.use(
+            lambda database: database.write(schema, id, data, mode, if_version, ttl, events),
+            writes=True,
+        )
+        if events:
+            served.announce_outbox()
+        return version
+
+    @service.rpc(internal=True, public=True)
+    async def delete(schema: Schema, id: Id, if_version: int | None) -> None:
+        require_write(schema)
+        await served.use(lambda database: database.delete(schema, id, if_version), writes=True)
+
+    @service.check(every=CHECK_INTERVAL, timeout=CHECK_TIMEOUT)
+    async def answers() -> None:
+        await served.check()
+
+    @service.leader_task
+    async def outbox() -> None:
+        await served.run_outbox(publish_events)
+
+    return service

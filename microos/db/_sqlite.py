@@ -1,0 +1,138 @@
+"""Records in SQLite, with the module of the standard library.
+
+    sqlite:///shop.db          a file, relative to the working directory
+    sqlite:////var/lib/shop.db
+    sqlite://                  the memory of this process, for tests
+
+`SELECT _data->>'$.customer' FROM orders` works in every SQLite program.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sqlite3
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import datetime
+from typing import Any
+
+from microos.db._backend import NEVER, Kind
+from microos.db._sql import SqlDatabase
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+
+BUSY_TIMEOUT = 5.0
+"""Longest wait while another process writes [s]."""
+
+
+class Sqlite(SqlDatabase):
+    """A database in a file or in memory."""
+
+    # SQLite stores times as texts.
+    _types: Mapping[Kind, tuple[str, str]] = {
+        "text": ("TEXT", ""),
+        "integer": ("INTEGER", ""),
+        "float": ("REAL", ""),
+        "boolean": ("BOOLEAN", ""),
+        "time": ("TIMESTAMP", ""),
+    }
+    _list_columns = (
+        "SELECT t.name, c.name, c.type FROM sqlite_master t, pragma_table_info(t.name) c "
+        "WHERE t.type = 'table' ORDER BY t.name, c.cid"
+    )
+    # A transaction that first reads, and then writes, would fail if another one writes meanwhile.
+    _begin = "BEGIN IMMEDIATE"
+    _lifetime = math.inf
+
+    def __init__(self, url: str, threads: int) -> None:
+        path = url.removeprefix("sqlite://")
+        if path and (not path.startswith("/") or path == "/"):
+            raise ValueError(
+                f"expected sqlite:///FILE with three slashes, or sqlite:// for the memory; "
+                f"found {url!r}"
+            )
+        self._path = path.removeprefix("/") or ":memory:"
+        self.blocks = self._path != ":memory:"
+        # Each database in memory exists only in its own connection.
+        super().__init__(sqlite3, threads if self.blocks else 1)
+        self._no_table = sqlite3.OperationalError
+        self._writing = threading.Lock()
+        self._file: tuple[int, int] | None = None
+        """Device and inode of the file that the connections use."""
+
+    def _connect(self) -> sqlite3.Connection:
+        try:
+            connection = sqlite3.connect(
+                self._path, BUSY_TIMEOUT, isolation_level=None, check_same_thread=False
+            )
+            # Then reading never waits for writing.
+            connection.execute("PRAGMA journal_mode = WAL")
+        except sqlite3.Error as error:
+            raise type(error)(f"cannot open {os.path.abspath(self._path)!r}: {error}") from error
+        return connection
+
+    def identify(self, proposed: str) -> str:
+        """See `Backend`. Notice a file that was deleted or replaced."""
+        if self._present_file() != self._file:
+            self.close()  # Open connections would use the old file for ever.
+        id = super().identify(proposed)
+        self._file = self._present_file()
+        return id
+
+    def time(self) -> None:
+        """See `Backend`."""
+
+    def _present_file(self) -> tuple[int, int] | None:
+        try:
+            found = os.stat(self._path)
+        except OSError:  # It does not exist, or the database is in memory.
+            return None
+        return found.st_dev, found.st_ino
+
+    @contextmanager
+    def _transaction(self) -> Iterator[sqlite3.Cursor]:
+        # Connections that wait for SQLite poll in no order, so some would wait for seconds.
+        with self._writing, super()._transaction() as cursor:
+            yield cursor
+
+    def _is_open(self, connection: sqlite3.Connection) -> bool:
+        return True
+
+    def _execute(
+        self,
+        cursor: sqlite3.Cursor,
+        statement: str,
+        values: Sequence[Any],
+        *,
+        prepare: bool = False,
+    ) -> None:
+        cursor.execute(statement, [_stored(value) for value in values])
+
+    def meaning_of(self, error: Exception) -> type[MicroosError] | None:
+        """See `Backend`. A transaction that has failed is always rolled back."""
+        # A wrong statement is an `OperationalError`, like a full disk.
+        if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_ERROR:
+            return RejectedError
+        kind = super().meaning_of(error)
+        return UnavailableError if kind is UncertainError else kind
+
+    def _creation(self, table: str) -> Iterator[str]:
+        yield (
+            f'CREATE TABLE "{table}" (_id TEXT PRIMARY KEY, _version INTEGER, _created INTEGER, '
+            "_expires INTEGER, _data TEXT)"
+        )
+        # Rows without a lifetime do not use it.
+        yield f'CREATE INDEX "{table}._expires" ON "{table}" (_expires) WHERE _expires < {NEVER}'
+
+    def _addition(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
+        for name, type in types.items():
+            yield f'ALTER TABLE "{table}" ADD COLUMN "{name}" {type}'
+            yield f'CREATE INDEX "{table}.{name}" ON "{table}" ("{name}", _id)'
+
+
+def _stored(value: Any) -> Any:
+    """Return a value as SQLite stores it. Times are texts that sort correctly."""
+    if isinstance(value, datetime):
+        return value.replace(tzinfo=None).isoformat(" ", "microseconds")
+    return value

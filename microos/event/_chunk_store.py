@@ -1,0 +1,138 @@
+"""The closed chunks that this node holds: in files, or in memory without a data directory.
+
+A chunk that closes on this node stays in memory until the next snapshot, because the Raft log can
+restore it until then. Its file is written before that snapshot, which only names it. A node
+without a data directory holds the newest `limits.EVENTS_IN_MEMORY` bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from microos._base import limits
+from microos._base.hashing import xxh3
+from microos._storage.disk import Disk
+from microos._storage.files import read_file, replace_file, storage_faults
+from microos.errors import StorageError
+from microos.event._chunk import decode_chunk
+from microos.event._machine import ClosedChunk, EventMachine
+
+
+class ChunkStore:
+    """Reads, writes and deletes this node's replicas of closed chunks."""
+
+    def __init__(self, disk: Disk, machine: EventMachine) -> None:
+        self._disk = disk
+        self._machine = machine
+        self._files: set[str] = set()
+        """The chunk files that exist and aren't known to be damaged."""
+        self._needed: set[str] | None = None
+        """The files that the last snapshot names; None before the first snapshot."""
+        self._writing = trio.Lock()
+        """Keeps two writers from sharing a temporary file, and a cleanup from deleting it."""
+        self.on_damage: Callable[[], None] = lambda: None
+        """Called when a file turns out to be unreadable."""
+
+    async def open(self) -> None:
+        """List the existing files.
+
+        Raises:
+            StorageError: The data directory can't be read.
+        """
+        if self._machine.keeps_files:
+            async with self._writing:
+                with storage_faults("old events"):
+                    self._files = set(await self._disk.names())
+
+    def holds(self, closed: ClosedChunk) -> bool:
+        """Return whether this node has a replica of a chunk, on disk if it has a data directory."""
+        if self._machine.keeps_files:
+            return closed.file in self._files or self._machine.is_unsaved(closed.file)
+        return closed.file in self._machine.recent
+
+    def assigned(self) -> list[ClosedChunk]:
+        """Return the chunks that this node is meant to hold, newest first."""
+        chunks, size = [], 0
+        for closed in reversed(self._machine.closed):
+            size += closed.size
+            if size > limits.EVENTS_IN_MEMORY and not self._machine.keeps_files:
+                break
+            chunks.append(closed)
+        return chunks
+
+    async def read(self, closed: ClosedChunk) -> bytes | None:
+        """Return the contents of a chunk's file, or None if it is missing or damaged."""
+        if not self._machine.keeps_files:
+            return None
+        try:
+            data = await read_file(self._disk, closed.file)
+            if xxh3(data) == closed.digest:
+                return data
+        except OSError:
+            pass
+        if closed.file in self._files:
+            self._files.remove(closed.file)
+            self.on_damage()
+        return None
+
+    async def add(self, closed: ClosedChunk, data: bytes) -> None:
+        """Store a chunk that another node has sent.
+
+        Raises:
+            StorageError: The file can't be written.
+        """
+        if self._machine.keeps_files:
+            await self._write(closed.file, data)
+        else:
+            self._machine.remember(closed, decode_chunk(data))
+
+    async def flush(self) -> None:
+        """Write the chunks that exist only in memory.
+
+        Raises:
+            StorageError: A file can't be written.
+        """
+        needed = self._current()
+        for file, data in self._machine.unsaved().items():
+            if file in needed:
+                await self._write(file, data)
+            self._machine.saved(file)
+
+    async def save(self) -> None:
+        """Write the files that the next snapshot names, and delete those that no snapshot needs.
+
+        Raises:
+            StorageError, OSError: The snapshot can't be written yet.
+        """
+        needed = self._current()
+        try:
+            await self.flush()
+        except StorageError:
+            # Make room for the next attempt. The last snapshot may name other files, but the log
+            # that follows it removes their events.
+            await self.remove_old()
+            raise
+        if self._needed is not None:  # The last snapshot is valid until the next one is written.
+            await self.remove_old(frozenset(needed | self._needed))
+        self._needed = needed
+
+    async def remove_old(self, kept: frozenset[str] = frozenset()) -> None:
+        """Delete all chunk files except `kept` and those that the current state names."""
+        async with self._writing:
+            with storage_faults("old events"):
+                for name in await self._disk.names():
+                    # A snapshot from the leader may replace the state between two deletions.
+                    if name.startswith("events-") and name not in kept | self._current():
+                        self._files.discard(name)
+                        await self._disk.remove(name)
+
+    def _current(self) -> set[str]:
+        return {closed.file for closed in self._machine.closed}
+
+    async def _write(self, file: str, data: bytes) -> None:
+        async with self._writing:
+            with storage_faults(file):
+                await replace_file(self._disk, file, [data])
+            self._files.add(file)

@@ -1,0 +1,615 @@
+"""The core of one member of a group: which events its handler gets, in which order, how often.
+
+    events of its partitions ─▶ one queue per key ─▶ ready ─▶ running ─▶ handled
+                                                       ▲         │ raised
+                                                       └─ 1, 2, 4 … 60 s ─┴─▶ dead letter
+
+It has no clock and no I/O. `event/_subscriber.py` reads the events, runs the handler and reports
+the progress to the replicated `event/_group_machine.py`.
+
+An attempt is normally reported some time after it has started, so an event that kills the process
+would never be noticed. Crashes therefore escalate in steps, each of which costs more throughput:
+
+1. After a crash, the next events of the partition are *announced*: reported as in flight before
+   they start. So is every event that is known to have been in flight during a crash.
+2. An event that was in flight during two crashes is a *suspect*. Suspects run alone, the one with
+   the fewest attempts first.
+3. Only a crash during which an event ran alone can make it a dead letter, so a poison event never
+   takes its neighbors along.
+
+If an event has to be handled again, the later ones of its key are removed from memory. They are
+read again once it is handled. So a key whose events all fail does not hold up the other keys.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection
+from heapq import heapify, heappop, heappush
+from math import inf
+
+import msgspec
+
+from microos._base import limits
+from microos.event._group_machine import OpenEvent, Progress
+from microos.event._record import (
+    FAILED_ATTEMPTS,
+    FAILED_GROUP,
+    FAILED_ID,
+    FAILED_WHY,
+    PARTITIONS,
+    Found,
+    Record,
+    decode_record,
+    id_of,
+)
+from microos.event._topic import DEAD_LETTERS
+
+PAUSE_MAX = 60.0
+"""Longest pause before an event is handled again [s]."""
+
+IDLE_REPORTS = 100
+"""One in so many reports includes the partitions without new events. Otherwise their next owner
+would read the log from their last event on, and so would `microos event groups`."""
+
+SUSPECT_CRASHES = 2
+"""An event runs alone once it has been in flight during this many crashes."""
+
+DOUBTFUL_EVENTS = 1024
+"""After a crash, this many events of a partition are in doubt: the previous owner may have started
+them since its last report. If a poison event lies beyond them, the next crash is closer to it."""
+
+ANNOUNCED_EVENTS = 16
+"""How many of those are announced after a single crash; after a second one, all are. Announcing
+costs a key one commit per event, which is too slow for a whole backlog."""
+
+NOT_STARTED_DELAY = 1.0
+"""Seconds before an event that never reached its handler is delivered again."""
+
+
+class Delivery(msgspec.Struct, frozen=True):
+    """An event to handle now."""
+
+    found: Found
+    attempt: int
+
+
+class DeadLetter(msgspec.Struct, frozen=True):
+    """An event that will not be handled again."""
+
+    found: Found
+    attempts: int
+    why: str
+
+    def record(self, group: str) -> Record:
+        """Return the event to publish in its place."""
+        record = decode_record(self.found.record)
+        metadata = {
+            **record.metadata,
+            FAILED_ID: id_of(record, self.found.position),
+            FAILED_GROUP: group,
+            FAILED_WHY: self.why[: limits.EVENT_TEXT],
+            FAILED_ATTEMPTS: str(self.attempts),
+        }
+        return msgspec.structs.replace(
+            record,
+            topic=record.topic + DEAD_LETTERS,
+            id=f"{self.found.position:x}/{group}",
+            metadata=metadata,
+        )
+
+
+class _Open(msgspec.Struct, eq=False):
+    found: Found
+    attempts: int = 0
+    """That have begun."""
+    is_running: bool = False
+    crashes: int = 0
+    """See `OpenEvent`."""
+    is_doubtful: bool = False
+    """Whether an earlier owner may have begun it."""
+    needs_announcing: bool = False
+    is_announced: bool = False
+    """Whether its next attempt was reported before it begins."""
+    due: float = -inf
+    """When it may begin again [s]."""
+    why: str = ""
+    """Why the last attempt failed."""
+
+    @property
+    def is_suspect(self) -> bool:
+        return self.crashes >= SUSPECT_CRASHES
+
+
+class _Partition(msgspec.Struct, eq=False):
+    number: int
+    position: int
+    """All events up to here were read, except those of `inherited` and `later`."""
+    inherited: dict[int, OpenEvent]
+    """Open events of the earlier owner that are not read again yet, by position."""
+    later: dict[int, int]
+    """Keys that are behind. Only their events up to this position were read."""
+    doubtful: int
+    """Events up to here may have been begun by the earlier owner."""
+    crashes: int
+    """See `Progress`."""
+    doubted: int = 0
+    """How many doubtful events have been read."""
+    open: dict[int, _Open] = {}
+    """By position."""
+    running: int = 0
+    is_read: bool = False
+    """Whether the current read brings its next events. If not, it waits for another one."""
+    again: set[int] = set()
+    """Keys in `later` whose next events the current read brings."""
+    leaves: bool = False
+    """It is given back as soon as nothing is running."""
+    has_progress: bool = False
+    """Its progress is not reported yet."""
+
+
+class Consumer:
+    """The events that one member of a group handles.
+
+    Args:
+        attempts: After so many an event becomes a dead letter.
+        ordered: Whether an event waits for earlier ones with the same key.
+        parallel: Most events that are handled at once.
+        may_isolate: Returns whether a suspect may start. Those of other groups in the same process
+            must not run beside it, or both would be blamed for a crash.
+    """
+
+    def __init__(
+        self,
+        *,
+        attempts: int,
+        ordered: bool = True,
+        parallel: int = limits.EVENTS_RUNNING,
+        may_isolate: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._attempts = attempts
+        self._ordered = ordered
+        self._parallel = parallel
+        self._may_isolate = may_isolate
+        self._partitions: dict[int, _Partition] = {}
+        self._lacks_read = False
+        """Whether the current read leaves out a partition."""
+        self._revoked: dict[int, _Partition] = {}
+        """Those among them that are given back as soon as nothing is running."""
+        self._queues: dict[int, deque[_Open]] = {}
+        """Open events by key. Only the first of each may run."""
+        self._ready: deque[_Open] = deque()
+        self._doubtful: deque[_Open] = deque()
+        """Events to announce."""
+        self._suspects: list[tuple[int, int, _Open]] = []
+        """The same, as a heap of (attempts, position, event)."""
+        self._delayed: list[tuple[float, int, _Open]] = []
+        """A heap of (due, position, event)."""
+        self._announced: list[_Open] = []
+        """They begin as soon as the last report is in the log."""
+        self._next: list[_Open] = []
+        """Announced events that may begin now."""
+        self._dead: list[_Open] = []
+        self._given: frozenset[int] = frozenset()
+        """Partitions that the last report gives back. It is not in the log yet."""
+        self._reports = 0
+        self._running = 0
+        self._suspect: _Open | None = None
+        """It is announced or running. No other event may begin."""
+        self._bytes = 0
+        self.is_leaving = False
+        """Whether the node is stopping (see `leave`)."""
+
+    # Partitions.
+
+    def assign(self, progress: Progress, end: int) -> None:
+        """Begin to handle a partition where its earlier owner has stopped.
+
+        Args:
+            end: The position of the newest event now.
+        """
+        self._lacks_read = True
+        inherited = {event.position: event for event in progress.open}
+        doubtful = end if progress.crashes else 0
+        self._partitions[progress.partition] = _Partition(
+            progress.partition,
+            progress.position,
+            inherited,
+            dict(progress.later),
+            doubtful,
+            progress.crashes,
+        )
+
+    def revoke(self, partition: int) -> None:
+        """Begin no further events of a partition, and then give it back."""
+        if partition in self._partitions:
+            self._revoked[partition] = self._partitions[partition]
+            self._revoked[partition].leaves = True
+
+    def leave(self) -> None:
+        """Give back all partitions, and report the running attempts as if they hadn't begun.
+
+        They then don't count if the process is killed, or if they outlast its grace period.
+        """
+        if not self.is_leaving:
+            self.is_leaving = True
+            for number, partition in self._partitions.items():
+                self.revoke(number)
+                partition.has_progress = True
+
+    @property
+    def partitions(self) -> frozenset[int]:
+        """The partitions that this member has, and those that it has not given back for certain."""
+        return frozenset(self._partitions) | self._given
+
+    # Reading.
+
+    def next_read(self) -> tuple[int, int] | None:
+        """Return (the position to read after, the partitions to read as bits), if there is room."""
+        after, partitions = inf, 0
+        self._lacks_read = False
+        has_room = self._bytes < limits.EVENTS_OPEN_BYTES
+        for each in self._partitions.values():  # There are 64, and this is done for each event.
+            # `read_until` does not apply to partitions that are not read.
+            each.is_read = (has_room and not each.open and not each.leaves) or self._can_read(each)
+            if not each.is_read:
+                self._lacks_read = True
+                continue
+            if each.position < after:
+                after = each.position
+            partitions |= 1 << each.number
+            if each.later:
+                each.again = {key for key in each.later if self._needs_more(key)}
+                later = [until for key, until in each.later.items() if key in each.again]
+                after = min([after, *later])
+            if each.inherited:
+                after = min(after, min(each.inherited) - 1)
+        return (int(after), partitions) if partitions else None
+
+    @property
+    def waits_for_read(self) -> bool:
+        """Whether a partition needs events that the current read does not bring."""
+        return self._lacks_read and any(
+            not each.is_read and self._can_read(each) for each in self._partitions.values()
+        )
+
+    def _can_read(self, partition: _Partition) -> bool:
+        # One that had no room is read again once there is room for many events.
+        most = limits.EVENTS_OPEN if partition.is_read else limits.EVENTS_OPEN // 2
+        return (
+            not partition.leaves
+            and len(partition.open) < most
+            and self._bytes < limits.EVENTS_OPEN_BYTES
+        )
+
+    def _room(self, key: int) -> int:
+        """Return how many further events of a key may be in memory."""
+        queue = self._queues.get(key) if self._ordered else None
+        if queue is None:
+            return limits.EVENTS_OPEN_KEY
+        has_failed = queue[0].attempts > queue[0].is_running
+        return 0 if has_failed else limits.EVENTS_OPEN_KEY - len(queue)
+
+    def _needs_more(self, key: int) -> bool:
+        """Return whether it is time to read the next events of a key that is behind."""
+        # Each time, the events of other keys are read again, too. So it is not done for a few.
+        return self._room(key) >= limits.EVENTS_OPEN_KEY // 2
+
+    def offer(self, found: Found) -> None:
+        """Add the next event that was read."""
+        partition = self._partitions.get(found.key % PARTITIONS)
+        if partition is None or not partition.is_read:
+            return
+        is_behind = found.key in partition.later
+        is_new = found.position > partition.later.get(found.key, partition.position)
+        if is_new and is_behind and found.key not in partition.again:
+            return  # Earlier events of the key must be read first.
+        if not is_new and found.position not in partition.inherited:
+            return
+        if not self._can_read(partition):
+            self._advance(partition, found.position - 1)
+            partition.is_read = False
+            self._lacks_read = True
+            return
+        if is_new and self._room(found.key) <= 0:
+            partition.later.setdefault(found.key, found.position - 1)
+            partition.again.discard(found.key)
+            return
+        partition.position = max(partition.position, found.position)
+        if is_behind:
+            partition.later[found.key] = max(partition.later[found.key], found.position)
+        event = self._open(partition, found)
+        partition.open[found.position] = event
+        partition.has_progress = True
+        self._bytes += len(found.record)
+        queue = self._queues.setdefault(self._queue_of(found), deque())
+        queue.append(event)
+        if len(queue) == 1:
+            self._enter(event)
+
+    def _open(self, partition: _Partition, found: Found) -> _Open:
+        """Return the state of an event that was read, including what earlier owners reported."""
+        event = _Open(found, is_doubtful=found.position <= partition.doubtful)
+        if event.is_doubtful:
+            partition.doubted += 1
+            event.needs_announcing = partition.crashes > 1 or partition.doubted <= ANNOUNCED_EVENTS
+            if partition.doubted >= DOUBTFUL_EVENTS:
+                partition.doubtful = 0
+        known = partition.inherited.pop(found.position, None)
+        if known is not None:
+            event.attempts = known.attempts
+            event.crashes = known.crashes + known.is_running
+            event.needs_announcing |= event.crashes > 0
+            if event.crashes > SUSPECT_CRASHES:
+                # It crashed alone, which shows that it had reached its handler the other times too.
+                event.attempts = max(event.attempts, event.crashes)
+            event.why = (
+                "its handler ended the process each time"
+                if event.crashes
+                else "the member that failed to handle it has left"
+            )
+        return event
+
+    def read_until(self, position: int) -> None:
+        """Note that all events up to a position were offered."""
+        for each in self._partitions.values():  # There are 64, and this is done for each event.
+            if each.is_read and not each.leaves:
+                if each.later or each.inherited:
+                    self._advance(each, position)
+                elif position > each.position:
+                    each.position = position
+
+    def _advance(self, partition: _Partition, position: int) -> None:
+        """Note that all events of a partition up to a position were offered."""
+        partition.position = max(partition.position, position)
+        for key in [key for key in partition.later if key in partition.again]:
+            partition.later[key] = max(partition.later[key], position)
+            if partition.later[key] >= partition.position:
+                del partition.later[key]
+                partition.has_progress = True
+        partition.again = set()
+        for gone in [each for each in partition.inherited if each <= position]:
+            del partition.inherited[gone]  # It was removed from the log, or is read again later.
+            partition.has_progress = True
+
+    def _queue_of(self, found: Found) -> int:
+        return found.key if self._ordered else found.position
+
+    def _enter(self, event: _Open) -> None:
+        """Let an event begin as soon as it may."""
+        position = event.found.position
+        may_be_innocent = 0 < event.crashes <= SUSPECT_CRASHES
+        if event.attempts >= self._attempts and not may_be_innocent:
+            self._dead.append(event)
+        elif event.due > -inf:
+            heappush(self._delayed, (event.due, position, event))
+        elif event.is_suspect:
+            heappush(self._suspects, (event.attempts, position, event))
+        elif event.needs_announcing:
+            self._doubtful.append(event)
+        else:
+            self._ready.append(event)
+
+    # Handling.
+
+    @property
+    def deadline(self) -> float:
+        """When the next delayed event is due [s]."""
+        return self._delayed[0][0] if self._delayed else inf
+
+    def take(self, now: float) -> list[Delivery | DeadLetter]:
+        """Return what is to be done now. Report the end of each with `handled` or `failed`."""
+        while self._delayed and self._delayed[0][0] <= now:
+            event = heappop(self._delayed)[2]
+            event.due = -inf
+            self._enter(event)
+        taken: list[Delivery | DeadLetter] = []
+        dead, self._dead = self._dead, []
+        taken += [
+            DeadLetter(event.found, event.attempts, event.why)
+            for event in dead
+            if self._begin(event)
+        ]
+        begins, self._next = self._next, []
+        for event in begins:
+            self._deliver(event, taken)
+        # Leave room for the events to announce, or a backlog would starve them.
+        while self._ready and self._places > len(self._doubtful):
+            self._deliver(self._ready.popleft(), taken)
+        return taken
+
+    @property
+    def is_isolating(self) -> bool:
+        """Whether a suspect is announced or running."""
+        return self._suspect is not None
+
+    @property
+    def _places(self) -> int:
+        """How many further events may begin now."""
+        if self._suspects or self._suspect is not None:
+            return 0
+        return self._parallel - self._running - len(self._announced) - len(self._next)
+
+    def _deliver(self, event: _Open, taken: list[Delivery | DeadLetter]) -> None:
+        if self._begin(event):
+            event.attempts += 1
+            taken.append(Delivery(event.found, event.attempts))
+        elif event is self._suspect:
+            self._suspect = None
+
+    def _begin(self, event: _Open) -> bool:
+        """Mark an event as running, unless its partition is given back."""
+        partition = self._partitions.get(event.found.key % PARTITIONS)
+        if partition is None or partition.leaves:
+            return False
+        event.is_running = True
+        partition.running += 1
+        partition.has_progress = True
+        self._running += 1
+        return True
+
+    def handled(self, found: Found) -> None:
+        """Note that an event is handled, or stored as a dead letter."""
+        partition, event = self._ended(found)
+        del partition.open[found.position]
+        self._bytes -= len(found.record)
+        name = self._queue_of(found)
+        queue = self._queues[name]
+        assert queue.popleft() is event
+        if queue:
+            self._enter(queue[0])
+        else:
+            del self._queues[name]
+        key = found.key
+        if key in partition.later and key not in partition.again and self._needs_more(key):
+            partition.is_read = False
+            self._lacks_read = True
+
+    def failed(self, found: Found, why: str, now: float, *, for_good: bool = False) -> None:
+        """Note that the handler of an event has raised.
+
+        Args:
+            for_good: Further attempts would fail as well.
+        """
+        partition, event = self._ended(found)
+        event.why = why
+        event.crashes = 0
+        event.is_doubtful = event.needs_announcing = False
+        if for_good:
+            self._dead.append(event)
+            return
+        if event.attempts < self._attempts:
+            event.due = now + min(PAUSE_MAX, 2.0 ** min(event.attempts - 1, 10))
+            self._remove_later(partition, self._queues[self._queue_of(found)])
+        self._enter(event)
+
+    def not_started(self, found: Found, now: float) -> None:
+        """Deliver an event again without using an attempt: it never ran, or was interrupted."""
+        _, event = self._ended(found)
+        event.attempts -= 1
+        event.due = now + NOT_STARTED_DELAY
+        self._enter(event)
+
+    def _remove_later(self, partition: _Partition, queue: deque[_Open]) -> None:
+        """Remove all events of a key but the first from memory, until that one is handled."""
+        first = queue[0].found
+        while len(queue) > 1:
+            found = queue.pop().found
+            del partition.open[found.position]
+            self._bytes -= len(found.record)
+            partition.later[found.key] = first.position
+            partition.again.discard(found.key)
+
+    def _ended(self, found: Found) -> tuple[_Partition, _Open]:
+        partition = self._partitions[found.key % PARTITIONS]
+        event = partition.open[found.position]
+        event.is_running = event.is_announced = False
+        if event is self._suspect:
+            self._suspect = None
+        partition.running -= 1
+        partition.has_progress = True
+        self._running -= 1
+        return partition, event
+
+    # Reporting.
+
+    @property
+    def has_progress(self) -> bool:
+        """Whether there is progress to report."""
+        return any(each.has_progress for each in self._partitions.values()) or self.is_urgent
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether events or other members wait for the report."""
+        return self._can_announce or any(not each.running for each in self._revoked.values())
+
+    @property
+    def _can_announce(self) -> bool:
+        if self._suspects:
+            return not (self._running or self._announced or self._next) and self._may_isolate()
+        return bool(self._doubtful) and self._places > 0
+
+    def report(self, queued: Collection[int] = ()) -> tuple[Progress, ...]:
+        """Return the progress since the last call. Call `reported` once it is in the log.
+
+        Args:
+            queued: Positions of the deliveries that haven't reached their handler yet.
+        """
+        if self._suspects and self._can_announce:
+            self._suspect = heappop(self._suspects)[2]
+            self._announce(self._suspect)
+        while self._doubtful and self._can_announce:
+            self._announce(self._doubtful.popleft())
+        self._reports += 1
+        includes_idle = self._reports % IDLE_REPORTS == 0
+        progress = []
+        for each in list(self._partitions.values()):
+            gives = each.leaves and not each.running
+            if each.has_progress or gives or includes_idle:
+                progress.append(self._progress(each, queued, gives=gives))
+                # Queued events can start at any moment, so they are reported again.
+                each.has_progress = any(position in each.open for position in queued)
+            if gives:
+                self._drop(each)
+                self._given |= {each.number}
+        return tuple(progress)
+
+    def _announce(self, event: _Open) -> None:
+        event.is_announced = True
+        self._announced.append(event)
+        partition = self._partitions[event.found.key % PARTITIONS]
+        partition.has_progress = True
+
+    def _progress(self, partition: _Partition, queued: Collection[int], *, gives: bool) -> Progress:
+        events = []
+        for position, event in partition.open.items():
+            is_in_flight = event.is_running or (event.is_announced and not gives)
+            attempts = event.attempts
+            if self.is_leaving:
+                attempts, is_in_flight = max(0, attempts - event.is_running), False
+            elif not event.is_suspect:
+                attempts -= position in queued
+            elif is_in_flight and not event.is_running:
+                attempts += 1  # If it kills the process, there will be no further report.
+            events.append(OpenEvent(position, attempts, is_in_flight, event.crashes))
+        is_doubtful = (
+            min((partition.position, *partition.later.values())) < partition.doubtful
+            or (partition.doubtful > 0 and bool(partition.inherited))
+            or any(event.is_doubtful for event in partition.open.values())
+        )
+        return Progress(
+            partition.number,
+            partition.position,
+            (*partition.inherited.values(), *events),
+            partition.crashes if is_doubtful else 0,
+            gives,
+            tuple(partition.later.items()),
+        )
+
+    def reported(self) -> None:
+        """Note that the last report is in the log."""
+        self._given = frozenset()
+        self._next += self._announced
+        self._announced = []
+
+    def _drop(self, partition: _Partition) -> None:
+        """Forget a partition that has another owner now."""
+        del self._partitions[partition.number], self._revoked[partition.number]
+        for event in partition.open.values():
+            self._bytes -= len(event.found.record)
+            self._queues.pop(self._queue_of(event.found), None)
+
+        def stays(event: _Open | None) -> bool:
+            return event is not None and event.found.position not in partition.open
+
+        self._ready = deque(filter(stays, self._ready))
+        self._doubtful = deque(filter(stays, self._doubtful))
+        self._dead = list(filter(stays, self._dead))
+        self._announced = list(filter(stays, self._announced))
+        self._next = list(filter(stays, self._next))
+        self._suspects = [each for each in self._suspects if stays(each[2])]
+        self._delayed = [each for each in self._delayed if stays(each[2])]
+        heapify(self._suspects)
+        heapify(self._delayed)
+        if not stays(self._suspect):
+            self._suspect = None

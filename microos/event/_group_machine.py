@@ -1,0 +1,399 @@
+"""State machine 4: groups of subscribers, which share the events of their topics.
+
+A group has 64 partitions. The hash of an event's key decides its partition, and each partition has
+one owner at a time. So the events of one key are handled in order.
+
+    Join, Leave, end of session ─▶ the partitions are assigned again
+        free partition     ─▶ its new owner has it at once
+        owned by another   ─▶ that one gives it back when its handlers have ended (`Progress.gives`)
+
+Owners report their progress: all events up to a position are handled, except the open ones. If the
+session of an owner ends, the next owner begins there. It can't know which further events had
+started, and one of them may have killed the process, so the partition counts the crash.
+
+A member whose node is stopping gets no further partitions, so each one that it gives back moves on
+immediately. It starts no new events either, so the end of its session isn't counted as a crash.
+
+The machine does not know the events. So the same groups work with events in another store.
+"""
+
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import SessionId
+from microos.errors import RemoteProtocolError
+from microos.event._chunk import ALL_PARTITIONS, Chunk, Selection
+from microos.event._record import PARTITIONS
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, Refused
+
+NUMBER = 4
+
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_TEXT)]
+_Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_TEXT)]
+_Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+
+
+class OpenEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An event that is not handled yet, although later ones may be."""
+
+    position: _Position
+    attempts: _Count = 0
+    """How often it has reached a handler."""
+    is_running: bool = False
+    """Whether it is in flight: its handler is running or about to start."""
+    crashes: _Count = 0
+    """How many earlier owners lost their session while it was in flight, since it last raised."""
+
+
+class Progress(msgspec.Struct, frozen=True, array_like=True):
+    """How far the owner of a partition is."""
+
+    partition: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS)]
+    position: _Position
+    """All events up to here are handled, except the open ones."""
+    open: Annotated[tuple[OpenEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_OPEN)] = ()
+    crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
+    """How many owners in a row, up to two, lost their session with events in doubt."""
+    gives: bool = False
+    """The owner gives the partition back."""
+    later: Annotated[
+        tuple[tuple[int, _Position], ...], msgspec.Meta(max_length=4 * limits.EVENTS_OPEN)
+    ] = ()
+    """Hashes of keys that are behind, and the position up to which their events are handled."""
+
+
+class Join(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Become a member of a group. A new group begins after `position`."""
+
+    group: _Name
+    member: int
+    """Unique within the session."""
+    position: _Position
+    node: _Text = ""
+    """The name of the member's node."""
+    patterns: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)] = ()
+    platform_after: _Position = 0
+    """A new group also skips the events of platform topics up to this position."""
+
+
+class Leave(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """End a membership, after its last progress was reported."""
+
+    group: _Name
+    member: int
+
+
+class Report(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Report the progress of a member."""
+
+    group: _Name
+    member: int
+    number: _Position
+    """Increases by one. An older report that arrives later is ignored."""
+    progress: Annotated[tuple[Progress, ...], msgspec.Meta(max_length=PARTITIONS)]
+    keeps: Annotated[tuple[int, ...], msgspec.Meta(max_length=PARTITIONS)] | None = None
+    """If the member's node is stopping: the partitions that it may still be working on."""
+
+
+class Forget(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Delete a group without members."""
+
+    group: _Name
+
+
+class Done(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The result of a command that was applied."""
+
+
+Command = Join | Leave | Report | Forget
+Answer = Refused | Done
+_decode_command: Decoder[Command] = Decoder(Command)
+decode_answer: Decoder[Answer] = Decoder(Answer)
+
+Member = tuple[SessionId, int]
+"""(session, member number)."""
+
+
+class GroupChanged(msgspec.Struct, frozen=True):
+    """The members of a group or the owners of its partitions have changed."""
+
+    group: str
+
+
+class Partition(msgspec.Struct, array_like=True):
+    """One share of the events of a group."""
+
+    progress: Progress
+    owner: Member | None = None
+    next: Member | None = None
+    """The owner gives it to this member."""
+
+
+class _Member(msgspec.Struct, array_like=True):
+    node: str
+    report: int = 0
+    """The number of its last report."""
+    is_stopping: bool = False
+
+
+class Group(msgspec.Struct, array_like=True):
+    """A group of subscribers."""
+
+    patterns: tuple[str, ...]
+    """Of all its members. They may only change while it has none."""
+    members: list[tuple[Member, _Member]]
+    """In the order of joining."""
+    partitions: list[Partition]
+    platform_after: int = 0
+    """The group skips the events of platform topics up to this position."""
+
+    def selection(self, partitions: int = ALL_PARTITIONS) -> Selection:
+        """Return the selection of this group's events in some partitions, given as a bit mask."""
+        return Selection(self.patterns, partitions, platform_after=self.platform_after)
+
+    def unhandled(self, chunk: Chunk) -> int:
+        """Return how many events of a chunk are not handled. Cost: O(events)."""
+        _, last = chunk.bounds
+        progress = [partition.progress for partition in self.partitions]
+        behind = sum(
+            1 << each.partition
+            for each in progress
+            if each.open or each.later or each.position < last
+        )
+        if not behind:
+            return 0
+        is_handled = self.progress()
+        return sum(
+            not is_handled(found.position, found.key)
+            for found in chunk.select(self.selection(behind), chunk.indexes(0))
+        )
+
+    def progress(self) -> Callable[[int, int], bool]:
+        """Return a function that tells by position and key hash whether an event is handled.
+
+        Cost: O(open events).
+        """
+        progress = [partition.progress for partition in self.partitions]
+        opened = {event.position for each in progress for event in each.open}
+        later = {key: position for each in progress for key, position in each.later}
+
+        def is_handled(position: int, key: int) -> bool:
+            until = later.get(key, progress[key % PARTITIONS].position)
+            return position <= until and position not in opened
+
+        return is_handled
+
+    def staying(self) -> list[Member]:
+        """Return the members that can take partitions."""
+        return [member for member, found in self.members if not found.is_stopping]
+
+    def member(self, wanted: Member) -> _Member | None:
+        """Return a member, or None. Cost: O(members)."""
+        return next((found for member, found in self.members if member == wanted), None)
+
+
+class _State(msgspec.Struct, frozen=True, array_like=True):
+    groups: dict[str, Group] = {}
+
+
+_decode_state: Decoder[_State] = Decoder(_State)
+
+
+class GroupMachine:
+    """All groups of the cluster."""
+
+    number = NUMBER
+    name = "groups of subscribers"
+    version = 1
+
+    def __init__(self) -> None:
+        self.groups: dict[str, Group] = {}
+
+    # The interface of a replicated state machine.
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        """Apply one command of an open session. Cost: O(members of the group)."""
+        try:
+            body = _decode_command(command)
+        except RemoteProtocolError:
+            refused = Refused(
+                "RejectedError",
+                "bad_request",
+                "group: the command cannot be decoded; all nodes must run compatible versions",
+            )
+            return Outcome(encode(refused))
+        events: list[object] = []
+        match body:
+            case Join():
+                result = self._join((session, body.member), body, events)
+            case Leave(name, member):
+                result = self._remove(name, ((session, member),), events)
+            case Report():
+                result = self._report((session, body.member), body, events)
+            case Forget(name):
+                result = self._forget(name)
+        return Outcome(encode(result), tuple(events))
+
+    def _join(self, member: Member, body: Join, events: list[object]) -> Answer:
+        group = self.groups.get(body.group)
+        if group is None:
+            if len(self.groups) >= limits.EVENT_GROUPS_MAX:
+                return Refused(
+                    "LimitError",
+                    "count",
+                    f"group {body.group!r} cannot be created: there are already "
+                    f"{limits.EVENT_GROUPS_MAX}; delete some with `microos event forget`",
+                )
+            partitions = [Partition(Progress(n, body.position)) for n in range(PARTITIONS)]
+            group = Group(body.patterns, [], partitions, body.platform_after)
+            self.groups[body.group] = group
+        if group.members and set(group.patterns) != set(body.patterns):
+            # Each event goes to one member, and one with other topics would leave it out.
+            return Refused(
+                "ConflictError",
+                "exists",
+                f"group {body.group!r} has members with other topics: {', '.join(group.patterns)}; "
+                "use another group, or stop those members",
+            )
+        if len(group.members) >= limits.EVENT_MEMBERS_MAX:
+            return Refused(
+                "LimitError",
+                "count",
+                f"group {body.group!r} already has {limits.EVENT_MEMBERS_MAX} members",
+            )
+        if group.member(member) is None:
+            group.members.append((member, _Member(body.node)))
+        group.patterns = body.patterns
+        self._rebalance(body.group, events)
+        return Done()
+
+    def _report(self, member: Member, body: Report, events: list[object]) -> Answer:
+        group = self.groups.get(body.group)
+        found = None if group is None else group.member(member)
+        if group is None or found is None or body.number <= found.report:
+            return Done()  # Its partitions have other owners by now.
+        found.report = body.number
+        has_given = False
+        for progress in body.progress:
+            partition = group.partitions[progress.partition]
+            if partition.owner != member:
+                continue
+            partition.progress = msgspec.structs.replace(progress, gives=False)
+            if progress.gives:
+                partition.owner = None
+                has_given = True
+        if body.keeps is not None:
+            found.is_stopping = has_given = True
+            for number, partition in self.owned(body.group, member).items():
+                if number not in body.keeps:
+                    partition.owner = None
+        if has_given:
+            self._rebalance(body.group, events)
+        return Done()
+
+    def _forget(self, name: str) -> Answer:
+        group = self.groups.get(name)
+        if group is not None and group.members:
+            return Refused(
+                "ConflictError",
+                "exists",
+                f"group {name!r} has {len(group.members)} members; stop them before you delete it",
+            )
+        self.groups.pop(name, None)
+        return Done()
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        """Give the partitions of ended sessions to other members. Cost: O(groups and members)."""
+        events: list[object] = []
+        gone = set(sessions)
+        for name, group in self.groups.items():
+            members = tuple(member for member, _ in group.members if member[0] in gone)
+            if members:
+                self._remove(name, members, events, crashed=True)
+        return tuple(events)
+
+    def _remove(
+        self, name: str, gone: tuple[Member, ...], events: list[object], *, crashed: bool = False
+    ) -> Answer:
+        group = self.groups.get(name)
+        if group is None or not any(member in gone for member, _ in group.members):
+            return Done()
+        staying = group.staying()
+        group.members = [each for each in group.members if each[0] not in gone]
+        for partition in group.partitions:
+            if partition.owner in gone:
+                if crashed and partition.owner in staying:
+                    crashes = min(2, partition.progress.crashes + 1)
+                    partition.progress = msgspec.structs.replace(
+                        partition.progress, crashes=crashes
+                    )
+                partition.owner = None
+        self._rebalance(name, events)
+        return Done()
+
+    def _rebalance(self, name: str, events: list[object]) -> None:
+        """Give each member the same number of partitions, and move as few as possible."""
+        group = self.groups[name]
+        members = group.staying()
+        events.append(GroupChanged(name))
+        counts: dict[Member | None, int] = dict.fromkeys(members, 0)
+        least, more = divmod(PARTITIONS, len(members)) if members else (0, 0)
+        moving: list[Partition] = []
+        for partition in group.partitions:
+            member = partition.next if partition.next in counts else partition.owner
+            if member in counts and counts[member] < least + (more > 0):
+                counts[member] += 1
+                more -= counts[member] > least
+                self._assign(partition, member)
+            else:
+                moving.append(partition)
+        for partition in moving:
+            member = min(members, key=counts.__getitem__, default=None)
+            counts[member] = counts.get(member, 0) + 1
+            self._assign(partition, member)
+
+    @staticmethod
+    def _assign(partition: Partition, member: Member | None) -> None:
+        if partition.owner is None:
+            partition.owner = member
+        partition.next = member if member != partition.owner else None
+
+    # Local reads of the state that this member has applied.
+
+    def owned(self, name: str, member: Member) -> dict[int, Partition]:
+        """Return the partitions of a member by number. Some may have to be given back."""
+        group = self.groups.get(name)
+        if group is None:
+            return {}
+        return {n: found for n, found in enumerate(group.partitions) if found.owner == member}
+
+    # Snapshots and invariants.
+
+    def freeze(self) -> bytes:
+        return encode(_State(self.groups))
+
+    def restore(self, data: bytes) -> None:
+        self.groups = dict((_decode_state(data) if data else _State()).groups)
+
+    def check(self) -> None:
+        """Assert all invariants. Cost: O(groups and members)."""
+        assert len(self.groups) <= limits.EVENT_GROUPS_MAX
+        for group in self.groups.values():
+            members = [member for member, _ in group.members]
+            assert len(set(members)) == len(members)
+            assert len(group.partitions) == PARTITIONS
+            counts = dict.fromkeys(group.staying(), 0)
+            for number, partition in enumerate(group.partitions):
+                assert partition.progress.partition == number
+                assert partition.owner is not None or not counts
+                assert partition.owner in (None, *members)
+                assert partition.next != partition.owner or partition.next is None
+                if counts and partition.owner is not None:
+                    counts[partition.next or partition.owner] += 1
+            assert max(counts.values(), default=0) - min(counts.values(), default=0) <= 1

@@ -1,0 +1,288 @@
+"""The log of events on a member: publishing, reading, and keeping disk space free.
+
+    publish ─▶ Raft log ─▶ `EventMachine` on every member ─▶ read
+                             open chunk, newest chunks           from memory
+                             older chunks                        from files, else from other members
+
+`_chunk_store.py` holds this node's closed chunks, and `_replication.py` fetches those that it
+lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import cached_property, partial
+
+import trio
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._cluster.calls.driver import Incoming
+from microos._cluster.kernel import Kernel
+from microos.errors import MicroosError, UnavailableError
+from microos.event._chunk import Chunk, Selection, decode_chunk
+from microos.event._chunk_store import ChunkStore
+from microos.event._machine import (
+    ClosedChunk,
+    EventMachine,
+    EventsAccepted,
+    EventsRefused,
+    Keep,
+    Published,
+    Removed,
+    Retention,
+)
+from microos.event._publisher import Publisher
+from microos.event._record import Found
+from microos.event._replication import ChunkReplication
+from microos.event._store import READ, EventStore, Page, Request
+from microos.raft.composite import Restored
+
+SPACE_KEPT = 256 * limits.MIB
+SPACE_KEPT_SHARE = 0.125
+"""New events are refused while the leader's disk has less free space than that, and less than this
+share of its size."""
+
+SPACE_INTERVAL = 1.0
+"""Between two looks at the disk while events arrive [s]."""
+
+SPACE_PAUSE = 2.0
+"""The same while they are refused [s]."""
+
+LOADED_MAX = 8
+"""Chunks of files that are kept in memory for their readers."""
+
+_decode_request: Decoder[Request] = Decoder(Request)
+
+
+class EventLog:
+    """The events of the cluster, as its members have them."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self.machine = EventMachine()
+        self.machine.keeps_files = kernel.settings.data_dir is not None or kernel.runtime.is_shared
+        self._changed = trio.Event()
+        self._store = ChunkStore(kernel.runtime.disk, self.machine)
+        self._replication = ChunkReplication(kernel, self.machine, self._store)
+        self._loaded: dict[str, Chunk] = {}
+        """Chunks that were read from files, the last one used last."""
+        self._publisher = Publisher(kernel)
+        self.on_expired: Callable[[Chunk], Awaitable[None]] = _ignore
+        """Called on the leader with each chunk that was removed because of its age or size."""
+        self._expiring = trio.Lock()
+        """A thousand chunks may be removed at once. They do not fit into memory together."""
+        self._has_old_files = False
+        """Files of removed chunks may still exist."""
+        kernel.register(self.machine, self._on_event, members_only=True)
+        kernel.serve(READ, self._answer, while_draining=True)
+        if self.machine.keeps_files:
+            kernel.on_snapshot(self._store.save)
+            kernel.on_start(self._keep_space)
+
+    def _on_event(self, event: object) -> None:
+        if isinstance(event, Restored):
+            self._replication.wake()
+            self._has_old_files |= not self._kernel.has_log
+        # A node that starts applies old entries. The leader of that time has reported them.
+        reports = self._kernel.leads() and self._kernel.health.phase == "ready"
+        if isinstance(event, Removed):
+            if reports:
+                chunk = self.machine.chunk_in_memory(event.closed)
+                self._kernel.spawn(partial(self._expired, chunk or event.closed))
+            self.machine.forget(event.closed.file)
+            self._has_old_files = True
+        elif isinstance(event, EventsRefused | EventsAccepted) and reports:
+            self._kernel.runtime.observe("event", event)
+        self._changed.set()
+        self._changed = trio.Event()
+
+    async def _expired(self, removed: ClosedChunk | Chunk) -> None:
+        async with self._expiring:
+            chunk = await self.load(removed)
+            if chunk is not None:
+                await self.on_expired(chunk)
+
+    # Publishing.
+
+    async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
+        """See `EventStore`."""
+        return await self._publisher.publish(records, timeout=timeout)
+
+    async def keep(self, command: Keep, *, timeout: float) -> Retention:
+        """See `EventStore`."""
+        return await self._publisher.keep(command, timeout=timeout)
+
+    # Reading.
+
+    @cached_property
+    def _remote(self) -> EventStore:
+        """The events of another member, while this node is an observer."""
+        from microos.event._remote import RemoteLog  # Few nodes need it.
+
+        return RemoteLog(self._kernel, self._publisher)
+
+    async def end(self) -> int:
+        """See `EventStore`."""
+        return self.machine.last if self._kernel.has_log else await self._remote.end()
+
+    async def read(self, after: int, selection: Selection, *, until: float) -> Page:
+        """See `EventStore`."""
+        if after < self.machine.last or self._clock.now() >= until:
+            await trio.lowlevel.checkpoint()  # In all other cases it waits below.
+        while self._kernel.has_log:  # This node may become an observer meanwhile.
+            if after < self.machine.last:
+                page = await self._next(after, selection)
+                if page.events or page.missing or self._clock.now() >= until:
+                    return page
+                after = page.position
+            elif self._clock.now() < until:
+                with self._clock.timeout_at(until):
+                    await self._changed.wait()
+            else:
+                return Page((), after)
+        return await self._remote.read(after, selection, until=until)
+
+    async def _next(self, after: int, selection: Selection) -> Page:
+        """Return the next selected events, perhaps none."""
+        end, found = self.machine.last, list[Found]()
+
+        def take(part: Iterator[Found]) -> bool:
+            found.extend(part)
+            return bool(found)
+
+        missing = await self._visit(selection, after, take)
+        return Page(tuple(found), found[-1].position if found else max(after, end), missing)
+
+    async def search(
+        self, selection: Selection, *, limit: int, offset: int = 0, reverse: bool = False
+    ) -> Page:
+        """See `EventStore`."""
+        if not self._kernel.has_log:
+            return await self._remote.search(selection, limit=limit, offset=offset, reverse=reverse)
+        found: list[Found] = []
+        size, position = 0, self.machine.last
+
+        def take(part: Iterator[Found]) -> bool:
+            nonlocal offset, size, position
+            for event in part:
+                if offset:
+                    offset -= 1
+                    continue
+                found.append(event)
+                size += len(event.record)
+                if len(found) >= limit or size >= limits.RPC_BODY_MAX // 2:
+                    position = event.position
+                    return True
+            return False
+
+        after = position + 1 if reverse else 0
+        missing = await self._visit(selection, after, take, reverse=reverse) if limit else 0
+        return Page(tuple(found), position, missing)
+
+    async def _visit(
+        self,
+        selection: Selection,
+        after: int,
+        take: Callable[[Iterator[Found]], bool],
+        *,
+        reverse: bool = False,
+    ) -> int:
+        """Search the log in parts, and let other tasks run between them.
+
+        Args:
+            take: Called with the selected events of each part. Returns whether they are enough.
+
+        Returns the number of chunks that no node can send.
+        """
+        missing = 0
+        for number, each in enumerate(self._chunks(selection, after, reverse=reverse)):
+            if number:
+                await trio.lowlevel.checkpoint()
+            if not any(map(selection.selects_topic, each.topics)):
+                continue
+            chunk = await self.load(each)
+            if chunk is None:
+                missing += 1
+                continue
+            indexes = chunk.indexes(after, reverse=reverse)
+            for begin in range(0, len(indexes), limits.EVENTS_TOGETHER):
+                part = indexes[begin : begin + limits.EVENTS_TOGETHER]
+                if take(chunk.select(selection, part)):
+                    return missing
+                await trio.lowlevel.checkpoint()
+        return missing
+
+    def _chunks(
+        self, selection: Selection, after: int, *, reverse: bool = False
+    ) -> list[ClosedChunk | Chunk]:
+        """Return the chunks that may contain selected events, in order, the open one as it is."""
+        # If the open chunk is closed meanwhile, it still has all events that are the newest now.
+        chunks: list[ClosedChunk | Chunk] = [self.machine.open]
+        for each in reversed(self.machine.closed):
+            if not reverse and each.last <= after:
+                break  # Most readers are near the end, and there can be thousands of chunks.
+            if each.latest / 1e6 >= selection.since and each.earliest / 1e6 < selection.until:
+                chunks.append(each)
+        return chunks if reverse else chunks[::-1]
+
+    async def _answer(self, call: Incoming) -> bytes:
+        """Answer a node without a log."""
+        if not self._kernel.has_log:
+            raise UnavailableError("this node has no log; ask another one")
+        request = _decode_request(call.body)
+        if request.after is not None:
+            until = self._clock.now() + request.wait
+            return encode(await self.read(request.after, request.selection, until=until))
+        page = await self.search(
+            request.selection, limit=request.limit, offset=request.offset, reverse=request.reverse
+        )
+        return encode(page)
+
+    # Closed chunks.
+
+    async def load(self, closed: ClosedChunk | Chunk) -> Chunk | None:
+        """Return a chunk from memory, a file or another member. None if none has it."""
+        if isinstance(closed, Chunk):
+            return closed
+        chunk = self.machine.chunk_in_memory(closed) or self._loaded.pop(closed.file, None)
+        if chunk is None:
+            data = await self._store.read(closed) or await self._replication.fetch(closed)
+            if data is None:
+                return None
+            chunk = decode_chunk(data)
+        self._loaded[closed.file] = chunk
+        if len(self._loaded) > LOADED_MAX:
+            del self._loaded[next(iter(self._loaded))]
+        return chunk
+
+    async def _keep_space(self) -> None:
+        """Keep some of the disk free for config and locks, which are in the same log as events.
+
+        All nodes keep the same events. So the leader decides for them. Each node deletes the files
+        of removed events, because perhaps no snapshot is due for a long time.
+        """
+        while True:
+            if self.machine.is_paused:
+                await self._clock.sleep_until(self._clock.now() + SPACE_PAUSE)
+            else:
+                if not self._has_old_files:
+                    await self._changed.wait()
+                await self._clock.sleep_until(self._clock.now() + SPACE_INTERVAL)
+            try:
+                # `_expired` still reads the files.
+                if self.machine.is_paused or (self._has_old_files and not self._expiring.locked()):
+                    self._has_old_files = False
+                    await self._store.remove_old()
+                if self._kernel.leads():
+                    free, size = await self._kernel.runtime.disk.space()
+                    is_short = free < min(SPACE_KEPT, size * SPACE_KEPT_SHARE)
+                    if is_short or self.machine.is_paused:  # This also removes old events.
+                        await self._publisher.pause(is_short)
+            except (MicroosError, OSError):
+                self._has_old_files = True  # Try again.
+
+
+async def _ignore(chunk: Chunk) -> None:
+    """Do nothing."""

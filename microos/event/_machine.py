@@ -1,0 +1,415 @@
+"""State machine 3: the log of durable events.
+
+    Publish ─▶ known id? ─ yes ▶ its position
+                  │ no
+                  └▶ open chunk ─ 1 MiB ▶ closed chunk ─ too old, or too many bytes ▶ removed
+
+The state contains the open chunk, a description of each closed one and the ids of the last ten
+minutes. It does not contain the closed chunks: a node writes them to files before it writes a
+snapshot (`event/_chunk_store.py`). Until then they can be restored from the Raft log.
+
+Positions increase over the lifetime of the cluster. The position of an event is the log index of
+its entry, or the last position plus one if that is greater: an entry can contain many events.
+
+Chunks are removed by log time, so all nodes remove the same ones.
+"""
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import xxh3
+from microos._base.types import SessionId, packed
+from microos.errors import RemoteProtocolError
+from microos.event._chunk import Chunk, decode_chunk
+from microos.event._ids import Ids, IdWindow
+from microos.event._record import Found, Record, decode_record, key_hash
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, Refused
+
+NUMBER = 3
+
+CHUNK_BYTES = 1 * limits.MIB
+"""A chunk is closed when it has reached this size."""
+
+CHUNK_TOPICS = 256
+"""Or this number of topics, because its description names them."""
+
+CHUNK_SHARE = 24
+"""Or this part of the time for which events are kept."""
+
+SECOND = 1_000_000
+"""Of log time."""
+
+_Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+
+
+class Publish(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Append events to the log, all or none."""
+
+    records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENTS_TOGETHER)]
+
+
+class Keep(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Change how long and how many events are kept. None: no change."""
+
+    seconds: _Number | None = None
+    size: _Number | None = None
+    quotas: dict[str, _Number] = {}
+    """The topics that are not named keep their quota. 0: no quota."""
+
+
+class Retention(msgspec.Struct, frozen=True, array_like=True):
+    """How long and how many events are kept."""
+
+    seconds: int = limits.EVENTS_KEPT_SECONDS
+    """Older events are removed."""
+    size: int = limits.EVENTS_KEPT_BYTES
+    """If all events have more bytes, the oldest ones are removed."""
+    quotas: dict[str, int] = {}
+    """Most bytes of single topics. Further events of such a topic are refused."""
+
+    def changed(self, by: Keep) -> "Retention":
+        """Return the values after a command."""
+        quotas = {topic: size for topic, size in {**self.quotas, **by.quotas}.items() if size}
+        return Retention(
+            self.seconds if by.seconds is None else by.seconds,
+            self.size if by.size is None else by.size,
+            quotas,
+        )
+
+
+class Pause(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Refuse new events because the leader's disk is nearly full, or accept them again."""
+
+    is_paused: bool
+
+
+class Published(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The result of `Publish`."""
+
+    positions: tuple[int, ...]
+    repeated: tuple[int, ...] = ()
+    """Indexes of events that were published before."""
+
+
+class Kept(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The result of `Keep` and `Pause`."""
+
+    retention: Retention
+
+
+Command = Publish | Keep | Pause
+Answer = Refused | Published | Kept
+_decode_command: Decoder[Command] = Decoder(Command)
+decode_answer: Decoder[Answer] = Decoder(Answer)
+
+
+class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
+    """The description of a chunk that no longer changes."""
+
+    first: int
+    """The position of its first event."""
+    last: int
+    time: int
+    """Log time at which it was closed [µs]."""
+    size: int
+    digest: int
+    """xxh3-64 of its file."""
+    earliest: int
+    """The lowest time of its events, on the clocks of their publishers [µs since 1970]."""
+    latest: int
+    topics: dict[str, int]
+    """Bytes by topic."""
+
+    @property
+    def file(self) -> str:
+        """The name of its file."""
+        return f"events-{self.first:016x}-{self.digest:016x}"
+
+
+class Appended(msgspec.Struct, frozen=True):
+    """There are new events."""
+
+
+class Removed(msgspec.Struct, frozen=True):
+    """A chunk was removed, because its events are too old or too many."""
+
+    closed: ClosedChunk
+
+
+class EventsRefused(msgspec.Struct, frozen=True):
+    """New events are refused from now on, because the leader's disk is nearly full."""
+
+
+class EventsAccepted(msgspec.Struct, frozen=True):
+    """New events are accepted again."""
+
+
+class _State(msgspec.Struct, frozen=True, array_like=True):
+    last: int = 0
+    keep: Retention = Retention()
+    closed: tuple[ClosedChunk, ...] = ()
+    open: bytes = b""
+    began: int = 0
+    times: tuple[int, int] = (0, 0)
+    topics: dict[str, int] = {}
+    ids: Ids = Ids()
+    is_paused: bool = False
+
+
+_decode_state: Decoder[_State] = Decoder(_State)
+
+
+class EventMachine:
+    """The events of the cluster."""
+
+    number = NUMBER
+    name = "events"
+    version = 1
+
+    def __init__(self) -> None:
+        self.keeps_files = False
+        """Whether this node has files for the closed chunks. If not, it forgets the older ones."""
+        self.recent: dict[str, Chunk] = {}
+        """Closed chunks in memory, by the name of their file."""
+        self._recent_size = 0
+        self._unsaved: dict[str, bytes] = {}
+        """Files that this node has not written yet."""
+        self._replace(_State())
+
+    def _replace(self, state: _State) -> None:
+        self.last = state.last
+        """Position of the newest event that was ever published; 0 if there is none."""
+        self.keep = state.keep
+        self.closed = deque(state.closed)
+        """Oldest first."""
+        self.open = decode_chunk(state.open) if state.open else Chunk()
+        self._began = state.began
+        """Log time of the first event of the open chunk [µs]."""
+        self._times = state.times
+        """Lowest and highest time of its events [µs since 1970]."""
+        self._topics = dict(state.topics)
+        """Bytes of its events by topic."""
+        self._size = sum(closed.size for closed in self.closed)
+        self._ids = IdWindow(state.ids)
+        self.is_paused = state.is_paused
+        """Whether new events are refused, because the leader's disk is nearly full."""
+
+    # The interface of a replicated state machine.
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        """Apply one command. Cost: O(events in it), and sometimes O(chunk)."""
+        events: list[object] = []
+        try:
+            body = _decode_command(command)
+            if isinstance(body, Keep):
+                self.keep = self.keep.changed(body)
+                result: Answer = Kept(self.keep)
+            elif isinstance(body, Pause):
+                if body.is_paused != self.is_paused:
+                    events.append(EventsRefused() if body.is_paused else EventsAccepted())
+                self.is_paused = body.is_paused
+                result = Kept(self.keep)
+            else:
+                result = self._publish(body, stamp, events)
+        except RemoteProtocolError:
+            result = Refused(
+                "RejectedError",
+                "bad_request",
+                "event: the command cannot be decoded; all nodes must run compatible versions",
+            )
+        self._remove_old(stamp, events)
+        return Outcome(encode(result), tuple(events))
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        return ()
+
+    def _publish(self, body: Publish, stamp: Stamp, events: list[object]) -> Answer:
+        decoded = [decode_record(record) for record in body.records]
+        self._ids.forget(stamp.time)
+        refusal = self._refusal(decoded, body.records)
+        if refusal is not None:
+            return refusal
+        positions: list[int] = []
+        repeated: list[int] = []
+        for record, event in zip(body.records, decoded, strict=True):
+            known = self._ids.find(event.topic, event.id) if event.id else None
+            if known is not None:
+                repeated.append(len(positions))
+                positions.append(known)
+                continue
+            position = self.last = max(packed(stamp.epoch, stamp.index), self.last + 1)
+            positions.append(position)
+            if event.id:
+                self._ids.add(event.topic, event.id, position, stamp.time)
+            self._append(event, Found(position, key_hash(event.key, position), record), stamp)
+        events.append(Appended())
+        return Published(tuple(positions), tuple(repeated))
+
+    def _refusal(self, decoded: list[Record], records: tuple[bytes, ...]) -> Refused | None:
+        """Return why these events are not accepted."""
+        new = [
+            (event, len(record))
+            for event, record in zip(decoded, records, strict=True)
+            if not event.id or self._ids.find(event.topic, event.id) is None
+        ]
+        if new and self.is_paused:
+            return Refused(
+                "LimitError",
+                "quota",
+                "new events are refused, because the leader's disk is nearly full, and config and "
+                "locks need the rest; free disk space, or keep fewer events with `microos event "
+                "keep --size`",
+            )
+        if len(self._ids) + sum(bool(event.id) for event, _ in new) > limits.EVENT_IDS_MAX:
+            return Refused(
+                "OverloadedError",
+                "queue_full",
+                f"more than {limits.EVENT_IDS_MAX} events with an id of their own were published "
+                "in ten minutes; publish events without `id=`, or more slowly",
+            )
+        added: dict[str, int] = {}
+        for event, size in new:
+            if event.topic in self.keep.quotas:
+                added[event.topic] = added.get(event.topic, 0) + size
+        for topic, size in added.items():
+            quota = self.keep.quotas[topic]
+            used = self._topics.get(topic, 0) + sum(c.topics.get(topic, 0) for c in self.closed)
+            if used + size > quota:
+                return Refused(
+                    "LimitError",
+                    "quota",
+                    f"topic {topic!r} has {used} bytes of events, and its quota is {quota}; raise "
+                    "it with `microos event keep`, or wait until old events are removed",
+                )
+        return None
+
+    def _append(self, event: Record, found: Found, stamp: Stamp) -> None:
+        chunk = self.open
+        if len(chunk) and (
+            chunk.size >= CHUNK_BYTES
+            or len(chunk) >= limits.EVENTS_PER_CHUNK
+            or (len(chunk.topics) >= CHUNK_TOPICS and event.topic not in chunk.topics)
+            or stamp.time - self._began >= self.keep.seconds * SECOND // CHUNK_SHARE
+        ):
+            self._close(stamp)
+            chunk = self.open
+        if not len(chunk):
+            self._began, self._times = stamp.time, (event.time, event.time)
+        self._times = min(self._times[0], event.time), max(self._times[1], event.time)
+        self._topics[event.topic] = self._topics.get(event.topic, 0) + len(found.record)
+        chunk.add(event.topic, found)
+
+    def _close(self, stamp: Stamp) -> None:
+        """Close the open chunk. Cost: about 2 ms."""
+        chunk = self.open
+        data = chunk.encode()
+        first, last = chunk.bounds
+        closed = ClosedChunk(
+            first, last, stamp.time, chunk.size, xxh3(data), *self._times, self._topics
+        )
+        self.closed.append(closed)
+        self._size += closed.size
+        if self.keeps_files:
+            self._unsaved[closed.file] = data
+        self.remember(closed, chunk)
+        self.open, self._topics = Chunk(), {}
+
+    def _remove_old(self, stamp: Stamp, events: list[object]) -> None:
+        oldest = stamp.time - self.keep.seconds * SECOND
+        while self.closed and (
+            self.closed[0].time < oldest
+            or self._size + self.open.size > self.keep.size
+            or len(self.closed) > limits.EVENT_CHUNKS_MAX
+        ):
+            closed = self.closed.popleft()
+            self._size -= closed.size
+            events.append(Removed(closed))
+
+    # Closed chunks on this node. They are no part of the replicated state.
+
+    def remember(self, closed: ClosedChunk, chunk: Chunk) -> None:
+        """Keep a chunk in memory, and forget the oldest ones above the limit."""
+        if closed.file not in self.recent:
+            self.recent[closed.file] = chunk
+            self._recent_size += chunk.size
+        while self._recent_size > limits.EVENTS_IN_MEMORY:
+            self.forget(min(self.recent))  # File names sort by position.
+
+    def forget(self, file: str) -> None:
+        """Free the memory of a chunk."""
+        chunk = self.recent.pop(file, None)
+        if chunk is not None:
+            self._recent_size -= chunk.size
+
+    def unsaved(self) -> dict[str, bytes]:
+        """Return the files that this node has not written yet."""
+        return dict(self._unsaved)
+
+    def is_unsaved(self, file: str) -> bool:
+        """Return whether a file is waiting to be written."""
+        return file in self._unsaved
+
+    def receive(self, files: Mapping[str, bytes]) -> None:
+        """Take over the contents of files to which a restored state refers."""
+        for closed in self.closed:
+            data = files.get(closed.file)
+            if data is None or xxh3(data) != closed.digest:
+                continue
+            if self.keeps_files:
+                self._unsaved[closed.file] = data
+            else:
+                self.remember(closed, decode_chunk(data))
+
+    def saved(self, file: str) -> None:
+        """Note that a file is durable."""
+        self._unsaved.pop(file, None)
+
+    def chunk_in_memory(self, closed: ClosedChunk) -> Chunk | None:
+        """Return a closed chunk if this node has it in memory."""
+        chunk = self.recent.get(closed.file)
+        if chunk is None and closed.file in self._unsaved:
+            chunk = decode_chunk(self._unsaved[closed.file])
+        return chunk
+
+    # Snapshots and invariants.
+
+    def freeze(self) -> bytes:
+        return encode(
+            _State(
+                self.last,
+                self.keep,
+                tuple(self.closed),
+                self.open.encode() if len(self.open) else b"",
+                self._began,
+                self._times,
+                self._topics,
+                self._ids.freeze(),
+                self.is_paused,
+            )
+        )
+
+    def restore(self, data: bytes) -> None:
+        self._replace(_decode_state(data) if data else _State())
+        files = {closed.file for closed in self.closed}
+        for file in [file for file in self.recent if file not in files]:
+            self.forget(file)
+        self._unsaved = {file: data for file, data in self._unsaved.items() if file in files}
+
+    def check(self) -> None:
+        """Assert all invariants. Cost: O(chunks and ids)."""
+        last = 0
+        for closed in self.closed:
+            assert last < closed.first <= closed.last
+            last = closed.last
+        if len(self.open):
+            assert last < self.open.bounds[0] <= self.open.bounds[1] == self.last
+        assert self._size == sum(closed.size for closed in self.closed)
+        assert self.open.size == sum(self._topics.values())
+        assert self._recent_size == sum(chunk.size for chunk in self.recent.values())
+        self._ids.check()

@@ -1,0 +1,147 @@
+"""Publishes the events of one node. Those that wait together become one entry of the Raft log.
+
+One entry costs about as much as one event, so many events at once cost little more than one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from copy import copy
+
+import msgspec
+
+from microos._base.codec import encode
+from microos._cluster.combiner import Combiner
+from microos._cluster.kernel import Kernel
+from microos.errors import MicroosError, RejectedError, UncertainError, by_name
+from microos.event._machine import (
+    Answer,
+    EventMachine,
+    Keep,
+    Kept,
+    Pause,
+    Publish,
+    Published,
+    Retention,
+    decode_answer,
+)
+from microos.event._store import in_parts
+from microos.raft.machine import Refused
+
+INTERVAL = 0.01
+"""Shortest time between two entries with the events of several callers [s]. Otherwise 1000 calls
+per second would become 300 entries, which slow down locks and config in the same log. Producers of
+Kafka wait for others, too (`linger.ms`)."""
+
+TIMEOUT = 5.0
+"""For a command of the leader [s]."""
+
+
+class _Request(msgspec.Struct, eq=False):
+    """The events of one call of `publish`."""
+
+    records: Sequence[bytes]
+    result: Published | MicroosError | None = None
+
+
+class Publisher:
+    """Commits the events of one node. It is the `Target` of a combiner."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._waiting: Combiner[list[_Request]] = Combiner(
+            "event.publish",
+            self._clock,
+            kernel.runtime.random("event.publish"),
+            kernel.spawn,
+            INTERVAL,
+        )
+        self._callers = 0
+        """Of `publish`, now."""
+        kernel.add_queues(self._waiting.queues)
+
+    async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
+        """See `EventStore`."""
+        request = _Request(records)
+
+        def add(requests: list[_Request]) -> list[_Request]:
+            requests.append(request)
+            return requests
+
+        self._callers += 1
+        try:
+            if self._callers == 1:  # No other event can join this one.
+                await self._commit([request], self._clock.now() + timeout)
+            else:
+                await self._waiting.update("", self, add, timeout)
+            if isinstance(request.result, MicroosError):
+                raise request.result
+        except UncertainError as error:
+            raise UncertainError(
+                f"the event was sent and not acknowledged within {timeout:g} s, so it may be "
+                "stored; if it has an `id`, you can publish it again with the same one"
+            ) from error
+        finally:
+            self._callers -= 1
+        assert request.result is not None
+        return request.result
+
+    async def keep(self, command: Keep, *, timeout: float) -> Retention:
+        """See `EventStore`."""
+        answer = await self._submit(command, timeout)
+        assert isinstance(answer, Kept)
+        return answer.retention
+
+    async def pause(self, is_paused: bool) -> None:
+        """Refuse new events on all nodes, or accept them again."""
+        await self._submit(Pause(is_paused), TIMEOUT)
+
+    # The target of the combiner.
+
+    async def read(self, deadline: float) -> list[_Request]:
+        return []
+
+    async def release(self) -> None: ...
+
+    async def write(self, before: list[_Request], after: list[_Request], deadline: float) -> None:
+        """Commit requests, and set their results."""
+        for part in in_parts(after, lambda request: request.records):
+            try:
+                await self._commit(part, deadline)
+            except MicroosError as error:
+                if isinstance(error, RejectedError) and len(part) > 1:
+                    for request in part:  # One of them is refused. The others are not to blame.
+                        await self._commit_alone(request, deadline)
+                else:
+                    for request in part:
+                        request.result = copy(error)
+
+    async def _commit_alone(self, request: _Request, deadline: float) -> None:
+        try:
+            await self._commit([request], deadline)
+        except MicroosError as error:
+            request.result = error
+
+    async def _commit(self, requests: Sequence[_Request], deadline: float) -> None:
+        records = tuple(record for request in requests for record in request.records)
+        timeout = deadline - self._clock.now()
+        answer = await self._submit(Publish(records), timeout)
+        assert isinstance(answer, Published)
+        end = 0
+        for request in requests:
+            begin, end = end, end + len(request.records)
+            repeated = tuple(i - begin for i in answer.repeated if begin <= i < end)
+            request.result = Published(answer.positions[begin:end], repeated)
+
+    async def _submit(self, command: Publish | Keep | Pause, timeout: float) -> Published | Kept:
+        """Commit a command of the event machine.
+
+        Raises:
+            MicroosError: As `Kernel.submit`, or the machine has refused the command.
+        """
+        data = await self._kernel.submit(EventMachine.number, encode(command), timeout=timeout)
+        answer: Answer = decode_answer(data)
+        if isinstance(answer, Refused):
+            raise by_name(answer.error, answer.message, answer.reason)
+        return answer

@@ -1,0 +1,399 @@
+"""The events of the cluster in a Redis stream, for more events than one Raft log can carry.
+
+    publish ─▶ script: known id? ─ yes ▶ its position        one stream per cluster
+                          │ no
+                          └▶ XADD, and XTRIM once per second
+    read    ◀─ XRANGE in pages, selected by this node; XREAD waits for the next event
+
+A position is the id of an entry in one number: 42 bits for the time [ms] and 21 bits for the number
+within it. The groups of subscribers stay in the Raft log (`event/_group_machine.py`).
+
+The client of Redis blocks, so it runs in threads.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import trio
+
+from microos._base import limits
+from microos._cluster.kernel import Kernel
+from microos.errors import (
+    MicroosError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.event._chunk import Chunk, Selection
+from microos.event._ids import WINDOW
+from microos.event._machine import Keep, Published, Retention
+from microos.event._messages import MessageFailed
+from microos.event._record import Found, decode_record, key_hash
+from microos.event._store import Page
+
+R = TypeVar("R")
+
+NUMBER_BITS = 21
+POSITION_MAX = (1 << 63) - 1
+
+PUBLISH = """
+local stream, state = KEYS[1], KEYS[2]
+local found = redis.call('HMGET', state, 'ms', 'number', 'bytes', 'seconds', 'size')
+local ms, number, bytes = tonumber(found[1] or 0), tonumber(found[2] or 0), tonumber(found[3] or 0)
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local trims = math.floor(now / 1000) > math.floor(ms / 1000)
+if now > ms then ms, number = now, -1 end
+
+local positions, repeated = {}, {}
+for i = 3, #KEYS do
+    local id, record = KEYS[i], ARGV[i + 1]
+    local known = id ~= stream and redis.call('GET', id)
+    if known then
+        table.insert(repeated, i - 3)
+    else
+        number = number + 1
+        if number == 2 ^ 21 then ms, number = ms + 1, 0 end
+        known = string.format('%.0f-%.0f', ms, number)
+        bytes = bytes + #record
+        redis.call('XADD', stream, known, 'record', record, 'bytes', bytes)
+        if id ~= stream then redis.call('SET', id, known, 'PX', ARGV[1]) end
+    end
+    table.insert(positions, known)
+end
+redis.call('HSET', state, 'ms', ms, 'number', number, 'bytes', bytes)
+
+local oldest = trims and redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
+if oldest then
+    local before = math.max(0, now - (found[4] or ARGV[2]) * 1000)
+    local size, used = tonumber(found[5] or ARGV[3]), bytes - oldest[2][4]
+    redis.call('XTRIM', stream, 'MINID', '~', string.format('%.0f', before), 'LIMIT', 0)
+    if used > size then
+        local length = math.floor(redis.call('XLEN', stream) * size / used)
+        redis.call('XTRIM', stream, 'MAXLEN', '~', length, 'LIMIT', 0)
+    end
+end
+return {positions, repeated}
+"""
+"""Adds the records whose ids are new. The key of a record without an id is that of the stream.
+
+Each entry contains the bytes of all records up to it, so the size of the stream is a difference."""
+
+READ_COUNT = 100
+"""Events that are read at once. A stream keeps as many together."""
+
+CLOCK_ERROR = 3600.0
+"""How far the clock of a publisher may be ahead of that of Redis [s]. A search by time begins this
+much earlier."""
+
+TIMEOUT = 5.0
+"""Longest wait for a connection, and for an answer [s]."""
+
+BLOCK = 1000
+"""Longest wait for an event in one request [ms]."""
+
+THREADS = 32
+"""Most requests of this node at once. Others wait."""
+
+
+class _Request:
+    """Some events to store together."""
+
+    def __init__(self, records: Sequence[bytes]) -> None:
+        self.records = records
+        self.is_sent = False
+        self.result: Published | MicroosError | None = None
+        self.done = trio.Event()
+
+
+class RedisLog:
+    """Uses one stream of a Redis server."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        import redis  # Only nodes that use it have installed it. `settings.py` checks that.
+        from redis.backoff import NoBackoff
+        from redis.retry import Retry
+
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._redis = redis
+        self._client: Any = redis.Redis.from_url(
+            kernel.settings.event.backend,
+            socket_timeout=TIMEOUT,
+            socket_connect_timeout=TIMEOUT,
+            retry=Retry(NoBackoff(), 0),  # Callers learn at once that Redis cannot be reached.
+        )
+        # In a Redis Cluster, keys with the same text in braces are on one server.
+        prefix = f"{{microos:{kernel.settings.cluster}}}:events"
+        self._stream, self._state, self._ids = prefix, f"{prefix}:state", f"{prefix}:id"
+        self._limiter = trio.CapacityLimiter(THREADS)
+        self._requests: deque[_Request] = deque()
+        """Events that are not sent yet."""
+        self._is_sending = False
+        self._newest = 0
+        """The highest position that this node has seen."""
+        self._changed = trio.Event()
+        self._is_waiting = False
+        """Whether a request waits for the next event."""
+        self._is_lost = False
+        """Whether the last request has failed."""
+
+    # Publishing.
+
+    async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
+        """See `EventStore`.
+
+        Raises:
+            UnavailableError: Nothing was stored, because Redis cannot be reached.
+            UncertainError: The events may have been stored.
+            RejectedError: Redis refuses them, for example because its memory is full.
+        """
+        request = _Request(records)
+        self._requests.append(request)
+        if not self._is_sending:
+            self._is_sending = True
+            self._kernel.spawn(self._send)
+        try:
+            with self._clock.timeout_at(self._clock.now() + timeout):
+                await request.done.wait()
+        finally:
+            if not request.is_sent:
+                self._requests.remove(request)
+        if not request.is_sent:
+            raise UnavailableError(
+                f"event.backend: nothing was sent within {timeout:g} s, because Redis does not "
+                "answer earlier requests; check the server"
+            )
+        if request.result is None:
+            raise _uncertain(f"no answer within {timeout:g} s", "deadline")
+        if isinstance(request.result, MicroosError):
+            raise request.result
+        return request.result
+
+    async def _send(self) -> None:
+        """Send all requests, those together that have come in the meantime."""
+        while self._requests:
+            requests, size = [], 0
+            while self._requests and size < limits.EVENTS_TOGETHER_BYTES:
+                request = self._requests.popleft()
+                request.is_sent = True
+                requests.append(request)
+                size += sum(map(len, request.records))
+            try:
+                await self._run(partial(self._publish, requests))
+            except MicroosError as error:
+                for request in requests:
+                    request.result = error
+            for request in requests:
+                request.done.set()
+        self._is_sending = False
+
+    def _publish(self, requests: Sequence[_Request]) -> None:
+        pool = self._client.connection_pool
+        # This connects if necessary. So later errors mean that the requests may have been sent.
+        connection = pool.get_connection()
+        left = deque(requests)
+        try:
+            commands = [self._command(request.records) for request in requests]
+            connection.send_packed_command(connection.pack_commands(commands))
+            while left:
+                try:
+                    positions, repeated = connection.read_response()
+                    left[0].result = Published(tuple(map(_position, positions)), tuple(repeated))
+                except self._redis.ResponseError as error:
+                    left[0].result = _refused(error)
+                left.popleft()
+        except (self._redis.RedisError, OSError) as error:
+            for request in left:
+                request.result = _uncertain(str(error), "connection_lost")
+        finally:
+            pool.release(connection)
+
+    def _command(self, records: Sequence[bytes]) -> tuple[Any, ...]:
+        keys = [self._stream, self._state]
+        for data in records:
+            record = decode_record(data)
+            keys.append(f"{self._ids}:{record.topic}\0{record.id}" if record.id else self._stream)
+        kept = (WINDOW // 1000, limits.EVENTS_KEPT_SECONDS, limits.EVENTS_KEPT_BYTES)
+        return ("EVAL", PUBLISH, len(keys), *keys, *kept, *records)
+
+    async def keep(self, command: Keep, *, timeout: float) -> Retention:
+        """See `EventStore`.
+
+        Raises:
+            RejectedError: There are quotas.
+        """
+        if command.quotas:
+            raise RejectedError(
+                "event.backend: quotas of topics need the log of the cluster; with Redis, limit "
+                "the size of all events"
+            )
+        with self._clock.timeout_at(self._clock.now() + timeout):
+            return await self._run(partial(self._keep, command))
+        raise UncertainError(f"event.backend: no answer within {timeout:g} s; set the values again")
+
+    def _keep(self, command: Keep) -> Retention:
+        given = {"seconds": command.seconds, "size": command.size}
+        changes = {name: value for name, value in given.items() if value is not None}
+        if changes:
+            self._client.hset(self._state, mapping=changes)
+        seconds, size = self._client.hmget(self._state, "seconds", "size")
+        return Retention(
+            int(seconds or limits.EVENTS_KEPT_SECONDS), int(size or limits.EVENTS_KEPT_BYTES)
+        )
+
+    # Reading.
+
+    async def end(self) -> int:
+        """See `EventStore`."""
+        for entry, _ in await self._run(partial(self._client.xrevrange, self._stream, count=1)):
+            self._newest = max(self._newest, _position(entry))
+        return self._newest
+
+    async def read(self, after: int, selection: Selection, *, until: float) -> Page:
+        """See `EventStore`.
+
+        Raises:
+            UnavailableError: Redis cannot be reached.
+        """
+        after = max(after, _beginning(selection))
+        while True:
+            newest = self._newest
+            chunk = await self._load(after + 1, POSITION_MAX)
+            found = tuple(chunk.select(selection, chunk.indexes(after)))
+            if len(chunk):
+                after = chunk.bounds[1]
+            is_end = len(chunk) < READ_COUNT
+            if is_end:
+                after = max(after, newest)
+            if found or (is_end and self._clock.now() >= until):
+                return Page(found, after)
+            if is_end and after >= self._newest:
+                await self._wait(after, until)
+
+    async def search(
+        self, selection: Selection, *, limit: int, offset: int = 0, reverse: bool = False
+    ) -> Page:
+        """See `EventStore`."""
+        found: list[Found] = []
+        size = 0
+        first, last = _beginning(selection) + 1, await self.end()
+        while limit and first <= last:
+            chunk = await self._load(first, last, reverse=reverse)
+            indexes = chunk.indexes(last + 1 if reverse else first - 1, reverse=reverse)
+            for event in chunk.select(selection, indexes):
+                if offset:
+                    offset -= 1
+                    continue
+                found.append(event)
+                size += len(event.record)
+                if len(found) >= limit or size >= limits.RPC_BODY_MAX // 2:
+                    return Page(tuple(found), event.position)
+            if len(chunk) < READ_COUNT:
+                break
+            if reverse:
+                last = chunk.bounds[0] - 1
+            else:
+                first = chunk.bounds[1] + 1
+        return Page(tuple(found), self._newest)
+
+    async def _load(self, first: int, last: int, *, reverse: bool = False) -> Chunk:
+        """Return the first events between two positions, or with `reverse` the last ones."""
+        chunk = await self._run(partial(self._read, _entry(first), _entry(last), reverse))
+        if len(chunk):
+            self._newest = max(self._newest, chunk.bounds[1])
+        return chunk
+
+    def _read(self, first: str, last: str, reverse: bool) -> Chunk:
+        entries: Iterable[tuple[bytes, dict[bytes, bytes]]]
+        if reverse:
+            entries = self._client.xrevrange(self._stream, last, first, count=READ_COUNT)[::-1]
+        else:
+            entries = self._client.xrange(self._stream, first, last, count=READ_COUNT)
+        chunk = Chunk()
+        for entry, fields in entries:
+            position, data = _position(entry), fields[b"record"]
+            record = decode_record(data)
+            # The low bits of positions are mostly 0, so they would all give the same partition.
+            key = key_hash(record.key or f"{position:x}", position)
+            chunk.add(record.topic, Found(position, key, data))
+        return chunk
+
+    async def _wait(self, after: int, until: float) -> None:
+        """Wait for an event after a position, at most about a second."""
+        if not self._is_waiting:
+            self._is_waiting = True
+            self._kernel.spawn(partial(self._wait_for_all, after))
+        with self._clock.timeout_at(until):
+            await self._changed.wait()
+
+    async def _wait_for_all(self, after: int) -> None:
+        """Wait for an event in one request for all readers. Then let them read."""
+        streams = {self._stream: _entry(after)}
+        try:
+            await self._run(partial(self._client.xread, streams, count=1, block=BLOCK))
+        except MicroosError:
+            pass  # The next request of each reader fails too.
+        finally:
+            self._is_waiting = False
+            self._changed.set()
+            self._changed = trio.Event()
+
+    # Requests.
+
+    async def _run(self, function: Callable[[], R]) -> R:
+        """Run a function that blocks in a thread, and convert its errors."""
+        try:
+            result = await trio.to_thread.run_sync(
+                function, abandon_on_cancel=True, limiter=self._limiter
+            )
+        except self._redis.ResponseError as error:
+            raise _refused(error) from error
+        except (self._redis.RedisError, OSError) as error:
+            why = str(error).rstrip(".") or type(error).__name__
+            lost = UnavailableError(
+                f"event.backend: {why}; check the server and its address",
+                reason="connection_lost",
+            )
+            if not self._is_lost:
+                self._is_lost = True
+                note = MessageFailed("event.backend", "", str(lost))
+                self._kernel.runtime.observe("messages", note)
+            raise lost from error
+        self._is_lost = False
+        return result
+
+
+def _refused(error: Exception) -> RejectedError:
+    return RejectedError(
+        f"event.backend: Redis refuses the request: {error}; see the settings of the server"
+    )
+
+
+def _uncertain(why: str, reason: str) -> UncertainError:
+    return UncertainError(
+        f"event.backend: {why}; the events may have been stored; those with an `id` can be "
+        "published again with the same one",
+        reason=reason,
+    )
+
+
+def _position(entry: bytes) -> int:
+    """Return the position of an entry of the stream."""
+    ms, _, number = entry.partition(b"-")
+    return int(ms) << NUMBER_BITS | int(number)
+
+
+def _entry(position: int) -> str:
+    """Return the id of the entry at a position."""
+    return f"{position >> NUMBER_BITS}-{position & (1 << NUMBER_BITS) - 1}"
+
+
+def _beginning(selection: Selection) -> int:
+    """Return a position before all selected events."""
+    ms = int(max(0.0, selection.since - CLOCK_ERROR) * 1000)
+    return min(ms << NUMBER_BITS, POSITION_MAX - 1)

@@ -1,0 +1,98 @@
+"""The events of the cluster on a node without a log: a member publishes and reads for it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from microos._base.codec import Decoder, encode
+from microos._base.types import NodeId
+from microos._cluster.kernel import Kernel
+from microos.errors import MicroosError, NoMemberError
+from microos.event._chunk import Selection
+from microos.event._machine import Keep, Published, Retention
+from microos.event._publisher import Publisher
+from microos.event._store import READ, READ_WAIT, Page, Request
+from microos.rpc.messages import LONG_POLL
+
+ANSWER_TIMEOUT = 60.0
+"""Longest wait for an answer, beside the wait for an event [s]. A member may have to read all files
+for it."""
+
+PAUSE = 0.1
+"""Before another member is asked [s]."""
+
+_decode: Decoder[Page] = Decoder(Page)
+
+
+class RemoteLog:
+    """Uses the log of the member that this node follows.
+
+    Args:
+        publisher: Of this node.
+    """
+
+    def __init__(self, kernel: Kernel, publisher: Publisher) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._random = kernel.runtime.random("events")
+        self._publisher = publisher
+
+    async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
+        """See `EventStore`."""
+        return await self._publisher.publish(records, timeout=timeout)
+
+    async def keep(self, command: Keep, *, timeout: float) -> Retention:
+        """See `EventStore`."""
+        return await self._publisher.keep(command, timeout=timeout)
+
+    async def end(self) -> int:
+        """See `EventStore`."""
+        return (await self.search(Selection(), limit=0)).position
+
+    async def read(self, after: int, selection: Selection, *, until: float) -> Page:
+        """See `EventStore`."""
+        while True:
+            wait = min(READ_WAIT, max(0.0, until - self._clock.now()))
+            page = await self._ask(Request(selection, after, wait))
+            if page.events or page.missing or self._clock.now() >= until:
+                return page
+            after = page.position
+
+    async def search(
+        self, selection: Selection, *, limit: int, offset: int = 0, reverse: bool = False
+    ) -> Page:
+        """See `EventStore`."""
+        request = Request(selection, None, limit=limit, offset=offset, reverse=reverse)
+        return await self._ask(request)
+
+    async def _ask(self, request: Request) -> Page:
+        """Ask a member, and others if it fails.
+
+        Raises:
+            MicroosError: No member has answered in time.
+        """
+        deadline = self._clock.now() + request.wait + ANSWER_TIMEOUT
+        flags = LONG_POLL if request.wait else 0
+        # The followed member has all that this node has published or read before.
+        member = self._kernel.followed
+        while True:
+            try:
+                member = member or self._choose()
+                # A long poll can't tell a quiet topic from a broken link, but the state feed can.
+                with self._kernel.until_following_another(member):
+                    reply = await self._kernel.attempt(
+                        member, READ, encode(request), deadline, flags=flags
+                    )
+                    return _decode(reply.body)
+                member = self._kernel.followed
+            except MicroosError:
+                member = None
+                if self._clock.now() + PAUSE >= deadline:
+                    raise
+            await self._clock.sleep_until(self._clock.now() + PAUSE)
+
+    def _choose(self) -> NodeId:
+        members = self._kernel.with_log()
+        if not members:
+            raise NoMemberError("no member of the cluster can be reached to read events")
+        return self._random.choice(members)

@@ -1,0 +1,390 @@
+"""Replicates the closed chunks that a snapshot only names.
+
+    new node        ── which chunks do you hold? ─▶ every node with a log
+                    ◀─ the chunks that it lacks ──  then it is ready
+    stopping node   ── which chunks do you hold? ─▶ the nodes that stay
+                    ◀─ their requests for chunks ─  until they hold all of its events
+
+Chunks are only ever pulled, so readiness and handover share one transfer. A chunk that no live
+node holds is reported and stops blocking readiness, but the node keeps looking for it, because its
+holder may return.
+
+A node counts as a holder only if its own response says that it isn't stopping. Of two nodes that
+stop together, at least one therefore hands over to a third.
+"""
+
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Annotated
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import xxh3
+from microos._base.types import NodeId
+from microos._cluster.calls.driver import Incoming, Later
+from microos._cluster.kernel import Kernel
+from microos._cluster.membership.ring_membership import RingAdvert, advert_of
+from microos._cluster.notes import Ready
+from microos._cluster.shutdown.handover import Backlog
+from microos._cluster.statistics import names_of
+from microos.errors import MicroosError, StorageError, UnavailableError
+from microos.event._chunk import Chunk
+from microos.event._chunk_store import ChunkStore
+from microos.event._machine import ClosedChunk, EventMachine
+from microos.gossip.members import Member, State
+
+CHUNK = "microos.event.chunk"
+"""Endpoint that returns the contents of a chunk file."""
+
+HOLDINGS = "microos.event.holdings"
+"""Endpoint that returns `Holdings`."""
+
+CHUNK_TIMEOUT = 10.0
+"""Seconds to wait for one chunk."""
+
+HOLDINGS_TIMEOUT = 2.0
+"""Seconds to wait for a node's `Holdings`."""
+
+CONCURRENT_FETCHES = 4
+
+RETRY_MIN = 0.25
+RETRY_MAX = 300.0
+"""Range of the backoff after a round that fetched nothing, in seconds."""
+
+POLL_INTERVAL = 0.05
+"""Seconds between a stopping node's requests for `Holdings`."""
+
+REPLICAS = 3
+"""A stopping node waits for this many other replicas of each chunk, if enough nodes stay."""
+
+UNREACHABLE_AFTER = 60.0
+"""Seconds without progress after which a live but unresponsive node no longer delays readiness."""
+
+
+class Holdings(msgspec.Struct, frozen=True, array_like=True):
+    """The events that a node holds."""
+
+    last: int
+    """The position of its newest event."""
+    lacking: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX + 1)]
+    """The first position of each closed chunk that it has no replica of, in order."""
+    declined: int
+    """It has no room in memory for the chunks that begin at or before this position."""
+    is_stopping: bool
+    progress: tuple[int, int]
+    """See `Kernel.log_progress`."""
+
+    def includes(self, first: int, last: int) -> bool:
+        """Return whether the node holds the chunk with these bounds."""
+        index = bisect_left(self.lacking, first)
+        return last <= self.last and self.lacking[index : index + 1] != (first,)
+
+
+class EventsUnavailable(msgspec.Struct, frozen=True):
+    """Some retained events are on no reachable node, so this node continues without them."""
+
+    chunks: int
+    size: int
+    """In bytes."""
+    advice: str = (
+        "no reachable node holds these retained events; restart the nodes that had them with "
+        "their data directories, or restore a backup"
+    )
+
+
+_decode_holdings: Decoder[Holdings] = Decoder(Holdings)
+_decode_name: Decoder[str] = Decoder(str)
+
+
+class ChunkReplication:
+    """Fetches the chunks that this node lacks, and serves those that it holds."""
+
+    def __init__(self, kernel: Kernel, machine: EventMachine, store: ChunkStore) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._random = kernel.runtime.random("events")
+        self._machine = machine
+        self._store = store
+        self._wanted = trio.Event()
+        self._has_joined = False
+        self._unavailable: set[str] = set()
+        """The files that were reported as unavailable."""
+        self._storage_error = ""
+        self._handover_end: int | None = None
+        """The last position that this node must hand over; None until it is stopping."""
+        self._recipients: dict[NodeId, Holdings] = {}
+        """The latest response of each node that was asked to take over."""
+        self._unresponsive: set[NodeId] = set()
+        self._catching_up: dict[NodeId, tuple[int, int]] = {}
+        """The furthest `Holdings.progress` of each recipient while it was behind this node."""
+        store.on_damage = self.wake
+        kernel.serve(CHUNK, self._send_chunk, while_draining=True)
+        kernel.serve_inline(HOLDINGS, self._send_holdings)
+        kernel.follow(Ready, self._joined)
+        kernel.on_start(self._run)
+        kernel.on_leave(self._include_last_events)
+        kernel.add_readiness(self._why_not_ready)
+        kernel.add_handover("events", self._backlog)
+
+    def wake(self) -> None:
+        """Look for missing chunks without waiting for the backoff to end."""
+        self._wanted.set()
+
+    def _joined(self, note: Ready) -> None:
+        self._has_joined = True
+        self.wake()
+
+    def _peers(self) -> list[Member]:
+        """Return the other nodes that may hold events, including those that start or stop."""
+        return [
+            member
+            for member in self._kernel.members()
+            if member.state <= State.SUSPECT
+            and member.node != self._kernel.node
+            and not member.is_client
+            and advert_of(member).has_log
+        ]
+
+    # Fetching.
+
+    def _missing(self) -> list[ClosedChunk]:
+        return [closed for closed in self._store.assigned() if not self._store.holds(closed)]
+
+    def _why_not_ready(self) -> str:
+        """Return what this node still has to fetch, or an empty string."""
+        count = sum(closed.file not in self._unavailable for closed in self._missing())
+        if not count:
+            return ""
+        advice = self._storage_error or "wait until other nodes have sent them"
+        return f"{count} chunks of retained events are missing on this node; {advice}"
+
+    async def _run(self) -> None:
+        with suppress(StorageError):  # The files then count as missing, and are fetched again.
+            await self._store.open()
+        while True:
+            await self._wanted.wait()
+            await self._catch_up()
+
+    async def _catch_up(self) -> None:
+        """Fetch chunks until none is missing."""
+        delay, stalled_since = RETRY_MIN, inf
+        while True:
+            self._wanted = trio.Event()
+            # A received snapshot replaces the log from which unsaved chunks could be restored.
+            with suppress(StorageError):
+                await self._store.flush()
+            missing = self._missing()
+            if not missing:
+                self._unavailable.clear()
+                return
+            peers = [member.node for member in self._peers()]
+            holdings = await self._ask(peers)
+            if await self._fetch_all(missing, holdings):
+                delay, stalled_since = RETRY_MIN, inf
+                continue
+            now = self._clock.now()
+            is_absent = len(holdings) == len(peers) and not any(
+                each.includes(closed.first, closed.last)
+                for closed in missing
+                for each in holdings.values()
+            )
+            # One round proves nothing, because a chunk can move between two responses.
+            if now - stalled_since >= (0.0 if is_absent else UNREACHABLE_AFTER):
+                self._give_up(missing)
+            # Before the node has joined, it doesn't know all the nodes that it could ask.
+            may_give_up = self._has_joined and not self._storage_error
+            stalled_since = min(stalled_since, now) if may_give_up else inf
+            await self._clock.sleep_until(now + RETRY_MIN)
+            with self._clock.timeout_at(now + delay):
+                await self._wanted.wait()
+            delay = min(2 * delay, RETRY_MAX if self._unavailable else CHUNK_TIMEOUT)
+
+    def _give_up(self, missing: Sequence[ClosedChunk]) -> None:
+        files = {closed.file for closed in missing}
+        if not files <= self._unavailable:
+            size = sum(closed.size for closed in missing)
+            self._kernel.note("event", EventsUnavailable(len(missing), size))
+        self._unavailable = files
+
+    async def _ask(self, nodes: Sequence[NodeId]) -> dict[NodeId, Holdings]:
+        """Return the holdings of those nodes that respond."""
+        deadline = self._clock.now() + HOLDINGS_TIMEOUT
+        body = encode(self._is_stopping)
+        holdings: dict[NodeId, Holdings] = {}
+
+        async def ask(node: NodeId) -> None:
+            with suppress(MicroosError):
+                response = await self._kernel.attempt(node, HOLDINGS, body, deadline)
+                holdings[node] = _decode_holdings(response.body)
+
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(ask, node)
+        return holdings
+
+    async def _fetch_all(
+        self, missing: Sequence[ClosedChunk], holdings: dict[NodeId, Holdings]
+    ) -> bool:
+        """Fetch chunks from the nodes that hold them; return whether any was stored."""
+        queue, sources, has_stored = iter(missing), dict(holdings), False
+
+        async def work() -> None:
+            nonlocal has_stored
+            for closed in queue:
+                nodes = [n for n, h in sources.items() if h.includes(closed.first, closed.last)]
+                if not nodes:
+                    continue
+                node = self._random.choice(nodes)
+                data = await self._fetch_from(node, closed)
+                if data is None:
+                    sources.pop(node, None)  # Otherwise every chunk would wait for its timeout.
+                    continue
+                try:
+                    await self._store.add(closed, data)
+                except StorageError as error:
+                    self._storage_error = str(error)
+                    sources.clear()
+                    return
+                has_stored = True
+
+        self._storage_error = ""
+        async with trio.open_nursery() as nursery:
+            for _ in range(CONCURRENT_FETCHES):
+                nursery.start_soon(work)
+        return has_stored
+
+    async def fetch(self, closed: ClosedChunk) -> bytes | None:
+        """Return a chunk's file from any other node, or None if no node sends it."""
+        peers = self._peers()
+        self._random.shuffle(peers)
+        for member in sorted(peers, key=lambda member: member.state):
+            data = await self._fetch_from(member.node, closed)
+            if data is not None:
+                return data
+        return None
+
+    async def _fetch_from(self, node: NodeId, closed: ClosedChunk) -> bytes | None:
+        deadline = self._clock.now() + CHUNK_TIMEOUT
+        try:
+            response = await self._kernel.attempt(node, CHUNK, encode(closed.file), deadline)
+        except MicroosError:
+            return None
+        return response.body if xxh3(response.body) == closed.digest else None
+
+    # Handing over.
+
+    async def _include_last_events(self) -> None:
+        # Other nodes may publish forever, so the end moves only once, after application code.
+        if self._handover_end is not None:
+            self._handover_end = self._machine.last
+
+    def _backlog(self) -> Backlog | None:
+        """Return the closed chunks that too few remaining nodes hold.
+
+        The open chunk is part of the Raft state, which `_cluster/shutdown/vote_handover.py` takes
+        care of.
+        """
+        held = [closed for closed in self._machine.closed if self._store.holds(closed)]
+        staying = {
+            member.node: advert_of(member)
+            for member in self._kernel.staying()
+            if not (member.node in self._recipients and self._recipients[member.node].is_stopping)
+        }
+        if not staying:
+            return self._unclaimed(held)
+        if held and self._handover_end is None:
+            self._handover_end = self._machine.last
+            self._kernel.spawn(self._poll_recipients)
+        remaining, only_here = 0, []
+        for closed in held:
+            last = min(closed.last, self._handover_end or 0)
+            holders = expected = candidates = 0
+            for node, advert in staying.items():
+                holdings = self._recipients.get(node)
+                if holdings is not None and holdings.includes(closed.first, last):
+                    holders += 1
+                elif holdings is None or closed.first > holdings.declined:
+                    candidates += 1
+                    is_able = advert.has_log and advert.writable
+                    expected += is_able and node not in self._unresponsive
+            # A node that is in trouble is only waited for if it is the chunk's last chance.
+            remaining += max(0, min(REPLICAS - holders, expected)) or (
+                not holders and candidates > 0
+            )
+            if not holders and candidates:
+                only_here.append(closed)
+        if not remaining:
+            return None
+        return Backlog(
+            remaining=remaining,
+            description=_describe(only_here) if only_here else f"{remaining} replicas of chunks",
+            has_recipient=True,
+            marker=dict(self._catching_up),
+            obstacle=self._obstacle(staying),
+            is_at_risk=bool(only_here),
+        )
+
+    def _unclaimed(self, held: Sequence[ClosedChunk]) -> Backlog | None:
+        """Return the application's events if they disappear with the last nodes."""
+        chunks: list[Chunk | ClosedChunk] = [*held, self._machine.open]
+        count = len({t for chunk in chunks for t in chunk.topics if not t.startswith("microos.")})
+        if not count or self._kernel.is_log_durable():
+            return None
+        description = f"the retained events of {count} topics"
+        return Backlog(remaining=count, description=description, has_recipient=False)
+
+    def _obstacle(self, staying: Mapping[NodeId, RingAdvert]) -> str:
+        names = names_of(self._kernel.members())
+        return "; ".join(
+            f"{names[node]} " + ("isn't responding" if advert.writable else "has a full disk")
+            for node, advert in staying.items()
+            if node in self._unresponsive or not advert.writable
+        )
+
+    async def _poll_recipients(self) -> None:
+        """Keep track of what the remaining nodes hold, until this node ends."""
+        while self._kernel.has_log:
+            nodes = [member.node for member in self._kernel.staying() if advert_of(member).has_log]
+            holdings = await self._ask(nodes)
+            self._recipients |= holdings
+            self._unresponsive = set(nodes) - holdings.keys()
+            for node, each in holdings.items():
+                if each.last < (self._handover_end or 0):
+                    furthest = self._catching_up.get(node, each.progress)
+                    self._catching_up[node] = max(furthest, each.progress)
+            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+
+    # Serving.
+
+    @property
+    def _is_stopping(self) -> bool:
+        return self._kernel.health.phase == "draining"
+
+    def _send_holdings(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+        if body == encode(True):
+            self.wake()  # The sender is stopping, so this is the last chance to fetch from it.
+        closed, assigned = self._machine.closed, self._store.assigned()
+        lacking = tuple(each.first for each in closed if not self._store.holds(each))
+        declined = closed[-len(assigned) - 1].first if len(assigned) < len(closed) else 0
+        progress = self._kernel.log_progress()
+        return encode(Holdings(self._machine.last, lacking, declined, self._is_stopping, progress))
+
+    async def _send_chunk(self, call: Incoming) -> bytes:
+        file = _decode_name(call.body)
+        closed = next((each for each in self._machine.closed if each.file == file), None)
+        if closed is not None:
+            chunk = self._machine.chunk_in_memory(closed)
+            data = await self._store.read(closed) if chunk is None else chunk.encode()
+            if data is not None:
+                return data
+        raise UnavailableError("this node doesn't hold the chunk; ask another node")
+
+
+def _describe(chunks: Sequence[ClosedChunk]) -> str:
+    size = sum(closed.size for closed in chunks) / limits.MIB
+    return f"{size:.1f} MiB of retained events in {len(chunks)} chunks"

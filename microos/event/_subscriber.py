@@ -1,0 +1,699 @@
+"""Durable subscribers: members of groups, each with a handler of this node.
+
+    `_group_machine.py`  who owns which partition     ─┐
+    `_store.py`          the events                    ├─▶ `_consumer.py` ─▶ handler
+    progress            ◀── every 0.1 s ──────────────┘
+
+A membership belongs to a session, like a lock. If the session is lost, the handlers are cancelled,
+because another member may already have their events. The node then joins again.
+
+A partition is given back only once its handlers have really ended, threads included. A stopping
+node lets them finish within its grace period (`_cluster/shutdown/leases.py`). It counts none of
+their attempts from then on, because the shutdown may be what makes them fail.
+
+While the rules of access forbid a topic of the group to this program, the node is no member. With
+wildcards, it leaves out the events that it may not read.
+
+A session doesn't show that its node can still read events: a full or hanging disk stops the node
+from applying the log, but not from renewing leases. So the node probes the log and the store. While
+that fails, its consumers leave their groups through the leader, which doesn't need the local disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from math import inf
+
+import msgspec
+import trio
+
+from microos._base.clock import next_second
+from microos._base.codec import encode
+from microos._base.types import NodeId
+from microos._cluster.calls.driver import NO_METADATA, Incoming
+from microos._cluster.consensus.sessions import Session
+from microos._cluster.kernel import Kernel
+from microos._portal.activity import Activity
+from microos._telemetry.metric import Counter
+from microos.errors import (
+    MicroosError,
+    RejectedError,
+    UnauthorizedError,
+    UnavailableError,
+    by_name,
+)
+from microos.event._chunk import Chunk, Selection
+from microos.event._consumer import Consumer, DeadLetter, Delivery
+from microos.event._group_machine import (
+    Answer,
+    Command,
+    GroupChanged,
+    GroupMachine,
+    Join,
+    Leave,
+    Report,
+    decode_answer,
+)
+from microos.event._messages import MessageFailed, Subscriber
+from microos.event._record import (
+    FAILED_GROUP,
+    Found,
+    Record,
+    decode_record,
+    event_of,
+    has_json,
+    id_of,
+    packed_value,
+)
+from microos.event._store import READ_WAIT, EventStore
+from microos.event._topic import DEAD_LETTERS, OWN, DurableSubscription, require_read
+from microos.raft.composite import Restored
+from microos.raft.machine import Refused
+from microos.rpc.messages import JSON
+
+REPORT_INTERVAL = 0.1
+"""Shortest time between two reports of progress, unless one is urgent [s].
+
+After a crash, the events of this time are handled again."""
+
+TIMEOUT = 5.0
+"""For a command [s]."""
+
+MISSING_WAIT = 60.0
+"""Longest wait for older events that no node can send [s]. Then the group goes on without them."""
+
+PAUSE = 1.0
+"""Before a failed step is repeated [s]."""
+
+PROBE_INTERVAL = 5.0
+"""Seconds between two checks that this node can read new events."""
+
+PROBE_TIMEOUT = 5.0
+"""A node that can't read the newest events within this many seconds gives up its partitions."""
+
+
+class ConsumersStalled(msgspec.Struct, frozen=True):
+    """This node can't read new events, so its consumers leave their groups until it can."""
+
+    why: str
+
+
+class ConsumersResumed(msgspec.Struct, frozen=True):
+    """This node can read new events again, so its consumers rejoin their groups."""
+
+
+class EventsExpired(msgspec.Struct, frozen=True):
+    """Events were removed from the log before a group has handled them."""
+
+    group: str
+    count: int
+    advice: str
+
+
+class GroupCreated(msgspec.Struct, frozen=True):
+    """This node has created a group."""
+
+    group: str
+    backlog: int
+    """How many retained events the group handles before it gets to new ones."""
+
+
+class Groups:
+    """The groups of the cluster, and the members that this node has in them.
+
+    Args:
+        name: The name of this node.
+        publish_dead_letter: Publishes the dead letter of a group.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        store: EventStore,
+        name: str,
+        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[None]],
+    ) -> None:
+        self._kernel = kernel
+        self._store = store
+        self._name = name
+        self._publish_dead_letter = publish_dead_letter
+        self.machine = GroupMachine()
+        self._members: list[GroupMember] = []
+        self._expired = Counter(
+            "microos_events_expired",
+            "Events that were removed before a group has handled them.",
+            ["group"],
+            registry=kernel.metrics,
+        )
+        kernel.register(self.machine, self._on_event)
+
+    def _on_event(self, event: object) -> None:
+        for member in self._members:
+            if isinstance(event, Restored) or (
+                isinstance(event, GroupChanged) and event.group == member.declared.group
+            ):
+                member.notify()
+
+    async def wait_joined(self) -> None:
+        """Wait until the handlers of this node will get all further events."""
+        for member in self._members:
+            await member.has_joined.wait()
+
+    def waiting(self) -> list[str]:
+        """Return the handlers of this node that have not joined their group yet."""
+        return [member.declared.name for member in self._members if not member.has_joined.is_set()]
+
+    async def _watch(self) -> None:
+        """Keep this node's consumers out of their groups while it can't read new events."""
+        clock, observe = self._kernel.runtime.clock, self._kernel.runtime.observe
+        while True:
+            await clock.sleep_until(next_second(clock.now() + PROBE_INTERVAL - 1))
+            if not any(member.core for member in self._members):
+                continue
+            if why := await self._probe():
+                observe("event", ConsumersStalled(why))
+                for member in self._members:
+                    member.stall()
+                while await self._probe():
+                    pass
+                observe("event", ConsumersResumed())
+            for member in self._members:
+                member.resume()
+
+    async def _probe(self) -> str:
+        """Return an empty string once this node can read the newest events, or else why it can't.
+
+        A failure always takes `PROBE_TIMEOUT`.
+        """
+        clock = self._kernel.runtime.clock
+        why = ""
+        with clock.timeout_at(clock.now() + PROBE_TIMEOUT):
+            while True:
+                try:
+                    await self._kernel.barrier(timeout=PROBE_TIMEOUT)
+                    await self._store.end()
+                    return ""
+                except MicroosError as error:
+                    why = str(error)
+                await clock.sleep_until(clock.now() + PAUSE)
+        return (
+            self._kernel.reason()
+            or why
+            or f"this node couldn't catch up within {PROBE_TIMEOUT:g} s; check its disk and network"
+        )
+
+    async def expired(self, chunk: Chunk) -> None:
+        """Report the events of a removed chunk that groups have not handled."""
+        for name, group in list(self.machine.groups.items()):
+            await trio.lowlevel.checkpoint()  # Counting takes up to 10 ms.
+            count = group.unhandled(chunk)
+            if count:
+                self._expired.labels(name).inc(count)
+                advice = (
+                    "add members to the group, or keep events longer with `microos event keep`"
+                    if group.members
+                    else f"start a member of the group, or run `microos event forget {name}`"
+                )
+                self._kernel.runtime.observe("event", EventsExpired(name, count, advice))
+
+    def add(self, declared: DurableSubscription, subscriber: Subscriber) -> None:
+        """Let a handler take part once the node starts.
+
+        Raises:
+            ValueError: Another handler of the group has other topics.
+        """
+        for member in self._members:
+            other = member.declared
+            if other.group == declared.group and set(other.patterns) != set(declared.patterns):
+                # Each event goes to one of them, and the wrong one would leave it out.
+                raise ValueError(
+                    f"{declared.name} and {other.name} are in group {declared.group!r}, but have "
+                    "different topics; choose another group for one of them, or declare one "
+                    "handler for all these topics"
+                )
+        member = GroupMember(
+            self._kernel,
+            self._store,
+            self.machine,
+            declared,
+            subscriber,
+            number=len(self._members) + 1,
+            node=self._name,
+            neighbors=self._members,
+            publish_dead_letter=self._publish_dead_letter,
+        )
+        if not self._members:
+            self._kernel.on_start(self._watch)
+        self._members.append(member)
+        self._kernel.access.on_change.append(member.notify)
+        self._kernel.on_start(member.run)
+        self._kernel.leases.stopping.callbacks.append(member.stop)
+
+
+class GroupMember:
+    """One handler of this node as a member of its group.
+
+    Args:
+        neighbors: All consumers of this node, including this one.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        store: EventStore,
+        machine: GroupMachine,
+        declared: DurableSubscription,
+        subscriber: Subscriber,
+        *,
+        number: int,
+        node: str,
+        neighbors: Sequence[GroupMember],
+        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[None]],
+    ) -> None:
+        self.declared = declared
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._store = store
+        self._machine = machine
+        self._subscriber = subscriber
+        self._number = number
+        self._node = node
+        self._neighbors = neighbors
+        self._publish_dead_letter = publish_dead_letter
+        self._selection = Selection(declared.patterns)
+        self._changed = trio.Event()
+        self._is_assigned = False
+        """Whether the partitions of the core are those of the replicated state."""
+        self._progressed = trio.lowlevel.ParkingLot()
+        """Waits for progress to report."""
+        self._is_urgent = trio.lowlevel.ParkingLot()
+        """Waits for a reason to report it at once."""
+        self._has_room = trio.Event()
+        self._reading = trio.CancelScope()
+        self._reads_from: NodeId | None = None
+        """The member that this node followed when the current read began."""
+        self._queued: set[int] = set()
+        """Positions of the deliveries that haven't reached the handler, for example because they
+        wait for a thread. The application's thread removes them."""
+        self.core: Consumer | None = None
+        """None unless it is in its group, or joining it."""
+        self._can_read = True
+        self._has_stalled = False
+        """Whether the current membership must end because this node couldn't read new events. This
+        is final, because the local state may not reflect the partitions that it has given back."""
+        self._leases = kernel.leases
+        self._attempts: dict[int, trio.CancelScope] = {}
+        """The attempts in progress, by the position of their event."""
+        self.has_joined = trio.Event()
+        """Also set if the group has refused this member. The reason is logged then."""
+
+    def notify(self) -> None:
+        """Look at the assignment and at the events again."""
+        self._is_assigned = False
+        self._changed.set()
+
+    def stall(self) -> None:
+        """Leave the group once the running handlers have ended, and stay out until `resume`."""
+        self._can_read, self._has_stalled = False, True
+        self.notify()
+
+    def resume(self) -> None:
+        """Note that this node can read the newest events."""
+        self._can_read = True
+        if self._reads_from != self._kernel.followed:
+            self._reading.cancel()  # It may be waiting on a member that no longer gets events.
+
+    async def run(self) -> None:
+        """Take part in the group until the node leaves."""
+        refusal = ""
+        self._leases.expect_release(self)
+        while not self._leases.stopping.is_reached:
+            try:
+                with self._leases.stopping.cancels() as scope:
+                    ttl = self._kernel.settings.sync.ttl
+                    session = await self._kernel.session(ttl, timeout=TIMEOUT)
+                if not scope.cancel_called:
+                    await self._take_part(session)
+            except MicroosError as error:
+                if not isinstance(error, UnavailableError) and str(error) != refusal:
+                    refusal = str(error)  # Log it once, not every second.
+                    self._report_failure("", refusal)
+                    self.has_joined.set()
+                with self._leases.stopping.cancels():
+                    await self._clock.sleep_until(self._clock.now() + PAUSE)
+        self._leases.settle(self)
+
+    def stop(self) -> None:
+        """Start no more handlers, and give back each partition as soon as it is idle."""
+        for position, scope in self._attempts.items():
+            # `remove` is atomic, so either this or the handler's `on_start` fails.
+            with suppress(KeyError):
+                self._queued.remove(position)
+                scope.cancel()
+        self.notify()
+
+    async def _take_part(self, session: Session) -> None:
+        """Be a member until the session is lost, or the node leaves.
+
+        Raises:
+            MicroosError: The group does not accept this member.
+        """
+        declared = self.declared
+        require_read(self._kernel.access, declared.patterns)
+        if not self._can_read:
+            raise UnavailableError("this node can't read new events")
+        self._has_stalled, self._queued = False, set()
+        core = self.core = Consumer(
+            attempts=declared.attempts, ordered=declared.ordered, may_isolate=self._may_isolate
+        )
+        with trio.CancelScope() as scope:
+            unregister = session.on_lost(scope.cancel)
+            try:
+                await self._join(session)
+                self.has_joined.set()
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._read, core, session, nursery)
+                    nursery.start_soon(self._report, core, session)
+                    await self._work(core, session, nursery)
+                    nursery.cancel_scope.cancel()
+                await self._submit(session, Leave(declared.group, self._number))
+            finally:
+                self.core = None
+                for each in self._neighbors:
+                    each.notify()
+                unregister()
+
+    def _may_isolate(self) -> bool:
+        return not any(each.core and each.core.is_isolating for each in self._neighbors)
+
+    async def _join(self, session: Session) -> None:
+        """Join the group, and create it if it doesn't exist."""
+        name, patterns, start = self.declared.group, self.declared.patterns, self.declared.start
+        if start is None and all(pattern.startswith(OWN) for pattern in patterns):
+            start = "latest"
+        is_new = name not in self._machine.groups
+        end = await self._store.end()
+        after, platform_after = end if start == "latest" else 0, 0 if start else end
+        join = Join(name, self._number, after, self._node, patterns, platform_after)
+        answer = await self._submit(session, join)
+        if isinstance(answer, Refused):
+            raise by_name(answer.error, answer.message, answer.reason)
+        group = self._machine.groups.get(name)
+        member = session.id, self._number
+        if group is None or group.member(member) is None:
+            return  # The session has ended, or this node has stalled and leaves again.
+        self._selection = group.selection()
+        if is_new and group.members[0][0] == member:
+            self._kernel.spawn(partial(self._log_backlog, after, end))
+
+    async def _log_backlog(self, after: int, end: int) -> None:
+        """Count and log the events of a new group between two positions."""
+        backlog = 0
+        while after < end:
+            try:
+                page = await self._store.read(after, self._selection, until=self._clock.now())
+            except MicroosError:
+                await self._clock.sleep_until(self._clock.now() + PAUSE)
+                continue
+            backlog += sum(found.position <= end for found in page.events)
+            if page.position <= after:
+                break
+            after = page.position
+        self._kernel.runtime.observe("event", GroupCreated(self.declared.group, backlog))
+
+    async def _work(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
+        """Take part until the node leaves and all partitions are given back."""
+        while not (self._must_leave and not core.partitions):
+            self._changed = trio.Event()
+            if not self._is_assigned:
+                self._is_assigned = True
+                await self._assign(core, session)
+            self._begin(core, session, nursery)
+            with self._clock.timeout_at(core.deadline):
+                await self._changed.wait()
+
+    def _begin(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
+        """Start the handlers of all events that may begin now."""
+        if self._leases.stopping.is_reached or self._has_stalled:
+            core.leave()
+        # A process that was suspended may get here before it is cancelled.
+        for item in [] if session.lost else core.take(self._clock.now()):
+            # An empty context, because the task of the previous handler may be starting this one.
+            Context().run(nursery.start_soon, self._process, core, session, nursery, item)
+        if core.waits_for_read:
+            self._reading.cancel()
+            self._has_room.set()
+        self._progressed.unpark_all()
+        if core.is_urgent:
+            self._is_urgent.unpark_all()
+
+    @property
+    def _must_leave(self) -> bool:
+        """Whether the node leaves, has stalled, or may no longer read the topics of the group."""
+        try:
+            require_read(self._kernel.access, self.declared.patterns)
+        except UnauthorizedError:
+            return True
+        return self._leases.stopping.is_reached or self._has_stalled
+
+    async def _submit(self, session: Session, command: Command) -> Answer:
+        """Commit a command, and repeat it until its outcome is known."""
+        while True:
+            try:
+                data = await self._kernel.submit_in(
+                    session,
+                    self._machine.number,
+                    encode(command),
+                    timeout=TIMEOUT,
+                    at_leader=not self._can_read,
+                )
+                return decode_answer(data)
+            except MicroosError:
+                await self._clock.sleep_until(self._clock.now() + PAUSE)
+
+    async def _assign(self, core: Consumer, session: Session) -> None:
+        """Compare the partitions of the core with those in the replicated state."""
+        owned = self._machine.owned(self.declared.group, (session.id, self._number))
+        must_leave = self._must_leave
+        new = [] if must_leave else sorted(owned.keys() - core.partitions)
+        in_doubt = any(owned[number].progress.crashes for number in new)
+        end = None
+        # This task also gives partitions back, so a store that hangs must not block it.
+        with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + TIMEOUT):
+            end = await self._store.end() if in_doubt else 0
+        if end is None:
+            new, end = [], 0
+            self._clock.call_at(self._clock.now() + PAUSE, self.notify)  # Try again.
+        for number in [] if core.is_leaving else new:
+            core.assign(owned[number].progress, end)
+        for number in core.partitions:
+            if must_leave or (number in owned and owned[number].next is not None):
+                core.revoke(number)
+
+    async def _read(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
+        give_up_at = inf
+        while True:
+            self._has_room = trio.Event()
+            wanted = core.next_read()
+            if wanted is None:
+                await self._has_room.wait()
+                continue
+            after, partitions = wanted
+            selection = msgspec.structs.replace(self._selection, partitions=partitions)
+            page, self._reads_from = None, self._kernel.followed
+            with trio.CancelScope() as self._reading:
+                until = self._clock.now() + READ_WAIT
+                try:
+                    page = await self._store.read(after, selection, until=until)
+                except MicroosError:
+                    await self._clock.sleep_until(self._clock.now() + PAUSE)
+            if page is None:
+                continue
+            now = self._clock.now()
+            give_up_at = min(give_up_at, now + MISSING_WAIT) if page.missing else inf
+            if now < give_up_at < inf:
+                await self._clock.sleep_until(now + PAUSE)
+            else:
+                if page.missing:
+                    why = "no node can send some older events, so the group goes on without them"
+                    self._report_failure("", why)
+                for found in page.events:
+                    core.offer(found)
+                core.read_until(page.position)
+                self._begin(core, session, nursery)
+                await trio.lowlevel.checkpoint()  # Let the handlers begin before the next read.
+
+    async def _report(self, core: Consumer, session: Session) -> None:
+        """Report the progress, at once if others wait for it."""
+        number = 0
+        while True:
+            while not core.has_progress:
+                await self._progressed.park()
+            with self._clock.timeout_at(self._clock.now() + REPORT_INTERVAL):
+                while not core.is_urgent:
+                    await self._is_urgent.park()
+            number += 1
+            progress = core.report(self._queued.copy())
+            keeps = tuple(sorted(core.partitions)) if core.is_leaving else None
+            report = Report(self.declared.group, self._number, number, progress, keeps)
+            if isinstance(await self._submit(session, report), Refused):
+                session.end("revoked")  # This cancels the membership.
+            core.reported()
+            self.notify()
+            for each in self._neighbors:
+                each._progressed.unpark_all()  # It may have been waiting for its turn to isolate.
+
+    # Handling.
+
+    async def _process(
+        self,
+        core: Consumer,
+        session: Session,
+        nursery: trio.Nursery,
+        item: Delivery | DeadLetter,
+    ) -> None:
+        if isinstance(item, DeadLetter):
+            if await self._store_dead_letter(item):
+                core.handled(item.found)
+            else:
+                core.failed(item.found, item.why, self._clock.now(), for_good=True)
+        elif session.lost or self._leases.stopping.is_reached:  # Since this task was spawned.
+            core.not_started(item.found, self._clock.now())
+        else:
+            error = await self._attempt(item, session)
+            is_queued = item.found.position in self._queued
+            self._queued.discard(item.found.position)
+            if error is None:
+                core.handled(item.found)
+            elif is_queued or self._leases.stopping.is_reached:
+                core.not_started(item.found, self._clock.now())
+                self._changed.set()
+            else:
+                is_wrong_type = isinstance(error, RejectedError) and (
+                    error.facts.get("endpoint") == self.declared.name
+                )
+                now = self._clock.now()
+                core.failed(item.found, str(error), now, for_good=is_wrong_type)
+                self._changed.set()  # There may be a new deadline.
+        self._begin(core, session, nursery)
+
+    async def _attempt(self, delivery: Delivery, session: Session) -> MicroosError | None:
+        """Like `_handle`, but after a failure also wait until the handler has really ended."""
+        position, activity = delivery.found.position, Activity()
+        self._leases.hold(activity, f"partitions of group {self.declared.group!r}", session)
+        try:
+            error: MicroosError | None = None
+            with activity, trio.CancelScope() as self._attempts[position]:
+                error = await self._handle(delivery)
+            if self._attempts[position].cancelled_caught:
+                error = UnavailableError("the node stopped before the handler started")
+            if error is not None:
+                # Neither the next attempt nor the next owner may run beside this one.
+                await activity.wait_ended()
+                if activity.was_interrupted:
+                    # The application is probably exiting, in which case this isn't a failure.
+                    until = self._clock.now() + self._kernel.settings.shutdown.grace_period
+                    with self._leases.stopping.cancels():
+                        await self._clock.sleep_until(until)
+            return error
+        finally:
+            self._leases.drop(activity)
+            del self._attempts[position]
+
+    async def _handle(self, delivery: Delivery) -> MicroosError | None:
+        """Run the handler; return the reason if it has not handled the event."""
+        found, name, subscriber = delivery.found, self.declared.name, self._subscriber
+        record = decode_record(found.record)
+        if not record.topic.endswith(DEAD_LETTERS) and (
+            record.metadata.get(FAILED_GROUP) not in (None, "", self.declared.group)
+        ):
+            return None  # It was published again for another group.
+        access = self._kernel.access
+        if access.guards_data and not access.allows("event.read", record.topic):
+            return None
+        deadline = self._clock.now() + subscriber.timeout
+        try:
+            arguments, flags = _arguments(record, found, delivery.attempt, subscriber, name)
+            incoming = Incoming(
+                name,
+                arguments,
+                self._kernel.node,
+                deadline,
+                delivery.attempt,
+                NO_METADATA,
+                flags,
+                record.span,
+                is_own=True,
+                on_start=partial(self._queued.remove, found.position),
+            )
+            self._queued.add(found.position)
+            with self._clock.timeout_at(deadline):
+                await subscriber.handler(incoming)
+                return None
+            if found.position in self._queued:
+                raise UnavailableError(
+                    f"{name} could not start within its timeout, which uses no attempt; look for "
+                    "a blocked event loop, or raise rpc.threads"
+                )
+            raise UnavailableError(
+                f"{name} did not end in time and was cancelled; pass a longer timeout to "
+                "`Service.on`"
+            )
+        except MicroosError as error:
+            # The traceback of a handler is in a line of its own, which does not name the event.
+            id = id_of(record, found.position)
+            self._report_failure(record.topic, f"event {id}, attempt {delivery.attempt}: {error}")
+            return error
+
+    async def _store_dead_letter(self, letter: DeadLetter) -> bool:
+        """Publish a dead letter. Return False if that is left to the next owner."""
+        record = decode_record(letter.found.record)
+        id = id_of(record, letter.found.position)
+        self._report_failure(
+            record.topic,
+            f"event {id} becomes a dead letter after {letter.attempts} attempts: {letter.why}",
+        )
+        if record.topic.endswith(DEAD_LETTERS):
+            return True  # It is kept already.
+        is_refused = False
+        while True:
+            try:
+                await self._publish_dead_letter(self.declared.group, letter)
+                return True
+            except MicroosError as error:
+                if isinstance(error, RejectedError) and not is_refused:
+                    is_refused = True
+                    self._report_failure(record.topic, str(error))
+            await self._clock.sleep_until(self._clock.now() + PAUSE)
+            if self._must_leave:
+                return False
+
+    def _report_failure(self, topic: str, why: str) -> None:
+        note = MessageFailed(self.declared.name, topic, why)
+        self._kernel.runtime.observe("messages", note)
+
+
+def _arguments(
+    record: Record, found: Found, attempt: int, subscriber: Subscriber, endpoint: str
+) -> tuple[bytes, int]:
+    """Return the encoded arguments of a handler, and the flags of its call.
+
+    Raises:
+        RejectedError: The value cannot be decoded.
+    """
+    is_json = has_json(record)
+    try:
+        if is_json:  # Only the handler's type can tell how to read JSON, such as base64 for bytes.
+            value = msgspec.json.decode(record.data, type=msgspec.Raw)
+        else:
+            value = msgspec.Raw(packed_value(record, subscriber.value_type))
+    except (ValueError, RecursionError) as error:
+        why = f"{endpoint} cannot get the value of the event: {error}"
+        raise RejectedError(why, endpoint=endpoint) from error
+    arguments: tuple[object, ...] = (value, record.topic) if subscriber.takes_topic else (value,)
+    if subscriber.takes_event:
+        arguments = (value, event_of(record, found.position, None, attempt))
+    return (msgspec.json.encode(arguments), JSON) if is_json else (encode(arguments), 0)

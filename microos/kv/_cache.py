@@ -1,0 +1,250 @@
+"""The store's side of `microos.cached`: one caller in the cluster at a time loads a missing value.
+
+    (nothing) ── find ──▶ claim ── store ──▶ value
+        ▲                   │                  │
+        └───────────────────┴──────────────────┘ expiry, invalidation, release of the claim
+
+Every transition is a conditional write. A loader can store its value only while its own claim is
+still there, so a load that began before an invalidation never fills the cache. Other callers watch
+the key until the claim is gone. A claim has a TTL, so a loader that dies delays the others but
+never blocks them.
+
+A load that fails leaves a marker in place of its claim. The callers that waited for it share that
+marker as their claim and load concurrently, because otherwise each would wait for all the failures
+ahead of it. A new caller replaces the marker with a claim of its own.
+
+| content | meaning |
+|---|---|
+| `=` and the encoded value | a value, which may be evicted |
+| `!` and 8 random bytes | a claim; the bytes identify it after a write with an unknown outcome |
+| `?` | the marker of a failed load |
+
+Source: the leases of Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), §3.2.1.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from microos._base.types import Version
+from microos._cluster.kernel import Kernel
+from microos.errors import ConflictError, MicroosError
+from microos.kv._bucket import Bucket, Item
+
+_logger = logging.getLogger("microos.kv")
+
+VALUE, CLAIM, FAILED = b"=", b"!", b"?"
+
+RELEASE_RETRY_DELAY = 0.1
+"""Seconds before a failed release of a claim is retried."""
+
+CLEAR_CONCURRENCY = 32
+"""How many keys `clear` invalidates concurrently."""
+
+
+class Cache:
+    """The encoded results of one function. Its methods run in the node's thread.
+
+    Args:
+        name: The function's name, for the log.
+        values: A bucket that may evict values.
+        claims: The same bucket without eviction.
+        ttl: Seconds until a value expires.
+        timeout: Seconds until a claim expires, and that a caller waits for others in total.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        name: str,
+        values: Bucket[bytes],
+        claims: Bucket[bytes],
+        ttl: float,
+        timeout: float,
+    ) -> None:
+        self.kernel = kernel
+        self.name = name
+        self.values = values
+        self.claims = claims
+        self.ttl = ttl
+        self.timeout = timeout
+        self._reported: set[type] = set()
+
+    def report_unstored(self, error: Exception) -> None:
+        """Log that a result could not be stored, once for each class of error."""
+        if type(error) not in self._reported:
+            self._reported.add(type(error))
+            _logger.warning("a result of %s was not cached: %s", self.name, error)
+
+    async def invalidate(self, key: bytes) -> None:
+        """Remove the value of a key, or the claim of a load in progress."""
+        # After one conflict, the claim may have become its value. After two, both are gone.
+        for _ in range(2):
+            item = await self.values.read(key)
+            if item is None:
+                return
+            with suppress(ConflictError):
+                await self.claims.delete(key, if_version=item.version)
+                return
+
+    async def clear(self, prefix: bytes) -> None:
+        """Invalidate every key that starts with `prefix`."""
+        slots = trio.Semaphore(CLEAR_CONCURRENCY)
+        failure: MicroosError | None = None
+
+        async def invalidate(key: bytes) -> None:
+            nonlocal failure
+            try:
+                await self.invalidate(key)
+            except MicroosError as error:
+                failure = error
+                nursery.cancel_scope.cancel()
+            slots.release()
+
+        async with trio.open_nursery() as nursery:
+            try:
+                async for key, _ in self.values.scan(prefix):
+                    await slots.acquire()
+                    nursery.start_soon(invalidate, key)
+            except MicroosError as error:
+                failure = error
+        if failure is not None:
+            raise failure
+
+
+class Lookup:
+    """One caller's use of one key. Call `close` at the end, however the call ends.
+
+    Any thread may create it. Its methods run in the node's thread.
+    """
+
+    def __init__(self, cache: Cache, key: bytes) -> None:
+        self._cache = cache
+        self._key = key
+        self._clock = cache.kernel.runtime.clock
+        self._returned: Version | None = None
+        self._claim: Version | None = None
+        self._marker: Version | None = None
+        self._deadline: float | None = None
+        """When this caller stops waiting for others. None if it hasn't waited yet."""
+        self._is_closed = False
+        self.has_failed = False
+        """Whether the load ended with an exception, or its result could not be stored."""
+        self.is_settled = False
+        """Whether there is no claim and none can follow, so that `close` has nothing to do."""
+
+    async def find(self) -> bytes | None:
+        """Return the value, or None if the caller must load it. Wait while another caller does.
+
+        Call it again if the value can't be decoded; that value then counts as missing. If the store
+        fails or the wait times out, this returns None without a claim.
+        """
+        self.is_settled = False
+        with suppress(MicroosError):
+            while True:
+                # A quorum read, because a single replica may have missed an invalidation.
+                item = await self._cache.values.read(self._key)
+                if item is not None and item.value.startswith(CLAIM):
+                    if not await self._wait_for_loader(item):
+                        break
+                elif item is not None and item.value == FAILED:
+                    if self._deadline is not None:
+                        self._marker = item.version
+                        break
+                    if await self._try_claim(item.version):
+                        break
+                elif item is not None and item.version != self._returned:
+                    self._returned, self.is_settled = item.version, True
+                    return item.value[len(VALUE) :]
+                elif await self._try_claim(Version(0) if item is None else item.version):
+                    break
+        return None
+
+    async def store(self, data: bytes) -> None:
+        """Replace the claim by a value, unless it has expired or was invalidated."""
+        cache, claim = self._cache, self._claim or self._marker
+        if claim is None:
+            return
+        try:
+            with suppress(ConflictError):
+                await cache.values.put(self._key, VALUE + data, ttl=cache.ttl, if_version=claim)
+        except MicroosError as error:
+            self.has_failed = True
+            cache.report_unstored(error)
+        else:
+            self._claim, self.is_settled = None, True
+
+    def close(self) -> None:
+        """Release the claim, if there is one, in the background."""
+        self._is_closed = True
+        claim, self._claim = self._claim, None
+        if claim is not None:
+            self._cache.kernel.spawn(partial(self._release, claim))
+
+    async def _wait_for_loader(self, claim: Item[bytes]) -> bool:
+        """Wait until a claim is gone. Return False if this caller has waited long enough."""
+        if self._deadline is None:
+            self._deadline = self._clock.now() + self._cache.timeout
+        with self._clock.timeout_at(self._deadline):
+            async for state in self._cache.claims.watch(self._key):
+                if state is None or state.version != claim.version:
+                    return True
+        return False
+
+    async def _try_claim(self, replaced: Version) -> bool:
+        token = CLAIM + self._cache.kernel.runtime.entropy(8)
+        try:
+            self._claim = await self._put_claim(token, replaced)
+        except ConflictError:
+            return False
+        except BaseException:
+            # The write may still take effect, and only this caller can release the claim.
+            self._cache.kernel.spawn(partial(self._release, None, token, replaced))
+            raise
+        if self._is_closed:  # The caller was cancelled just as the claim succeeded.
+            self.close()
+        return True
+
+    async def _put_claim(self, token: bytes, replaced: Version) -> Version:
+        cache = self._cache
+        return await cache.claims.put(self._key, token, if_version=replaced, ttl=cache.timeout)
+
+    async def _release(self, claim: Version | None, token: bytes = b"", replaced: int = 0) -> None:
+        """Give up a claim. Retry while the store fails, until the claim expires by itself.
+
+        Args:
+            claim: None if it is unknown whether `token` was written over the version `replaced`.
+        """
+        end = self._clock.now() + self._cache.timeout
+        while self._clock.now() < end:
+            try:
+                if claim is None:
+                    claim = await self._find_claim(token, Version(replaced))
+                if self.has_failed:
+                    ttl = self._cache.timeout
+                    await self._cache.values.put(self._key, FAILED, ttl=ttl, if_version=claim)
+                else:
+                    await self._cache.claims.delete(self._key, if_version=claim)
+                return
+            except ConflictError:
+                return
+            except MicroosError:
+                await self._clock.sleep_until(self._clock.now() + RELEASE_RETRY_DELAY)
+
+    async def _find_claim(self, token: bytes, replaced: Version) -> Version:
+        """Return the version of a claim. Write it again, so that no earlier write is pending.
+
+        Raises:
+            ConflictError: The key holds something else.
+        """
+        try:
+            return await self._put_claim(token, replaced)
+        except ConflictError:
+            item = await self._cache.claims.read(self._key)
+            if item is None or item.value != token:
+                raise
+            return item.version

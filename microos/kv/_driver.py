@@ -1,0 +1,610 @@
+"""Connect the store's core to the node: requests over calls, time, members, the ring.
+
+    bucket ─▶ StoreCore ─▶ kernel.post ─▶ ... ─▶ kernel.serve_inline ─▶ StoreCore.serve
+      ▲                 │ done
+      └── rescheduled ──┘
+
+All requests that operations send to one node in one turn of the loop travel as one call, `Many`.
+So under load tens of requests share the cost of a call. A single request is sent at once.
+
+Requests of other nodes are answered by the task that reads their link, because they are bounded
+and never wait. Only conditional writes and polls for changes are answered later.
+
+Each kind of request has an endpoint, and thus a call budget, of its own (`ENDPOINTS`).
+
+The simulator's fast layer runs this driver on its event heap (`tests/sim/store_driver.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import inf
+
+import trio
+
+from microos._base import limits
+from microos._base.alarm import Alarm
+from microos._base.codec import encode
+from microos._base.types import NodeId
+from microos._cluster.calls.capacity import WeightedSemaphore
+from microos._cluster.calls.driver import TOGETHER_FROM, Later, Outcome
+from microos._cluster.combiner import Combiner
+from microos._cluster.kernel import Kernel
+from microos._cluster.shutdown.handover import Backlog
+from microos._cluster.statistics import QueueStatistics, names_of
+from microos._telemetry.durations import Durations
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    OverloadedError,
+    RemoteProtocolError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.kv._rollout import draining_owners, handover_backlog, missing_replicas
+from microos.kv._watches import KeyWatches
+from microos.ring.core import (
+    AnswerMissing,
+    AnswerReceived,
+    Ask,
+    Effects,
+    MembersUp,
+    RingChanged,
+    StoreCore,
+)
+from microos.ring.fast_path import pages
+from microos.ring.messages import (
+    Accept,
+    Answer,
+    Answers,
+    Compare,
+    Do,
+    Fetch,
+    Forward,
+    Keep,
+    List,
+    Many,
+    Poll,
+    Purge,
+    Request,
+    Single,
+    Watch,
+    Write,
+    decode_answer,
+    decode_answers,
+    decode_requests,
+)
+from microos.ring.planner import Report
+from microos.ring.ring import SLOTS, slot_set
+from microos.settings import KvSettings
+
+ENDPOINT = "microos.kv"
+
+ENDPOINTS: dict[type, str] = {
+    # A relayed write waits for requests to replicas, so the two must not compete for slots.
+    Do: "microos.kv.relay",
+    Forward: "microos.kv.forward",
+    **dict.fromkeys((Watch, Poll), "microos.kv.watch"),
+    **dict.fromkeys((Compare, List, Fetch, Keep, Purge), "microos.kv.repair"),
+}
+"""The requests that don't go to `ENDPOINT`."""
+
+REPORT_GAP = 0.25
+"""Least time between two reports to the leader [s]."""
+
+REPORT_AGAIN = 1.0
+"""Time after which a report is repeated while slots are joint: the leader may be new [s]."""
+
+PROGRESS_INTERVAL = 1.0
+"""Least seconds between two announcements of how far this node has filled its replicas."""
+
+
+class StoreDriver:
+    """The store of one node.
+
+    Args:
+        participates: Whether this node is to own keys.
+    """
+
+    def __init__(self, kernel: Kernel, settings: KvSettings, *, participates: bool) -> None:
+        self._kernel = kernel
+        self._settings = settings
+        self._participates = participates
+        self._clock = kernel.runtime.clock
+        self._core: StoreCore | None = None
+        self._has_stopped = False
+        self._waiting: dict[int, trio.lowlevel.Task | None] = {}
+        """By operation: the task that waits for it; None while that is not parked yet."""
+        self._results: dict[int, object] = {}
+        """Of completed operations, until their tasks run."""
+        self._later: dict[int, Later] = {}
+        self._handle = 0
+        self._pumping = False
+        self._reported: tuple[int, int] = (0, 0)
+        """Ring revision and number of whole copies in the last report to the leader."""
+        self._reported_at = -inf
+        self._report_at = inf
+        self._whole = 0
+        """The newest ring epoch in which all copies here were whole, as announced to all."""
+        self._has_draining_owner = False
+        self._progress = (0, False)
+        """The fill progress as last announced."""
+        self._progress_due = -inf
+        self._moved = trio.Event()
+        self._begun = trio.Event()
+        """Operations have begun whose requests are still to be sent."""
+        self._alarm = Alarm(self._clock, self._deadline, self._wake)
+        runtime = kernel.runtime
+        self.updates: Combiner[bytes | None] = Combiner(
+            "kv.updates", runtime.clock, runtime.random("kv.updates"), kernel.spawn
+        )
+        self._capacity = WeightedSemaphore("kv.operations", self._clock, limits.KV_OPERATIONS_MAX)
+        self._backlog: dict[NodeId, int] = {}
+        """By node: bytes of the requests that it has not responded to yet."""
+        self._watches = KeyWatches(self._clock, lambda: self.core, self._post)
+        for endpoint in dict.fromkeys((ENDPOINT, *ENDPOINTS.values())):
+            kernel.serve_inline(endpoint, self._request)
+        kernel.on_members(self._members_changed)
+        kernel.on_ring(self._ring_changed)
+        if participates:
+            kernel.on_start(self._run)
+            kernel.add_readiness(lambda: missing_replicas(kernel, self.core))
+            kernel.add_handover("kv", self._handover_backlog)
+        self.durations = Durations(
+            kernel.metrics,
+            "microos_kv_duration_seconds",
+            "Duration of reads and writes of the store.",
+        )
+        kernel.on_cluster_replaced(self._begin_anew)
+        kernel.add_queues(self._queues)
+        kernel.add_queues(self.updates.queues)
+
+    # Life.
+
+    async def _run(self) -> None:
+        if self._core is None:
+            self._start()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._alarm.run)
+                nursery.start_soon(self._send_begun)
+        finally:
+            self._has_stopped = True
+            self._watches.close()
+
+    def _begin_anew(self) -> None:
+        """Forget the ring of a cluster that is gone, and fail the operations on it."""
+        if self._core is None:
+            return
+        for number in list(self._waiting):
+            self._finish(
+                number,
+                UncertainError(
+                    "another cluster has replaced the one that this was sent to; try again",
+                    reason="connection_lost",
+                ),
+            )
+        self._start()
+
+    def _start(self) -> None:
+        last = 0 if self._core is None else self._core.last_operation
+        self._core = StoreCore(
+            self._kernel.owner,
+            self._settings,
+            random=self._kernel.runtime.random("kv"),
+            now=self._clock.now(),
+            wall=self._clock.wall(),
+            last_operation=last,
+            name_of=lambda node: names_of(self._kernel.members()).get(node) or node,
+        )
+        self._members_changed()
+        self._ring_changed()
+
+    async def wait_ready(self) -> None:
+        """Wait until `is_ready`; without a bound."""
+        while not self.is_ready:
+            if self._moved.is_set():
+                self._moved = trio.Event()  # One event for all waiting tasks.
+            await self._moved.wait()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether this process is in the ring, and no slot of the ring lacks a copy.
+
+        Unlike the node's readiness (`_rollout.py`), this describes the whole ring and doesn't
+        latch. A node that owns no keys only waits for the ring to exist.
+        """
+        if not self._participates:
+            return self._kernel.ring()[0].number > 0
+        return self._core is not None and self._core.ring.number > 0 and not self.under_replicated
+
+    def _handover_backlog(self) -> Backlog | None:
+        self.core.anti_entropy.shorten_grace(self._clock.now())
+        self._alarm.moved()
+        return handover_backlog(self._kernel, self.core)
+
+    def _announce_progress(self, core: StoreCore) -> None:
+        """Show draining owners that their data is moving, even while no slot is complete."""
+        progress = (core.anti_entropy.entries_filled, core.anti_entropy.is_full)
+        if progress != self._progress and self._clock.now() >= self._progress_due:
+            self._progress, self._progress_due = progress, self._clock.now() + PROGRESS_INTERVAL
+            self._kernel.announce_fill_progress(*progress)
+
+    # Members and the ring.
+
+    def _members_changed(self) -> None:
+        core = self._core
+        if core is not None:
+            views = self._kernel.views()
+            core.receive(MembersUp.of(views), self._clock.now())
+            self._has_draining_owner = bool(draining_owners(core.ring, views))
+            self._watches.reroute()
+            self._pump(core)
+
+    def _ring_changed(self) -> None:
+        self._moved.set()
+        core = self._core
+        if core is not None:
+            core.receive(RingChanged(self._kernel.ring()[0]), self._clock.now())
+            core.anti_entropy.exchange_clocks()
+            self._watches.reroute()
+            self._pump(core)
+
+    # Operations.
+
+    def deadline_after(self, seconds: float) -> float:
+        return self._clock.now() + seconds
+
+    async def run(
+        self, name: str, begin: Callable[[StoreCore, float], int], deadline: float, size: int = 0
+    ) -> object:
+        """Run one operation of the core; return its result.
+
+        Args:
+            name: Of its span.
+            begin: Begins it, given the core and the time; returns its number.
+            deadline: Until when it waits if too many operations are in flight.
+            size: Bytes that it writes.
+
+        Raises:
+            MicroosError: The operation has failed.
+        """
+        waiting, units = self._waiting, 1 + size // limits.KV_OPERATION_BYTES
+        with self._kernel.recorder.span("store", name, durations=self.durations):
+            await self._capacity.acquire(deadline, units)
+            try:
+                core = self._running_core()
+                # Hot path: the task is parked and rescheduled, without an event or a channel.
+                number = begin(core, self._clock.now())
+                waiting[number] = None
+                if len(waiting) < TOGETHER_FROM or core.has_results:
+                    self._pump(core)
+                else:
+                    self._begun.set()
+                if number in waiting:
+                    await self._park(core, number)
+                    result = self._results.pop(number)
+                else:
+                    result = self._results.pop(number)
+                    await trio.lowlevel.checkpoint()
+            finally:
+                self._capacity.release(units)
+            if isinstance(result, MicroosError):
+                raise result
+        return result
+
+    def _running_core(self) -> StoreCore:
+        if self._has_stopped:
+            # The core would still store the value, and acknowledge a write that nobody can read.
+            raise NoQuorumError(
+                "the node has stopped; use the store inside `async with microos.open(...)`",
+                reason="stopped",
+            )
+        return self.core
+
+    async def run_all(
+        self,
+        name: str,
+        begin: Sequence[Callable[[StoreCore, float], int]],
+        deadline: float,
+        size: int = 0,
+    ) -> list[object]:
+        """Begin operations in the same turn, so that they share requests. Arguments as for `run`.
+
+        Returns:
+            The result or the MicroosError of each, in order.
+        """
+        waiting, units = self._waiting, len(begin) + size // limits.KV_OPERATION_BYTES
+        begun: list[int | MicroosError] = []
+        with self._kernel.recorder.span("store", name, durations=self.durations):
+            try:
+                await self._capacity.acquire(deadline, units)
+            except OverloadedError as error:
+                return [error] * len(begin)
+            try:
+                core = self._running_core()
+                for begin_one in begin:
+                    try:
+                        number = begin_one(core, self._clock.now())
+                    except MicroosError as error:
+                        begun.append(error)
+                    else:
+                        begun.append(number)
+                        waiting[number] = None
+                self._pump(core)
+                for each in begun:
+                    if each in waiting:
+                        await self._park(core, each)
+                await trio.lowlevel.checkpoint()
+                return [self._results[each] if isinstance(each, int) else each for each in begun]
+            finally:
+                self._capacity.release(units)
+                for each in begun:
+                    if isinstance(each, int):
+                        if waiting.pop(each, self) is None:
+                            core.cancel(each, self._clock.now())
+                        self._results.pop(each, None)
+
+    async def _park(self, core: StoreCore, number: int) -> None:
+        """Wait for the end of an operation."""
+        waiting = self._waiting
+
+        def abort(_: object) -> trio.lowlevel.Abort:
+            del waiting[number]
+            core.cancel(number, self._clock.now())
+            self._pump(core)
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        waiting[number] = trio.lowlevel.current_task()
+        await trio.lowlevel.wait_task_rescheduled(abort)
+
+    async def wait_for_newer(self, slot: int, name: bytes, known: bytes) -> bytes:
+        """Wait until an owner has a newer entry of a key; return the head of the newest known one.
+
+        Args:
+            known: The head of the newest entry known so far. It is returned if the key must be read
+                again for another reason, such as new access rules.
+        """
+        self._running_core()
+        with self._kernel.until_rules_change():
+            return await self._watches.wait_for_newer(slot, name, known)
+        return known
+
+    async def pause(self, seconds: float) -> None:
+        await self._clock.sleep_until(self._clock.now() + seconds)
+
+    def _request(self, body: bytes, sender: NodeId, later: Later) -> bytes | None:
+        """Answer a request of another node.
+
+        Raises:
+            RemoteProtocolError: The body is not a request.
+        """
+        core = self._core
+        request = decode_requests(body)
+        if core is None:
+            raise RemoteProtocolError("expected a node that has started, found one that has not")
+        if isinstance(request, Many):
+            answers = self._answer_many(core, request, sender)
+            if core.has_effects:
+                self._pump(core)
+            return encode(answers)
+        self._handle += 1
+        answer = core.serve(request, sender, self._clock.now(), self._handle)
+        if answer is None:
+            self._later[self._handle] = later
+        if core.has_effects:
+            self._pump(core)
+        return None if answer is None else encode(answer)
+
+    def _answer_many(self, core: StoreCore, many: Many, sender: NodeId) -> Answers:
+        """Answer in order, as many as fit a page; the sender repeats the others one by one."""
+        now, size = self._clock.now(), 0
+        answers: list[Answer] = []
+        for request in many.requests:
+            answer = core.serve(request, sender, now, 0)
+            assert isinstance(answer, Answer)
+            size += len(answer.entry or b"")
+            if answers and size > limits.KV_PAGE_BYTES:
+                break
+            answers.append(answer)
+        return Answers(tuple(answers))
+
+    # Turns of the core.
+
+    def _pump(self, core: StoreCore) -> None:
+        """Carry out the core's effects until there are none."""
+        if self._pumping:
+            return
+        self._pumping = True
+        try:
+            while core.has_effects:
+                effects = core.take()
+                # First, and unable to raise: nothing else would wake these tasks.
+                for number, result in effects.done:
+                    self._finish(number, result)
+                try:
+                    self._perform(core, effects)
+                except Exception as error:
+                    # A node whose answer was not sent gives up at its deadline.
+                    self._kernel.internal_error("kv", error)
+        finally:
+            self._pumping = False
+        self._moved.set()
+        revision, ready = core.report()
+        if (revision, len(ready)) != self._reported:
+            self._report_at = min(self._report_at, self._reported_at + REPORT_GAP)
+        whole = core.whole_epoch
+        if whole > self._whole:
+            self._whole = whole
+            self._kernel.copies_are_whole(whole)
+        if self._has_draining_owner or core.anti_entropy.is_full != self._progress[1]:
+            self._announce_progress(core)
+        self._alarm.moved()
+
+    def _finish(self, number: int, result: object) -> None:
+        """Let the task that waits for an operation continue."""
+        if number in self._waiting:
+            self._results[number] = result
+            task = self._waiting.pop(number)
+            if task is not None:
+                trio.lowlevel.reschedule(task)
+
+    def _perform(self, core: StoreCore, effects: Effects) -> None:
+        """Send requests and answers."""
+        self._send_all(core, effects.asks)
+        for handle, answer in effects.answers:
+            self._later.pop(handle)(encode(answer))
+
+    async def _send_begun(self) -> None:
+        """Send the requests of all operations that began in this turn of the loop."""
+        while True:
+            await self._begun.wait()
+            self._begun = trio.Event()
+            self._pump(self.core)
+
+    def _send_all(self, core: StoreCore, asks: Sequence[Ask]) -> None:
+        together: dict[NodeId, list[Ask]] = {}
+        for ask in asks:
+            if len(asks) > 1 and isinstance(ask.request, Single):
+                together.setdefault(ask.owner.node, []).append(ask)
+            else:
+                self._send(core, ask)
+        for node, those in together.items():
+            for start, end in pages([_size_of(ask.request) for ask in those]):
+                if end - start == 1:
+                    self._send(core, those[start])
+                else:
+                    self._send_many(core, node, those[start:end])
+
+    def _send_many(self, core: StoreCore, node: NodeId, asks: list[Ask]) -> None:
+        def done(outcome: Outcome) -> None:
+            now, receive = self._clock.now(), core.receive
+            answers = _answers_in(outcome, len(asks))
+            for ask, answer in zip(asks, answers, strict=False):
+                receive(AnswerReceived(ask.token, answer), now)
+            for ask in asks[len(answers) :]:
+                if answers:
+                    self._send(core, ask)  # Its answer did not fit into the page.
+                else:
+                    receive(
+                        AnswerMissing(ask.token, not isinstance(outcome, UnavailableError)), now
+                    )
+            self._pump(core)
+
+        requests = tuple([ask.request for ask in asks if isinstance(ask.request, Single)])
+        assert len(requests) == len(asks)
+        deadline = max([ask.deadline for ask in asks])
+        self._post(node, Many(requests), deadline, done)
+
+    def _send(self, core: StoreCore, ask: Ask) -> None:
+        token = ask.token
+
+        def done(outcome: Outcome) -> None:
+            now = self._clock.now()
+            if isinstance(outcome, MicroosError):
+                core.receive(AnswerMissing(token, not isinstance(outcome, UnavailableError)), now)
+            else:
+                try:
+                    core.receive(AnswerReceived(token, decode_answer(outcome.body)), now)
+                except RemoteProtocolError:
+                    core.receive(AnswerMissing(token, True), now)
+            self._pump(core)
+
+        self._post(ask.owner.node, ask.request, ask.deadline, done)
+
+    def _post(
+        self,
+        node: NodeId,
+        request: Request | Many,
+        deadline: float,
+        done: Callable[[Outcome], None],
+    ) -> None:
+        """Send a request. An exception counts as silence: background work has no other deadline."""
+        backlog, size = self._backlog, 0
+
+        def ended(outcome: Outcome) -> None:
+            nonlocal size
+            left, size = backlog.pop(node, 0) - size, 0
+            if left:
+                backlog[node] = left
+            done(outcome)
+
+        endpoint = ENDPOINTS.get(type(request), ENDPOINT)
+        if endpoint == ENDPOINT and backlog.get(node, 0) >= limits.KV_BACKLOG_BYTES:
+            done(OverloadedError("the replica is too far behind"))
+            return
+        try:
+            body = encode(request)
+            size = len(body)
+            backlog[node] = backlog.get(node, 0) + size
+            self._kernel.post(node, endpoint, body, deadline, ended)
+        except Exception as error:
+            self._kernel.internal_error("kv", error)
+            ended(UncertainError("sending failed, so the request may have left"))
+
+    def _deadline(self) -> float:
+        return min(self._core.deadline, self._report_at) if self._core is not None else inf
+
+    def _wake(self) -> None:
+        core, now = self._core, self._clock.now()
+        if core is not None:
+            if now >= self._report_at:
+                self._report(core, now)
+            core.wake(now)
+            self._pump(core)
+
+    def _report(self, core: StoreCore, now: float) -> None:
+        """Tell the leader which copies are whole; repeat it while any are reported."""
+        revision, ready = core.report()
+        self._reported = (revision, len(ready))
+        self._reported_at = now
+        self._report_at = now + REPORT_AGAIN if ready else inf
+        if ready:
+            self._kernel.report(Report(core.me, revision, slot_set(ready)))
+
+    # State.
+
+    @property
+    def core(self) -> StoreCore:
+        """The core. A node that owns no keys starts it here.
+
+        Raises:
+            NoQuorumError: The node has not started yet.
+        """
+        if self._core is None:
+            if self._participates or not self._kernel.has_started:
+                raise NoQuorumError("the node has not started yet", reason="replicas")
+            # A node that owns no keys needs the core only once it uses the store.
+            self._start()
+            self._kernel.spawn(self._run)
+        assert self._core is not None
+        return self._core
+
+    @property
+    def under_replicated(self) -> int:
+        """How many slots of the whole ring may lack a copy; all until this process is in the ring.
+
+        The ring may be whole without it and yet have a single copy of each key.
+        """
+        core = self.core
+        if self._participates and all(member.owner != core.me for member in core.ring.members):
+            return SLOTS
+        return core.under_replicated
+
+    def _queues(self) -> tuple[QueueStatistics, ...]:
+        return (self._capacity.statistics(),)
+
+
+def _size_of(request: Request) -> int:
+    return len(request.entry) if isinstance(request, Write | Accept) else 0
+
+
+def _answers_in(outcome: Outcome, count: int) -> tuple[Answer, ...]:
+    """Return the answers to the first of `count` requests; none if they did not arrive."""
+    if isinstance(outcome, MicroosError):
+        return ()
+    try:
+        answers = decode_answers(outcome.body).answers
+    except RemoteProtocolError:
+        return ()
+    return answers if len(answers) <= count else ()

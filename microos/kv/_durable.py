@@ -1,0 +1,424 @@
+"""Connects the state machines of durable buckets (`_durable_machine.py`) to a node.
+
+    write   ─▶ command on the Raft log, applied exactly once
+    read    ─▶ query, on this node or on a member (`_cluster/consensus/queries.py`)
+    update  ─▶ wait for the key's turn at the leader ─▶ compute ─▶ conditional write
+    watch   ◀─ one long poll per node, which reports the hashes of the changed keys
+    leader  ─▶ `Tick` when a key is due to expire, or when its quota differs
+
+The version condition alone makes an update atomic. Turns only prevent conflicts, in which the
+nodes closest to the leader would starve the others. So a turn may be lost or overrun at any time.
+"""
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from math import inf
+from typing import Annotated
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import xxh3
+from microos._base.types import unpacked
+from microos._cluster.consensus.queries import Query
+from microos._cluster.kernel import Kernel
+from microos._cluster.shutdown.handover import Backlog
+from microos._telemetry.metric_registry import Family, Sample
+from microos.errors import MicroosError, RejectedError, UnavailableError, by_name
+from microos.kv._durable_machine import (
+    KEYS,
+    NAMES,
+    Conflict,
+    Declare,
+    DurableMachine,
+    DurableNames,
+    KeysTouched,
+    Name,
+    Tick,
+    Write,
+    Written,
+    decode_result,
+)
+from microos.raft.machine import Refused
+from microos.raft.notes import BecameLeader
+from microos.ring.conditional_write import UPDATE_HOLD
+from microos.ring.entry import HEAD, end_of, pack, value_of, version_of
+
+TICK_INTERVAL = 5.0
+"""Most seconds between two commands while any key has a TTL. A new leader continues from the log
+time of the last entry, so this bounds how much an election extends a TTL."""
+
+TICK_GAP = 0.02
+"""Fewest seconds between two ticks."""
+
+TURN_WAIT = 1.0
+"""Seconds after which an update stops waiting for its turn and risks a conflict."""
+
+POLL_WAIT = 5.0
+"""Seconds after which a poll for changes returns without any."""
+
+POLL_GAP = 0.005
+"""Seconds between two polls, in which further changes accumulate."""
+
+RETRY = 0.1
+"""Seconds before a failed tick or poll is repeated, and between checks of the voters."""
+
+_Entry = Annotated[bytes, msgspec.Meta(min_length=HEAD)]
+_Revision = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Get(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    names: Annotated[Sequence[Name], msgspec.Meta(max_length=limits.KV_TOGETHER_MAX)]
+
+
+class Find(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    prefix: Name
+    after: Name
+
+
+class EndTurn(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    name: Name
+
+
+class Describe(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    pass
+
+
+class DurableUsage(msgspec.Struct, frozen=True, array_like=True):
+    """The durable buckets of the whole cluster."""
+
+    keys: int = 0
+    size: int = 0
+    """Bytes that count against the quota."""
+    quota: int = 0
+    buckets: tuple[str, ...] = ()
+    """The buckets that have keys."""
+    requires_data_dir: bool = True
+
+
+class ReadResponse(msgspec.Struct, frozen=True, array_like=True):
+    entries: Sequence[_Entry | None] = ()
+    """For `Get`: the entries of as many of the first names as fit into one response."""
+    names: Sequence[Name] = ()
+    usage: DurableUsage = DurableUsage()
+
+
+class ChangedKeys(msgspec.Struct, frozen=True, array_like=True):
+    revision: _Revision
+    hashes: list[int] | None
+    """The hashes of their names. None if any key may have changed."""
+
+
+ReadRequest = Get | Find | EndTurn | Describe
+_decode_request: Decoder[ReadRequest] = Decoder(ReadRequest)
+_decode_response: Decoder[ReadResponse] = Decoder(ReadResponse)
+_decode_name: Decoder[bytes] = Decoder(Name)
+_decode_entry: Decoder[bytes | None] = Decoder(_Entry | None)
+_decode_revision: Decoder[int] = Decoder(_Revision)
+_decode_changes: Decoder[ChangedKeys] = Decoder(ChangedKeys)
+
+
+class DurableStore:
+    """The durable buckets, as one node uses them and serves them to others."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._settings = kernel.settings.kv
+        self.machine = DurableMachine()
+        self.declared = DurableNames()
+        self._applied_at = self._clock.now()
+        """When the machine's clock last advanced."""
+        self._applied = trio.Event()
+        self._recent: deque[tuple[int, int]] = deque()
+        """The revision and the hash of the name of each change after `_recent_after`."""
+        self._recent_after = 0
+        self._restores = 0
+        self._turns = _Turns(self._clock)
+        self._watchers: dict[int, dict[trio.Event, None]] = {}
+        """By the hash of a name."""
+        self._is_polling = False
+        self._reads = Query(
+            kernel, "microos.kv.durable", _decode_request, _decode_response, self._read
+        )
+        self._updates = Query(
+            kernel, "microos.kv.turn", _decode_name, _decode_entry, self._in_turn, wait=TURN_WAIT
+        )
+        self._polls = Query(
+            kernel,
+            "microos.kv.changes",
+            _decode_revision,
+            _decode_changes,
+            self._changes_after,
+            wait=POLL_WAIT,
+        )
+        kernel.register(self.machine, self._on_event, members_only=True)
+        kernel.register(self.declared, lambda event: None)
+        kernel.follow(BecameLeader, lambda note: self._wake())
+        kernel.on_cluster_replaced(lambda: self._wake_watchers(None))
+        kernel.metrics.add_source(self._metrics)
+        if not kernel.settings.client:
+            kernel.on_start(self._tick)
+            kernel.add_handover("durable buckets", self._unclaimed)
+
+    def _unclaimed(self) -> Backlog | None:
+        """Return the keys if they disappear with the last nodes, which have no data directory."""
+        kernel, count = self._kernel, len(self.machine)
+        if not (count and kernel.has_log) or kernel.is_log_durable() or kernel.staying():
+            return None
+        return Backlog(remaining=count, description=f"{count} keys", has_recipient=False)
+
+    # What buckets use. All deadlines are in seconds on the node's clock.
+
+    async def get(self, names: Sequence[bytes], wait: float) -> list[bytes | None]:
+        """Return the entries of keys, waiting up to `wait` seconds for each response."""
+        entries: list[bytes | None] = []
+        while rest := names[len(entries) : len(entries) + limits.KV_TOGETHER_MAX]:
+            response = await self._reads.ask(Get(rest), self._clock.now() + wait)
+            entries += response.entries[: len(rest)]
+        return entries
+
+    async def find(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
+        """Return the next `limits.KV_TOGETHER_MAX` names, or all that remain."""
+        return (await self._reads.ask(Find(prefix, after), deadline)).names
+
+    async def usage(self, deadline: float) -> DurableUsage:
+        return (await self._reads.ask(Describe(), deadline)).usage
+
+    async def begin_update(self, name: bytes, deadline: float) -> bytes | None:
+        """Return the entry of a key once earlier updates of it have ended."""
+        return await self._updates.ask(name, deadline, prefer=self._kernel.leader)
+
+    async def end_update(self, name: bytes) -> None:
+        """Let the next update of a key begin, although this one has written nothing."""
+        with suppress(MicroosError):  # The turn also ends by itself.
+            deadline = self._clock.now() + UPDATE_HOLD
+            await self._reads.ask(EndTurn(name), deadline, prefer=self._kernel.leader)
+
+    async def submit(self, command: Write | Tick | Declare, deadline: float) -> Written | Conflict:
+        """Commit a command. Raises the errors of `Kernel.submit` and those of the machines."""
+        machine = NAMES if isinstance(command, Declare) else KEYS
+        timeout = deadline - self._clock.now()
+        result = decode_result(await self._kernel.submit(machine, encode(command), timeout=timeout))
+        if isinstance(result, Refused):
+            raise by_name(result.error, result.message, result.reason)
+        return result
+
+    async def require_data_dir(self, bucket: str, deadline: float) -> None:
+        """Return once a majority of the voters has a data directory.
+
+        Every commit then reaches a disk that takes part in every later election.
+
+        Raises:
+            RejectedError: No member has a data directory.
+            UnavailableError: The votes have not moved to such members by the deadline.
+        """
+        kernel = self._kernel
+        await kernel.wait_joined(deadline)
+        while self._settings.require_data_dir and (lacking := kernel.volatile_majority()):
+            # The members decide, so that an application's client also works with a test fixture.
+            if not (await self.usage(deadline)).requires_data_dir:
+                return
+            problem = (
+                f"bucket {bucket!r} is durable, but these voters have no data directory and would "
+                f"lose it when they stop: {', '.join(lacking)}"
+            )
+            if not kernel.any_member_has_data_dir():
+                raise RejectedError(
+                    f"{problem}; start them with `Settings.load(data_dir=...)`, MICROOS_DATA_DIR "
+                    "or `microos-node --data-dir`; in tests, use `microos.testing` or set "
+                    "`kv.require_data_dir` to false",
+                    reason="no_data_dir",
+                )
+            if self._clock.now() + 2 * RETRY >= deadline:
+                raise UnavailableError(
+                    f"{problem}; try again once the members that have one have taken over the votes"
+                )
+            await self._clock.sleep_until(self._clock.now() + RETRY)
+
+    @contextmanager
+    def watching(self, name: bytes) -> Iterator[trio.Event]:
+        """Yield an event that is set when a key may have changed since the block began."""
+        changed, key = trio.Event(), xxh3(name)
+        self._watchers.setdefault(key, {})[changed] = None
+        try:
+            if not self._is_polling:
+                self._is_polling = self._kernel.spawn(self._poll)
+            yield changed
+        finally:
+            del self._watchers[key][changed]
+            if not self._watchers[key]:
+                del self._watchers[key]
+
+    async def _poll(self) -> None:
+        """Wake the watchers of changed keys, for as long as there are any watchers."""
+        revision = 0
+        try:
+            while self._watchers:
+                try:
+                    changes = await self._polls.ask(revision, self._clock.now() + 3 * POLL_WAIT)
+                except MicroosError:
+                    await self._clock.sleep_until(self._clock.now() + RETRY)
+                    continue
+                revision = changes.revision
+                self._wake_watchers(changes.hashes)
+                await self._clock.sleep_until(self._clock.now() + POLL_GAP)
+        finally:
+            self._is_polling = False
+            self._wake_watchers(None)  # If the node has stopped, their next read reports that.
+
+    def _wake_watchers(self, hashes: list[int] | None) -> None:
+        for key in self._watchers if hashes is None else hashes:
+            for changed in self._watchers.get(key, ()):
+                changed.set()
+
+    # What nodes with a log do.
+
+    def _on_event(self, event: object) -> None:
+        revision = self.machine.revision
+        if isinstance(event, KeysTouched):
+            for name in event.names:
+                self._turns.end(name)
+                self._recent.append((revision, xxh3(name)))
+            while len(self._recent) > limits.KV_DURABLE_CHANGES:
+                self._recent_after, _ = self._recent.popleft()
+        else:  # A snapshot has replaced the state.
+            self._recent.clear()
+            self._recent_after = revision
+            self._restores += 1
+        self._applied_at = self._clock.now()
+        self._wake()
+
+    def _wake(self) -> None:
+        self._applied.set()
+        self._applied = trio.Event()
+
+    def _entry(self, name: bytes) -> bytes | None:
+        """Return an entry whose TTL also reflects the time since the last command."""
+        entry = self.machine.get(name)
+        if entry is None or not end_of(entry):
+            return entry
+        left = end_of(entry) - int((self._clock.now() - self._applied_at) * 1000.0)
+        # Only a command expires a key. Otherwise it could reappear on a node with a slower clock.
+        return pack(version_of(entry), end=max(1, left), flags=0, value=value_of(entry))
+
+    async def _read(self, request: ReadRequest) -> ReadResponse:
+        machine = self.machine
+        match request:
+            case Get(names):
+                entries, size = [], 0
+                for name in names:
+                    entries.append(entry := self._entry(name))
+                    size += len(entry or b"")
+                    if size >= limits.KV_DURABLE_BATCH_BYTES:
+                        break
+                return ReadResponse(entries)
+            case Find(prefix, after):
+                return ReadResponse(names=machine.find(prefix, after, limits.KV_TOGETHER_MAX))
+            case EndTurn(name):
+                self._turns.end(name)
+                return ReadResponse()
+            case Describe():
+                buckets = tuple(name.decode(errors="replace") for name in machine.buckets())
+                requires = self._settings.require_data_dir
+                usage = DurableUsage(len(machine), machine.size, machine.quota, buckets, requires)
+                return ReadResponse(usage=usage)
+
+    async def _in_turn(self, name: bytes) -> bytes | None:
+        restores = self._restores
+        await self._turns.take(name)
+        if self._restores != restores:  # An observer's machine is empty, for example.
+            raise UnavailableError("the member's state was replaced while the update waited")
+        return self._entry(name)
+
+    async def _changes_after(self, after: int) -> ChangedKeys:
+        if after == self.machine.revision:
+            with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
+                await self._applied.wait()
+        revision = self.machine.revision
+        is_same_epoch = unpacked(after)[0] == unpacked(revision)[0]
+        if not (is_same_epoch and self._recent_after <= after <= revision):
+            return ChangedKeys(revision, None)
+        hashes = []
+        for changed_at, key in reversed(self._recent):
+            if changed_at <= after:
+                break
+            hashes.append(key)
+        return ChangedKeys(revision, hashes)
+
+    async def _tick(self) -> None:
+        """While this node leads, let keys expire and keep its quota in the log."""
+        while True:
+            if self._clock.now() < (due := self._next_tick()):
+                with self._clock.timeout_at(due):
+                    await self._applied.wait()
+                continue
+            try:
+                tick = Tick(self._settings.durable_quota)
+                await self.submit(tick, self._clock.now() + self._settings.timeout)
+                gap = TICK_GAP
+            except MicroosError:
+                gap = RETRY
+            await self._clock.sleep_until(self._clock.now() + gap)
+
+    def _next_tick(self) -> float:
+        machine = self.machine
+        if not self._kernel.leads():
+            return inf
+        if machine.quota != self._settings.durable_quota:
+            return -inf
+        if machine.next_expiry is None:
+            return inf
+        return self._applied_at + min(TICK_INTERVAL, (machine.next_expiry - machine.clock) / 1000.0)
+
+    def _metrics(self) -> Iterator[Family]:
+        machine = self.machine
+        if self._kernel.has_log and not self._kernel.settings.client:
+            for name, help, value in (
+                ("keys", "Keys in durable buckets.", len(machine)),
+                ("bytes", "Bytes that durable buckets use of their quota.", machine.size),
+                ("quota_bytes", "Quota of all durable buckets together.", machine.quota),
+            ):
+                yield Family(f"microos_kv_durable_{name}", "gauge", help, (), [Sample((), value)])
+
+
+class _Turns:
+    """Lets the updates of each key proceed one at a time, in the order of their arrival."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._queues: dict[bytes, deque[trio.Event]] = {}
+        """By name. The first event of each queue is set, and belongs to the current turn."""
+
+    async def take(self, name: bytes) -> None:
+        """Wait for a turn, which lasts until `end` or for `UPDATE_HOLD` seconds."""
+        turn, queue = trio.Event(), self._queues.setdefault(name, deque())
+        queue.append(turn)
+        if len(queue) == 1:
+            self._grant(name, turn)
+            return
+        try:
+            with self._clock.timeout_at(self._clock.now() + TURN_WAIT):
+                await turn.wait()
+        finally:
+            if not turn.is_set():
+                queue.remove(turn)
+
+    def end(self, name: bytes, turn: trio.Event | None = None) -> None:
+        """End the current turn of a key; if `turn` is given, only that one."""
+        queue = self._queues.get(name)
+        if queue is not None and turn in (None, queue[0]):
+            queue.popleft()
+            if queue:
+                self._grant(name, queue[0])
+            else:
+                del self._queues[name]
+
+    def _grant(self, name: bytes, turn: trio.Event) -> None:
+        turn.set()
+        self._clock.call_at(self._clock.now() + UPDATE_HOLD, partial(self.end, name, turn))

@@ -1,0 +1,206 @@
+"""A bucket on the replicated log. It passes its operations to the node's `DurableStore`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from microos._base import limits
+from microos._base.types import Version
+from microos._cluster.kernel import Kernel
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.kv._bucket import Bucket, Level, Run, batches
+from microos.kv._driver import StoreDriver
+from microos.kv._durable import DurableStore
+from microos.kv._durable_machine import Conflict, Declare, Write
+from microos.ring.conditional_write import conflict
+from microos.ring.core import StoreCore
+from microos.ring.entry import VERSION, end_of, number_of, value_of, version_bytes, version_of
+from microos.ring.find import Page
+from microos.ring.store import name_of
+
+T = TypeVar("T")
+
+
+class DurableBucket(Bucket[T]):
+    """A bucket whose keys are in the replicated log. It ignores the consistency level."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        driver: StoreDriver,
+        store: DurableStore,
+        name: str,
+        type: Any,
+        *,
+        ttl: float | None,
+        consistency: Level,
+        timeout: float,
+    ) -> None:
+        super().__init__(name, type, ttl=ttl, consistency=consistency, timeout=timeout)
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._driver = driver
+        self._store = store
+        self._prefix = name_of(name, b"")
+
+    def _span(self, operation: str) -> Any:
+        name = f"{operation} {self.name}"
+        return self._kernel.recorder.span("store", name, durations=self._driver.durations)
+
+    async def _begin(self, wait: float, *, writes: bool) -> float:
+        """Check that an operation may proceed, and return its deadline.
+
+        The first write reserves the name, so that no node uses it for a bucket in memory any more.
+        """
+        deadline, store = self._clock.now() + wait, self._store
+        await self._kernel.wait_joined(deadline)
+        self._kernel.access.require("kv.write" if writes else "kv.read", self.name)
+        if self.name not in store.declared.names:  # This node may not have caught up yet.
+            await self._kernel.barrier(timeout=deadline - self._clock.now())
+        is_declared = self.name in store.declared.names
+        if writes or not is_declared:
+            await store.require_data_dir(self.name, deadline)
+        if not is_declared:
+            await self._reject_keys_in_memory(deadline)
+            if writes:
+                try:
+                    await store.submit(Declare(self.name), deadline)
+                except UncertainError as error:
+                    raise NoQuorumError(f"nothing was written: {error}") from error
+        return deadline
+
+    def _time_left(self, deadline: float) -> float:
+        return max(0.0, deadline - self._clock.now())
+
+    async def _reject_keys_in_memory(self, deadline: float) -> None:
+        def find(core: StoreCore, now: float) -> int:
+            return core.find(self._prefix, b"", deadline=deadline, now=now)
+
+        if not self._kernel.ring()[0].number:
+            return
+        page = await self._driver.run(f"scan {self.name}", find, deadline)
+        assert isinstance(page, Page)
+        if page.names:
+            raise RejectedError(
+                f"bucket {self.name!r} has keys in memory, so it can't be opened with "
+                "durable=True; copy them to a durable bucket with another name, or delete them",
+                reason="bucket_kind",
+            )
+
+    async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
+        return (await self._read_all([key], one, wait))[0]
+
+    async def _read_all(
+        self, keys: Sequence[bytes], one: bool, wait: float
+    ) -> Sequence[bytes | None]:
+        with self._span("get" if len(keys) == 1 else "get_many"):
+            deadline = await self._begin(wait, writes=False)
+            names = [self._prefix + key for key in keys]
+            return await self._store.get(names, self._time_left(deadline))
+
+    async def _write(
+        self,
+        key: bytes,
+        value: bytes | None,
+        left: int,
+        *,
+        condition: Version | None,
+        version: Version | None,
+        one: bool,
+        wait: float,
+    ) -> Version:
+        if version is not None:
+            raise RejectedError(
+                f"bucket {self.name!r}: a durable write gets its version when it commits, so it "
+                "can't be repeated with version=; read the key, and write it with if_version"
+            )
+        required = None if condition is None else condition.to_bytes(VERSION, "big")
+        with self._span("delete" if value is None else "put"):
+            deadline = await self._begin(wait, writes=True)
+            write = Write(((self._prefix + key, value),), left, required)
+            return (await _commit(self._store, write, deadline))[0]
+
+    async def _write_all(
+        self, values: Sequence[tuple[bytes, bytes]], left: int, one: bool, wait: float
+    ) -> Sequence[Version | MicroosError]:
+        results: list[Version | MicroosError] = []
+        with self._span("put_many"):
+            deadline = await self._begin(wait, writes=True)
+            items = [(self._prefix + key, value) for key, value in values]
+            for some, _ in batches(items, limits.KV_DURABLE_BATCH_BYTES):
+                try:
+                    results += await _commit(self._store, Write(tuple(some), left), deadline)
+                except MicroosError as error:
+                    results += [error] * len(some)
+                deadline = self._clock.now() + wait
+        return results
+
+    async def _change(
+        self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Run[Any]
+    ) -> None:
+        with self._span("update"):
+            time_left = self._time_left(await self._begin(wait, writes=True))
+            target = _UpdateTarget(self._store, self._prefix + key)
+            await self._driver.updates.update(target, target, change, time_left, run=run)
+
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
+        with self._span("scan"):
+            deadline = await self._begin(wait, writes=False)
+            last = self._prefix + after if after else b""
+            names = await self._store.find(self._prefix + prefix, last, deadline)
+        keys = [name.removeprefix(self._prefix) for name in names]
+        return Page(keys, len(keys) < limits.KV_TOGETHER_MAX)
+
+    async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
+        # The read that follows reports an error, and checks the access rules again.
+        with (
+            self._kernel.until_rules_change(),
+            self._store.watching(self._prefix + key) as changed,
+            suppress(UnavailableError),
+        ):
+            if version_of(await self._read(key, False, self._timeout)) == version_of(known):
+                await changed.wait()
+        return b""
+
+    async def _pause(self, seconds: float) -> None:
+        await self._driver.pause(seconds)
+
+    def __repr__(self) -> str:
+        return f"<Bucket {self.name} durable>"
+
+
+@dataclass(frozen=True)
+class _UpdateTarget:
+    """Adapts one key to `_cluster/combiner.py`. Its state is the key's entry."""
+
+    store: DurableStore
+    name: bytes
+
+    async def read(self, deadline: float) -> bytes | None:
+        return await self.store.begin_update(self.name, deadline)
+
+    async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
+        assert after is not None
+        ttl = None if before is not None and end_of(after) == end_of(before) else end_of(after)
+        write = Write(((self.name, value_of(after)),), ttl, version_of(before))
+        await _commit(self.store, write, deadline)
+
+    async def release(self) -> None:
+        await self.store.end_update(self.name)
+
+
+async def _commit(store: DurableStore, write: Write, deadline: float) -> list[Version]:
+    """Commit a write, and return the new version of each of its keys."""
+    result = await store.submit(write, deadline)
+    if isinstance(result, Conflict):
+        raise conflict(number_of(write.condition or b""), number_of(result.found))
+    return [number_of(version_bytes(result.revision, n)) for n in range(len(write.items))]

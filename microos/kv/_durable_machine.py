@@ -1,0 +1,295 @@
+"""State machines 8 and 9: the keys of all durable buckets, and the names of these buckets.
+
+    Write ─▶ condition holds? ─▶ fits into the quota? ─▶ all of its keys change, or none
+    Tick  ─▶ advances the clock, so that keys also expire while nobody writes
+
+Only nodes with a log hold the keys. Every node holds the names, so that it can tell a durable
+bucket from one in memory without a request.
+
+Invariants:
+
+- A version is the write's revision followed by the key's position in the command. A revision
+  contains the cluster epoch, so no version repeats, even after a recovery or a restore.
+- TTLs run on the machine's own clock, which advances with log time within one cluster epoch. A
+  restored key therefore keeps the TTL that it had left, whatever the log time of its new cluster.
+- Results contain no values, because sessions keep results, and clients hold the sessions.
+"""
+
+from itertools import islice, takewhile
+from typing import Annotated, Any
+
+import msgspec
+from sortedcontainers import SortedList  # type: ignore[import-untyped]
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import SessionId, packed, unpacked
+from microos.errors import RemoteProtocolError
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, Refused, refused
+from microos.ring.entry import (
+    EXPIRY_MAX,
+    HEAD,
+    VERSION,
+    end_of,
+    is_tombstone,
+    outgoing,
+    pack,
+    version_bytes,
+    version_of,
+)
+from microos.ring.store import SEPARATOR, cost_of
+
+KEYS = 8
+NAMES = 9
+
+EXPIRED_MAX = 1024
+"""Expired keys that one command removes, so that a mass expiry doesn't block the event loop. Those
+that remain already count as absent."""
+
+Name = Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
+"""A bucket, a zero byte and a key."""
+
+_Value = Annotated[bytes, msgspec.Meta(max_length=limits.KV_VALUE_MAX)]
+_Entry = Annotated[bytes, msgspec.Meta(min_length=HEAD)]
+_Version = Annotated[bytes, msgspec.Meta(min_length=VERSION, max_length=VERSION)]
+_Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_Bucket = Annotated[str, msgspec.Meta(max_length=limits.KV_BUCKET_TEXT)]
+
+
+class Write(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Set or delete keys atomically."""
+
+    items: Annotated[
+        tuple[tuple[Name, _Value | None], ...], msgspec.Meta(max_length=limits.KV_TOGETHER_MAX)
+    ]
+    """Names with their new values; None deletes."""
+    ttl: _Number | None = 0
+    """In milliseconds. 0 means no expiry, and None keeps the expiry of the current value."""
+    condition: _Version | None = None
+    """The version that the keys must have; `NO_VERSION` if they must be absent."""
+
+
+class Tick(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Advance the clock, and adopt the leader's quota."""
+
+    quota: Annotated[int, msgspec.Meta(ge=0, le=limits.KV_DURABLE_QUOTA_MAX)]
+
+
+class Written(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    revision: _Number
+
+
+class Conflict(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    found: _Version
+
+
+Command = Write | Tick
+Result = Refused | Written | Conflict
+_decode_command: Decoder[Command] = Decoder(Command)
+decode_result: Decoder[Result] = Decoder(Result)
+
+
+class KeysTouched(msgspec.Struct, frozen=True):
+    """A command has written these keys, tried to, or found them expired."""
+
+    names: tuple[bytes, ...]
+
+
+class _State(msgspec.Struct, frozen=True, array_like=True):
+    revision: _Number = 0
+    log_time: _Number = 0
+    clock: _Number = 0
+    quota: _Number = limits.KV_DURABLE_QUOTA
+    names: list[bytes] = []
+    entries: list[_Entry] = []
+
+
+_decode_state: Decoder[_State] = Decoder(_State)
+
+
+class DurableMachine:
+    """The keys of all durable buckets, as entries in the format of `ring/entry.py`."""
+
+    number = KEYS
+    name = "durable buckets"
+    version = 1
+
+    def __init__(self) -> None:
+        self.restore(b"")
+
+    def restore(self, data: bytes) -> None:
+        state = _decode_state(data) if data else _State()
+        self.revision = state.revision
+        """The revision of the last command."""
+        self._log_time = state.log_time
+        """The log time of the last command, in milliseconds."""
+        self.clock = state.clock
+        """The time against which TTLs are measured, in milliseconds."""
+        self.quota = state.quota
+        self._entries = entries = dict(zip(state.names, state.entries, strict=False))
+        self._names: Any = SortedList(entries)
+        self._expiries: Any = SortedList(
+            (end, name) for name, entry in entries.items() if (end := end_of(entry))
+        )
+        self.size = sum(map(cost_of, entries, entries.values()))
+        """Bytes that count against the quota."""
+
+    def freeze(self) -> bytes:
+        names, entries = list(self._entries), list(self._entries.values())
+        return encode(_State(self.revision, self._log_time, self.clock, self.quota, names, entries))
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        try:
+            body = _decode_command(command)
+        except RemoteProtocolError:
+            return Outcome(
+                refused("RejectedError", "bad_request", "expected a command of durable buckets")
+            )
+        log_time = stamp.time // 1000
+        if unpacked(self.revision)[0] == stamp.epoch:
+            self.clock += max(0, log_time - self._log_time)
+        self.revision, self._log_time = packed(stamp.epoch, stamp.index), log_time
+        touched: list[bytes] = []
+        while self._expiries and self._expiries[0][0] <= self.clock and len(touched) < EXPIRED_MAX:
+            touched.append(self._expiries[0][1])
+            self._replace(touched[-1], None)
+        if isinstance(body, Tick):
+            self.quota = body.quota
+            result: Result = Written(self.revision)
+        else:
+            touched += [name for name, _ in body.items]
+            result = self._write(body)
+        return Outcome(encode(result), (KeysTouched(tuple(touched)),))
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        return ()
+
+    def _write(self, write: Write) -> Result:
+        changes: dict[bytes, bytes | None] = {}
+        for position, (name, value) in enumerate(write.items):
+            current = self.get(name)
+            if write.condition not in (None, version_of(current)):
+                return Conflict(version_of(current))
+            if value is None:
+                changes[name] = None
+                continue
+            kept_ttl = 0 if current is None else end_of(current)
+            ttl = kept_ttl if write.ttl is None else write.ttl
+            end = min(self.clock + ttl, EXPIRY_MAX) if ttl else 0
+            version = version_bytes(self.revision, position)
+            changes[name] = pack(version, end=end, flags=0, value=value)
+        growth = sum(_cost(n, new) - _cost(n, self._entries.get(n)) for n, new in changes.items())
+        if growth > 0 and self.size + growth > self.quota:
+            return Refused(
+                "LimitError",
+                "quota",
+                f"the durable buckets are full: they use {self.size} bytes of their quota of "
+                f"{self.quota}, and the write needs {growth} more; delete keys, or raise "
+                "`kv.durable_quota` on the voters",
+            )
+        for name, entry in changes.items():
+            self._replace(name, entry)
+        return Written(self.revision)
+
+    def _replace(self, name: bytes, new: bytes | None) -> None:
+        old = self._entries.get(name)
+        self.size += _cost(name, new) - _cost(name, old)
+        if old is not None and end_of(old):
+            self._expiries.remove((end_of(old), name))
+        if new is not None:
+            self._entries[name] = new
+            if old is None:
+                self._names.add(name)
+            if end_of(new):
+                self._expiries.add((end_of(new), name))
+        elif old is not None:
+            del self._entries[name]
+            self._names.remove(name)
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    @property
+    def next_expiry(self) -> int | None:
+        """When the next key expires, on `clock`."""
+        return self._expiries[0][0] if self._expiries else None
+
+    def get(self, name: bytes) -> bytes | None:
+        """Return the entry of a key with its remaining TTL, or None if the key has no value."""
+        entry = self._entries.get(name)
+        entry = entry and outgoing(entry, self.clock)
+        return None if entry is None or is_tombstone(entry) else entry
+
+    def find(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
+        """Return up to `count` sorted names after `after` that start with `prefix`."""
+        names = self._names.irange(max(prefix, after), inclusive=(after < prefix, True))
+        return list(islice(takewhile(lambda name: name.startswith(prefix), names), count))
+
+    def buckets(self) -> list[bytes]:
+        """Return the sorted names of the buckets that have keys."""
+        found: list[bytes] = []
+        after = b""
+        while len(found) < limits.KV_DURABLE_BUCKETS_MAX and (names := self.find(b"", after, 1)):
+            found.append(names[0].partition(SEPARATOR)[0])
+            after = found[-1] + b"\1"
+        return found
+
+    def check(self) -> None:
+        entries = self._entries
+        assert list(self._names) == sorted(entries)
+        expiries = [(end_of(entry), name) for name, entry in entries.items() if end_of(entry)]
+        assert list(self._expiries) == sorted(expiries)
+        assert self.size == sum(map(cost_of, entries, entries.values()))
+
+
+def _cost(name: bytes, entry: bytes | None) -> int:
+    return 0 if entry is None else cost_of(name, entry)
+
+
+class Declare(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Reserve a bucket name for durable use, permanently."""
+
+    bucket: _Bucket
+
+
+_decode_declare: Decoder[Declare] = Decoder(Declare)
+_decode_names: Decoder[list[str]] = Decoder(list[str])
+
+
+class DurableNames:
+    """The names of the durable buckets."""
+
+    number = NAMES
+    name = "names of durable buckets"
+    version = 1
+
+    def __init__(self) -> None:
+        self.names: frozenset[str] = frozenset()
+        """Replaced as a whole, so that any thread can read it."""
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        try:
+            bucket = _decode_declare(command).bucket
+        except RemoteProtocolError:
+            return Outcome(refused("RejectedError", "bad_request", "expected a bucket name"))
+        if bucket not in self.names and len(self.names) >= limits.KV_DURABLE_BUCKETS_MAX:
+            message = (
+                f"the cluster has {limits.KV_DURABLE_BUCKETS_MAX} durable buckets, which is the "
+                "limit; use key prefixes within one of them"
+            )
+            return Outcome(refused("LimitError", "count", message))
+        self.names |= {bucket}
+        return Outcome(encode(Written(packed(stamp.epoch, stamp.index))))
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        return ()
+
+    def freeze(self) -> bytes:
+        return encode(sorted(self.names))
+
+    def restore(self, data: bytes) -> None:
+        self.names = frozenset(_decode_names(data) if data else ())
+
+    def check(self) -> None:
+        assert len(self.names) <= limits.KV_DURABLE_BUCKETS_MAX

@@ -1,0 +1,134 @@
+"""The async iterators of a bucket: over its keys, and over the states of one key."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, TypeVar
+
+from microos._base.handle import Handle, in_caller, in_node
+from microos.errors import RejectedError, UnavailableError
+from microos.ring.entry import (
+    HEAD,
+    NO_VERSION,
+    is_newer,
+    is_tombstone,
+    shown_version_of,
+    tombstone,
+)
+
+K = TypeVar("K")
+S = TypeVar("S")
+T = TypeVar("T")
+
+WATCH_PAUSE = 0.5
+"""Pause of a watch while the owners of its key cannot be reached [s]."""
+
+WATCH_BACKOFF_MIN = 0.005
+"""Seconds before a watch first rereads a key whose latest write has not reached a quorum yet."""
+
+
+class Scan(Handle, Generic[K, T]):
+    """Iterates over the keys and values of a bucket. Made by `Bucket.scan`.
+
+    Args:
+        read_page: Returns the items after a key, the last key of this page, and whether it is the
+            last page.
+        after: Where to begin.
+        decode: Returns the value for a key and its data, or raises `RejectedError`.
+        defers_errors: Whether the first such error is raised only after the remaining items.
+    """
+
+    def __init__(
+        self,
+        read_page: Callable[[bytes], Awaitable[tuple[list[tuple[K, Any]], bytes, bool]]],
+        after: bytes,
+        decode: Callable[[K, Any], T],
+        *,
+        defers_errors: bool = False,
+    ) -> None:
+        self._read_page = read_page
+        self._after = after
+        self._decode = decode
+        self._defers_errors = defers_errors
+        self._error: RejectedError | None = None
+        self._items: deque[tuple[K, Any]] = deque()
+        self._is_last = False
+
+    def __aiter__(self) -> Scan[K, T]:
+        return self
+
+    @in_caller
+    async def __anext__(self) -> tuple[K, T]:
+        while True:
+            key, data = await in_node(self._receive())
+            try:
+                return key, self._decode(key, data)
+            except RejectedError as error:
+                if not self._defers_errors:
+                    raise
+                self._error = self._error or error
+
+    async def _receive(self) -> tuple[K, Any]:
+        while not self._items:
+            if self._is_last:
+                raise self._error or StopAsyncIteration
+            items, self._after, self._is_last = await self._read_page(self._after)
+            self._items.extend(items)
+        return self._items.popleft()
+
+
+class KeyWatch(Handle, Generic[S]):
+    """Iterates over the states of a key. Made by `Bucket.watch`.
+
+    Args:
+        read: Returns the present entry.
+        wait_for_newer: Returns the head of the newest known entry, once the key may have changed.
+        pause: Waits for some seconds.
+        state_of: Returns the state that an entry shows to the user.
+    """
+
+    def __init__(
+        self,
+        read: Callable[[], Awaitable[bytes | None]],
+        wait_for_newer: Callable[[bytes], Awaitable[bytes]],
+        pause: Callable[[float], Awaitable[None]],
+        state_of: Callable[[bytes | None], S],
+    ) -> None:
+        self._read = read
+        self._wait_for_newer = wait_for_newer
+        self._pause = pause
+        self._state_of = state_of
+        self._known = b""
+        """The head of the entry that was read last; empty before the first read."""
+        self._shown: bytes | None = None
+        """The version of the last state, `NO_VERSION` without a value; None before the first."""
+
+    def __aiter__(self) -> KeyWatch[S]:
+        return self
+
+    @in_caller
+    async def __anext__(self) -> S:
+        return self._state_of(await in_node(self._receive()))
+
+    async def _receive(self) -> bytes | None:
+        backoff = WATCH_BACKOFF_MIN
+        while True:
+            newest = await self._wait_for_newer(self._known) if self._known else b""
+            try:
+                entry = await self._read()
+            except UnavailableError as error:
+                if error.reason == "stopped":
+                    raise
+                await self._pause(WATCH_PAUSE)
+                continue
+            head = tombstone(NO_VERSION) if entry is None else entry[:HEAD]
+            self._known = head
+            has_value = entry is not None and not is_tombstone(entry)
+            version = shown_version_of(entry) if has_value else NO_VERSION
+            if version != self._shown:
+                self._shown = version
+                return entry
+            if newest and is_newer(newest, head):  # An owner has a write that is not complete.
+                await self._pause(backoff)
+                backoff = min(2 * backoff, WATCH_PAUSE)

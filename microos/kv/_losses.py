@@ -1,0 +1,180 @@
+"""State machine 10: remembers that in-memory data was lost, for `microos doctor`.
+
+    owner   ── "I hold application data", or no longer ──▶ log
+    ring    ── all owners of a slot are gone, and one of them held data ──▶ leader ──▶ log
+
+The record is in the log because the processes that knew about the data are the ones that are gone.
+Caches and the buckets of microos itself don't count as application data. Owners report once per
+second and when they stop, so a crash within a second of an owner's first key goes unnoticed.
+"""
+
+from contextlib import suppress
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.clock import next_second
+from microos._base.codec import Decoder, encode
+from microos._base.types import SessionId
+from microos._cluster.kernel import Kernel
+from microos.errors import MicroosError, RemoteProtocolError
+from microos.kv._driver import StoreDriver
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, refused
+from microos.ring.notes import CopiesLost
+from microos.ring.ring import SLOTS, Owner
+
+NUMBER = 10
+
+HOLDERS_MAX = 4 * limits.RING_MEMBERS_MAX
+
+EMPTY_AFTER = 10.0
+"""Seconds without data after which an owner reports that. Short-lived keys would otherwise cause a
+steady stream of commands."""
+
+TIMEOUT = 5.0
+"""Seconds to wait for a commit."""
+
+STOP_TIMEOUT = 0.5
+"""The same for a stopping node, whose majority may be stopping as well."""
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class DataLoss(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """An incident in which slots of the ring lost all their replicas."""
+
+    time: Annotated[float, msgspec.Meta(ge=0.0, le=1e11)]
+    """When the cluster noticed it, in Unix time."""
+    slots: _Count
+    ring_epoch: _Count
+    revision: _Count
+    """The ring revision at which the last of these slots got new owners."""
+
+
+class Holding(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Update the set of owners that hold application data."""
+
+    add: tuple[Owner, ...]
+    remove: tuple[Owner, ...]
+
+
+class _State(msgspec.Struct, frozen=True, array_like=True):
+    holders: tuple[Owner, ...] = ()
+    last: DataLoss | None = None
+
+
+Command = DataLoss | Holding
+_decode_command: Decoder[Command] = Decoder(Command)
+_decode_state: Decoder[_State] = Decoder(_State)
+
+
+class LossMachine:
+    """The owners that hold application data, and the last loss of such data."""
+
+    number = NUMBER
+    name = "losses of in-memory data"
+    version = 1
+
+    def __init__(self) -> None:
+        self.restore(b"")
+
+    def restore(self, data: bytes) -> None:
+        state = _decode_state(data) if data else _State()
+        self.holders, self.last = state.holders, state.last
+
+    def freeze(self) -> bytes:
+        return encode(_State(self.holders, self.last))
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        try:
+            body = _decode_command(command)
+        except RemoteProtocolError:
+            return Outcome(refused("RejectedError", "bad_request", "expected a report of data"))
+        last = self.last
+        if isinstance(body, Holding):
+            self.holders = tuple(sorted({*self.holders, *body.add} - {*body.remove}))[:HOLDERS_MAX]
+        elif last is None or body.revision > last.revision:
+            if last is not None and last.ring_epoch == body.ring_epoch:  # Slots settle in batches.
+                slots = min(SLOTS, last.slots + body.slots)
+                body = msgspec.structs.replace(body, time=last.time, slots=slots)
+            self.last = body
+        return Outcome(encode(None))
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        return ()
+
+    def check(self) -> None:
+        assert len(self.holders) <= HOLDERS_MAX
+
+
+class LossReporter:
+    """Keeps the `LossMachine` up to date with what this node sees."""
+
+    def __init__(self, kernel: Kernel, driver: StoreDriver) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._driver = driver
+        self.machine = LossMachine()
+        self._previous = self._ring = kernel.ring()[0]
+        self._unrecorded: list[DataLoss] = []
+        """Every member collects them, because the leader may change before it has recorded them."""
+        self._held_at = self._clock.now()
+        kernel.register(self.machine, lambda event: None)
+        kernel.has_application_data = self._has_application_data
+        if not kernel.settings.client:
+            kernel.on_ring(self._ring_changed)
+            kernel.follow(CopiesLost, self._copies_lost)
+            kernel.on_start(self._run)
+            kernel.on_leave(self._report_last)
+
+    def _ring_changed(self) -> None:
+        self._previous, self._ring = self._ring, self._kernel.ring()[0]
+
+    def _has_application_data(self, departed: tuple[Owner, ...]) -> bool:
+        # Any holder counts, because it may have just handed its keys to an owner that is now gone.
+        owners = self._kernel.ring()[0].holdings
+        return any(owner in owners or owner in departed for owner in self.machine.holders)
+
+    def _copies_lost(self, lost: CopiesLost) -> None:
+        gone, holders = {*lost.owners}, {*self.machine.holders}
+        rows = map(self._previous.current, lost.slots)
+        slots = sum(gone.issuperset(row) and not holders.isdisjoint(row) for row in rows)
+        if slots and len(self._unrecorded) < SLOTS:
+            loss = DataLoss(self._clock.wall(), slots, self._ring.number, lost.revision)
+            self._unrecorded.append(loss)
+            self._kernel.spawn(self._record_losses)
+
+    async def _run(self) -> None:
+        while True:
+            await self._clock.sleep_until(next_second(self._clock.now()))
+            await self._report(empty_after=EMPTY_AFTER)
+
+    async def _report_last(self) -> None:
+        with self._clock.timeout_at(self._clock.now() + STOP_TIMEOUT):
+            await self._report(empty_after=0.0)
+
+    async def _report(self, *, empty_after: float) -> None:
+        await self._record_losses()
+        me, holders, owners = self._kernel.owner, self.machine.holders, self._ring.holdings
+        if me not in owners or not self._kernel.has_leader:
+            return
+        departed = tuple(owner for owner in holders if owner not in owners)
+        if self._driver.core.replica.store.has_application_data:
+            self._held_at = self._clock.now()
+            if me not in holders:
+                await self._submit(Holding((me,), departed))
+        elif me in holders and self._clock.now() >= self._held_at + empty_after:
+            await self._submit(Holding((), (me, *departed)))
+
+    async def _record_losses(self) -> None:
+        last = self.machine.last
+        self._unrecorded = [u for u in self._unrecorded if not last or u.revision > last.revision]
+        if self._kernel.leads():
+            for loss in list(self._unrecorded):
+                await self._submit(loss)
+
+    async def _submit(self, command: Command) -> None:
+        with suppress(MicroosError):  # The next round finds that the state still differs.
+            await self._kernel.submit(NUMBER, encode(command), timeout=TIMEOUT)

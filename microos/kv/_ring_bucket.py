@@ -1,0 +1,224 @@
+"""A bucket in the store of the cluster: it passes its operations to the store of this node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from microos._base import limits
+from microos._base.types import Version
+from microos._security.access import Access
+from microos.errors import MicroosError, RejectedError
+from microos.kv._bucket import Bucket, Level, Run, batches
+from microos.kv._driver import StoreDriver
+from microos.kv._durable_machine import DurableNames
+from microos.kv._update import UpdateTarget
+from microos.ring.core import StoreCore
+from microos.ring.entry import EVICTABLE
+from microos.ring.find import Page
+from microos.ring.get import UNDECIDED
+from microos.ring.ring import seed_of, slot_of
+from microos.ring.store import name_of
+
+T = TypeVar("T")
+
+
+class RingBucket(Bucket[T]):
+    """A bucket whose keys are in the ring."""
+
+    def __init__(
+        self,
+        driver: StoreDriver,
+        access: Access,
+        durable: DurableNames,
+        name: str,
+        type: Any,
+        *,
+        ttl: float | None,
+        consistency: Level,
+        timeout: float,
+        evict: bool,
+    ) -> None:
+        super().__init__(name, type, ttl=ttl, consistency=consistency, timeout=timeout)
+        self._driver = driver
+        self._access = access
+        self._durable = durable
+        self._flags = EVICTABLE if evict else 0
+        self._seed = seed_of(name)
+        self._prefix = name_of(name, b"")
+
+    def _check(self, operation: str) -> None:
+        if self._access.guards_data:
+            self._access.require(operation, self.name)
+        if self.name in self._durable.names:
+            raise RejectedError(
+                f"bucket {self.name!r} is durable; open it with durable=True, or choose another "
+                "name for the bucket in memory",
+                reason="bucket_kind",
+            )
+
+    async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
+        self._check("kv.read")
+        deadline = self._driver.deadline_after(wait)
+        entry = await self._driver.run(
+            f"get {self.name}", self._reading(key, one, deadline), deadline
+        )
+        assert entry is None or isinstance(entry, bytes)
+        return entry
+
+    async def _read_all(
+        self, keys: Sequence[bytes], one: bool, wait: float
+    ) -> Sequence[bytes | None]:
+        self._check("kv.read")
+        entries: list[Any] = []
+        for start in range(0, len(keys), limits.KV_TOGETHER_MAX):
+            some = keys[start : start + limits.KV_TOGETHER_MAX]
+            entries += await self._read_together(some, one, wait)
+        return entries
+
+    async def _read_together(self, keys: Sequence[bytes], one: bool, wait: float) -> list[Any]:
+        """Read keys in groups, and then the undecided ones one by one, in one turn."""
+        names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
+        deadline = self._driver.deadline_after(wait)
+
+        def begin(start: int, core: StoreCore, now: float) -> int:
+            group = names[start : start + limits.KV_BATCH_MAX]
+            return core.get_many(group, one=one, deadline=deadline, now=now)
+
+        groups = range(0, len(names), limits.KV_BATCH_MAX)
+        found = await self._run_all([partial(begin, start) for start in groups], deadline)
+        entries = [entry for group in found for entry in group]
+        rest = [place for place, entry in enumerate(entries) if entry is UNDECIDED]
+        if rest:
+            deadline = self._driver.deadline_after(wait)
+            reads = [self._reading(keys[place], one, deadline) for place in rest]
+            found = await self._run_all(reads, deadline)
+            for place, entry in zip(rest, found, strict=True):
+                entries[place] = entry
+        return entries
+
+    async def _run_all(
+        self, begin: Sequence[Callable[[StoreCore, float], int]], deadline: float
+    ) -> list[Any]:
+        """Run reads in one turn; raise the error of the first one that has failed."""
+        results = await self._driver.run_all(f"get_many {self.name}", begin, deadline)
+        for result in results:
+            if isinstance(result, MicroosError):
+                raise result
+        return results
+
+    def _reading(self, key: bytes, one: bool, deadline: float) -> Callable[[StoreCore, float], int]:
+        slot, name = slot_of(self._seed, key), self._prefix + key
+
+        def begin(core: StoreCore, now: float) -> int:
+            return core.get(slot, name, one=one, deadline=deadline, now=now)
+
+        return begin
+
+    async def _write(
+        self,
+        key: bytes,
+        value: bytes | None,
+        left: int,
+        *,
+        condition: Version | None,
+        version: Version | None,
+        one: bool,
+        wait: float,
+    ) -> Version:
+        self._check("kv.write")
+        deadline = self._driver.deadline_after(wait)
+        if condition is None:
+            begin = self._writing(key, value, left, version, one, deadline)
+        else:
+            required = condition
+            slot, name, flags = slot_of(self._seed, key), self._prefix + key, self._flags
+
+            def begin(core: StoreCore, now: float) -> int:
+                return core.write_if(
+                    slot,
+                    name,
+                    value,
+                    left=left,
+                    condition=required,
+                    deadline=deadline,
+                    now=now,
+                    flags=flags,
+                )
+
+        verb = "delete" if value is None else "put"
+        written = await self._driver.run(f"{verb} {self.name}", begin, deadline, len(value or b""))
+        assert isinstance(written, int)
+        return Version(written)
+
+    async def _write_all(
+        self, values: Sequence[tuple[bytes, bytes]], left: int, one: bool, wait: float
+    ) -> Sequence[Version | MicroosError]:
+        self._check("kv.write")
+        results: list[Any] = []
+        for some, size in batches(values, limits.KV_TOGETHER_BYTES):
+            deadline = self._driver.deadline_after(wait)
+            begin = [self._writing(key, value, left, None, one, deadline) for key, value in some]
+            results += await self._driver.run_all(f"put_many {self.name}", begin, deadline, size)
+        return results
+
+    def _writing(
+        self,
+        key: bytes,
+        value: bytes | None,
+        left: int,
+        version: Version | None,
+        one: bool,
+        deadline: float,
+    ) -> Callable[[StoreCore, float], int]:
+        slot, name, flags = slot_of(self._seed, key), self._prefix + key, self._flags
+
+        def begin(core: StoreCore, now: float) -> int:
+            return core.put(
+                slot,
+                name,
+                value,
+                left=left,
+                one=one,
+                version=version,
+                deadline=deadline,
+                now=now,
+                flags=flags,
+            )
+
+        return begin
+
+    async def _change(
+        self,
+        key: bytes,
+        change: Callable[[bytes | None], bytes],
+        wait: float,
+        run: Run[Any],
+    ) -> None:
+        self._check("kv.write")
+        slot, name = slot_of(self._seed, key), self._prefix + key
+        run_operation = partial(self._driver.run, f"update {self.name}")
+        target = UpdateTarget(run_operation, slot, name, self._flags)
+        await self._driver.updates.update(name, target, change, wait, run=run)
+
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
+        self._check("kv.read")
+        first, last = self._prefix + prefix, self._prefix + after if after else b""
+        deadline = self._driver.deadline_after(wait)
+
+        def begin(core: StoreCore, now: float) -> int:
+            return core.find(first, last, deadline=deadline, now=now)
+
+        page = await self._driver.run(f"scan {self.name}", begin, deadline)
+        assert isinstance(page, Page)
+        cut = len(self._prefix)
+        return Page([name[cut:] for name in page.names], page.is_last)
+
+    async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
+        self._check("kv.read")
+        slot, name = slot_of(self._seed, key), self._prefix + key
+        return await self._driver.wait_for_newer(slot, name, known)
+
+    async def _pause(self, seconds: float) -> None:
+        await self._driver.pause(seconds)

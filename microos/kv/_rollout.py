@@ -1,0 +1,115 @@
+"""Decides when a starting node has its replicas, and when a stopping node has handed its own over.
+
+Both are read off the ring. The data itself moves by anti-entropy: a stopping node withdraws from
+the ring, the new owners pull its slots, and the leader settles each slot that they have in sync.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from microos._base import limits
+from microos._cluster.kernel import Kernel
+from microos._cluster.membership.ring_membership import NO_ADVERT, advert_of
+from microos._cluster.shutdown.handover import Backlog
+from microos.ring.core import StoreCore
+from microos.ring.planner import REMOVALS, View
+from microos.ring.quorum import sources_needed
+from microos.ring.ring import Owner, Ring
+
+INTERNAL_PREFIX = b"microos."
+"""The name prefix of the telemetry buckets, whose loss deserves no warning."""
+
+
+def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
+    """Return why this node's replicas aren't ready, or an empty string if they are.
+
+    A node also waits while the replicas of a crashed owner are being replaced, so that a rollout
+    doesn't go on to stop a second owner of the same slots. It doesn't wait for slots that only an
+    operator can repair, because that would keep every new process out of service.
+    """
+    ring, me, anti_entropy = core.ring, core.me, core.anti_entropy
+    if ring.paused == REMOVALS:
+        down = sum(not core.is_up(member.owner) for member in ring.members)
+        if 2 * down >= len(ring.members) and not anti_entropy.has_live_source():
+            return ""  # The ring stays paused until the dead return or are declared gone.
+    if all(member.owner != me for member in ring.members):
+        # Probation can last for minutes, and a ring with enough members doesn't need this node.
+        on_probation = any(view.node == me.node and view.crashes for view in kernel.views())
+        if not on_probation or len(ring.members) < limits.RING_REPLICAS:
+            why = f", which is paused ({ring.paused})" if ring.paused else ""
+            return f"waiting to join the store's ring{why}"
+    if ring.number == 1 and core.under_replicated and not ring.paused:
+        # The first ring moves no data, so nothing else shows that all its owners are alive.
+        return "waiting for the other owners of the store's first ring"
+    owned, synced = ring.slots_of(me), core.replica.synced
+    unsynced = (slot for slot in owned if slot not in synced and me in ring.chains[slot][-1])
+    if not all(map(anti_entropy.is_beyond_repair, unsynced)):
+        why = ", and kv.memory is too small for them" if anti_entropy.is_full else ""
+        return f"{len(owned) - len(synced)} of its {len(owned)} slots are not in sync yet{why}"
+    for owner, slots in ring.holdings.items():
+        if not (core.is_up(owner) or ring.paused or all(map(anti_entropy.is_beyond_repair, slots))):
+            return f"the store is still replacing the replicas of {core.name_of(owner.node)}"
+    return ""
+
+
+def draining_owners(ring: Ring, views: Iterable[View]) -> list[Owner]:
+    """Return the live processes that have withdrawn from the ring but still own slots."""
+    return [
+        owner
+        for view in views
+        if not view.participate
+        and view.state in ("alive", "suspect")
+        and (owner := Owner(view.node, view.boot)) in ring.holdings
+    ]
+
+
+def handover_backlog(kernel: Kernel, core: StoreCore) -> Backlog | None:
+    """Return the slots that a stopping node still owns, or whose entries the owners may lack."""
+    ring, views, store = core.ring, kernel.views(), core.replica.store
+    # Nodes that have just joined count too, even before gossip has delivered their advert.
+    staying = {member.node: advert_of(member) for member in kernel.staying()}
+    recipients = [
+        view
+        for view in views
+        if view.node in staying and (view.participate or staying[view.node] is NO_ADVERT)
+    ]
+    keys = store.count_values() - store.count_values(INTERNAL_PREFIX)
+    slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
+    description = f"{keys} {'key' if keys == 1 else 'keys'} in {slots} slots"
+    if not slots and not kernel.staying_voters_have_quorum():
+        # Slots settle through the log, so nodes that stop together need each other's votes.
+        slots = sum(len(ring.slots_of(owner)) for owner in draining_owners(ring, views))
+        description = f"{slots} slots of other stopping nodes"
+    if not slots or (not keys and (ring.paused or not kernel.has_leader)):
+        return None
+    if not (kernel.has_leader or kernel.staying_voters_have_quorum()):
+        # The ring can't change any more, which is harmless if the others have everything anyway.
+        live = {Owner(view.node, view.boot) for view in recipients if view.state == "alive"}
+        rows = [ring.current(slot) for slot in store.slots()]
+        if all(sum(owner in live for owner in row) >= sources_needed(len(row)) for row in rows):
+            return None
+    down = [owner for owner in ring.holdings if not core.is_up(owner)]
+    return Backlog(
+        remaining=slots,
+        description=description,
+        has_recipient=bool(recipients),
+        # Detecting and replacing a dead owner are steps forward, even though no data moves.
+        marker=(ring.number, len(down), [view.entries_filled for view in recipients]),
+        obstacle=_obstacle(kernel, core, recipients, down),
+        is_at_risk=store.has_application_data,  # A cache can be refilled.
+    )
+
+
+def _obstacle(
+    kernel: Kernel, core: StoreCore, recipients: Sequence[View], down: Sequence[Owner]
+) -> str:
+    if reason := kernel.reason():
+        return reason
+    if core.ring.paused:
+        return f"the ring is paused ({core.ring.paused})"
+    if full := [core.name_of(view.node) for view in recipients if view.is_full]:
+        return f"kv.memory is exhausted on {', '.join(full)}"
+    if dead := [core.name_of(owner.node) for owner in down if owner not in core.ring.gone]:
+        return f"these owners are down: {', '.join(dead)}"
+    return ""

@@ -1,0 +1,310 @@
+"""Buckets on a server that a team runs already: Redis, memcached, or the memory of this process.
+
+    async method ─▶ worker thread ─▶ client of the server          in trio and asyncio
+    method       ─────────────────▶ client of the server          in threads
+
+A value is stored as one entry (`ring/entry.py`) with its version and its expiry, in ms since 1970.
+So versions, conditions and lifetimes in milliseconds work on every server. This needs no node.
+
+Differences to the store of the cluster: a write has no level, and cannot be repeated by its
+version. A watch reads the key every second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol, TypeVar, cast, overload
+
+import trio
+
+from microos._base.handle import Handle
+from microos._base.types import Version
+from microos._cluster.combiner import PAUSE_MAX, PAUSE_MIN
+from microos._portal.proxy import Bridge, Proxy
+from microos._portal.threads import IteratorProxy
+from microos.errors import (
+    ConflictError,
+    MicroosError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.kv._bucket import Bucket, Run
+from microos.ring.conditional_write import conflict
+from microos.ring.entry import (
+    end_of,
+    incoming,
+    is_tombstone,
+    number_of,
+    outgoing,
+    pack,
+    value_of,
+    version_bytes,
+    version_of,
+)
+from microos.ring.find import Page
+
+R = TypeVar("R")
+T = TypeVar("T")
+
+WATCH_INTERVAL = 1.0
+"""Time between two reads of a watched key [s]."""
+
+
+class Server(Protocol):
+    """The client of a server. Its methods block, and may be called in several threads."""
+
+    timeout: float
+    """Longest wait for an answer [s]."""
+    errors: tuple[type[Exception], ...]
+    """All exceptions of the client."""
+    refusals: tuple[type[Exception], ...]
+    """Those which the client raises when the server refuses a request."""
+
+    def read(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        """Return the entries of these keys, in order."""
+
+    def write(self, entries: Iterable[tuple[bytes, bytes]], left: int) -> None:
+        """Write (key, entry). The server removes them after `left` [ms]; 0: never."""
+
+    def write_if(self, key: bytes, entry: bytes | None, left: int, version: bytes) -> bytes:
+        """Write an entry, or delete it, if the key has a version; return the version found before.
+
+        `NO_VERSION` means that there is no entry, or an expired one.
+        """
+
+    def delete(self, key: bytes) -> None: ...
+
+    def find(self, prefix: bytes) -> Iterable[bytes]:
+        """Return all keys that begin with `prefix`, in any order and perhaps twice."""
+
+
+def now_ms() -> int:
+    """Return the time since 1970 [ms]."""
+    return int(time.time() * 1000.0)
+
+
+def present_version(entry: bytes | None) -> bytes:
+    """Return the version of an entry; `NO_VERSION` if there is none or it has expired."""
+    if entry is not None and is_tombstone(outgoing(entry, now_ms())):
+        entry = None
+    return version_of(entry)
+
+
+class ServerBucket(Bucket[T]):
+    """A bucket on a server. Its keys there are `BUCKET:KEY`.
+
+    Args:
+        run: Runs a function that blocks.
+    """
+
+    def __init__(
+        self, server: Server, run: Run[Any], name: str, type: Any, ttl: float | None
+    ) -> None:
+        super().__init__(name, type, ttl=ttl, consistency="quorum", timeout=server.timeout)
+        if ":" in name:
+            raise ValueError(f"a bucket name on a server has no colon, found {name!r}")
+        self._server = server
+        self._run_blocking = run
+        self._prefix = f"{name}:".encode()
+
+    async def _run(self, function: Callable[[], R], *, writes: bool = False) -> R:
+        """Call the server; convert its errors."""
+        try:
+            result: R = await self._run_blocking(function)
+        except self._server.errors as error:
+            text = f"bucket {self.name!r}: {str(error) or type(error).__name__}"
+            if isinstance(error, self._server.refusals):
+                raise RejectedError(f"{text}; see the settings of the server") from error
+            causes = (error, error.__context__)
+            if writes and not any(isinstance(cause, ConnectionRefusedError) for cause in causes):
+                raise UncertainError(
+                    f"{text}; the value may have been written, so read it", reason="connection_lost"
+                ) from error
+            raise UnavailableError(
+                f"{text}; check the server and its address", reason="connection_lost"
+            ) from error
+        return result
+
+    async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
+        return (await self._read_all([key], one, wait))[0]
+
+    async def _read_all(
+        self, keys: Sequence[bytes], one: bool, wait: float
+    ) -> Sequence[bytes | None]:
+        if not keys:
+            return []
+        names = [self._prefix + key for key in keys]
+        entries = await self._run(partial(self._server.read, names))
+        now = now_ms()
+        return [None if entry is None else outgoing(entry, now) for entry in entries]
+
+    async def _write(
+        self,
+        key: bytes,
+        value: bytes | None,
+        left: int,
+        *,
+        condition: Version | None,
+        version: Version | None,
+        one: bool,
+        wait: float,
+    ) -> Version:
+        if version is not None:
+            raise RejectedError(
+                f"bucket {self.name!r}: this server cannot repeat a write by its version; "
+                "read the value, and write it with if_version"
+            )
+        name, new = self._prefix + key, _next_version()
+        entry = None if value is None else _entry(new, value, left)
+        if condition is None:
+            if entry is None:
+                write = partial(self._server.delete, name)
+            else:
+                write = partial(self._server.write, [(name, entry)], left)
+            await self._run(write, writes=True)
+        else:
+            expected = condition.to_bytes(len(new), "big")
+            write_if = partial(self._server.write_if, name, entry, left)
+            found = await self._run(partial(write_if, expected), writes=True)
+            while found != expected and not condition:
+                present = await self._read(key, one, wait)
+                if present is not None and not is_tombstone(present):
+                    break
+                # It has expired. The server has removed it, or will do so in a moment.
+                expected = found
+                found = await self._run(partial(write_if, expected), writes=True)
+            if found != expected:
+                raise conflict(condition, number_of(found))
+        return number_of(new)
+
+    async def _write_all(
+        self, values: Sequence[tuple[bytes, bytes]], left: int, one: bool, wait: float
+    ) -> Sequence[Version | MicroosError]:
+        versions = [_next_version() for _ in values]
+        entries = [
+            (self._prefix + key, _entry(version, value, left))
+            for version, (key, value) in zip(versions, values, strict=True)
+        ]
+        try:
+            await self._run(partial(self._server.write, entries, left), writes=True)
+        except MicroosError as error:
+            return [error] * len(values)
+        return [number_of(version) for version in versions]
+
+    async def _change(
+        self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Run[Any]
+    ) -> None:
+        until, pause = time.monotonic() + wait, PAUSE_MIN
+        while True:
+            before = await self._read(key, False, wait)
+            after = await run(partial(change, before))
+            is_absent = before is None or is_tombstone(before)
+            condition = Version(0) if is_absent else number_of(version_of(before))
+            with suppress(ConflictError):
+                await self._write(
+                    key,
+                    value_of(after),
+                    end_of(after),
+                    condition=condition,
+                    version=None,
+                    one=False,
+                    wait=wait,
+                )
+                return
+            if time.monotonic() > until:
+                raise UnavailableError(
+                    f"bucket {self.name!r}: nothing was written within {wait:g} s, because other "
+                    "updates of the key came first; try again later"
+                )
+            await self._pause(random.random() * pause)
+            pause = min(2 * pause, PAUSE_MAX)
+
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
+        names = await self._run(lambda: {*self._server.find(self._prefix + prefix)})
+        keys = sorted(name[len(self._prefix) :] for name in names)
+        return Page([key for key in keys if key > after], True)
+
+    async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
+        await self._pause(WATCH_INTERVAL)
+        return known
+
+    async def _pause(self, seconds: float) -> None:
+        if self._run_blocking is _in_this_thread:
+            time.sleep(seconds)  # noqa: ASYNC251 - a bucket for threads has no event loop
+        elif trio.lowlevel.in_trio_task():
+            await trio.sleep(seconds)
+        else:
+            await asyncio.sleep(seconds)
+
+
+def _entry(version: bytes, value: bytes, left: int) -> bytes:
+    """Return an entry that expires after `left` [ms]."""
+    return incoming(pack(version, end=left, flags=0, value=value), now_ms())
+
+
+def _next_version() -> bytes:
+    """Return a version that no other write has."""
+    return version_bytes(time.time_ns() // 1000, random.getrandbits(64))
+
+
+async def _in_worker_thread(function: Callable[[], R]) -> R:
+    """Run a function that blocks in a worker thread, under asyncio or trio."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return await trio.to_thread.run_sync(function, abandon_on_cancel=True)
+    return await asyncio.to_thread(function)
+
+
+async def _in_this_thread(function: Callable[[], R]) -> R:
+    return function()
+
+
+class _Blocking:
+    """Runs the methods of a bucket in the thread that calls them (`_portal/proxy.py`)."""
+
+    def check_process(self) -> None: ...
+
+    def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
+        """Run a coroutine that never waits, because all its functions block."""
+        try:
+            coroutine.send(None)
+        except StopIteration as ended:
+            result: R = ended.value
+            return result
+        raise AssertionError("a bucket for threads has waited for an event loop")
+
+    def run_now(self, function: Callable[[], R]) -> R:
+        return function()
+
+    def to_node(self, argument: R) -> R:
+        return argument
+
+    def wrap(self, handle: Handle) -> Proxy:
+        kind = IteratorProxy if hasattr(handle, "__anext__") else Proxy
+        return kind(handle, cast(Bridge, self))
+
+
+class ServerBuckets:
+    """The buckets on one server."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+
+    @overload
+    def bucket(self, name: str, type: type[T], *, ttl: float | None = None) -> Bucket[T]: ...
+    @overload
+    def bucket(self, name: str, type: Any = Any, *, ttl: float | None = None) -> Bucket[Any]: ...
+    def bucket(self, name: str, type: Any = Any, *, ttl: float | None = None) -> Bucket[Any]:
+        """Return a bucket for trio and asyncio. The arguments are those of `node.kv.bucket`."""
+        return ServerBucket(self._server, _in_worker_thread, name, type, ttl)
+
+    def blocking_bucket(self, name: str, type: Any = Any, *, ttl: float | None = None) -> Any:
+        """Return a bucket for threads: the same methods, which block."""
+        return _Blocking().wrap(ServerBucket(self._server, _in_this_thread, name, type, ttl))

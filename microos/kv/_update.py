@@ -1,0 +1,73 @@
+"""Read and write one key for an update.
+
+Updates of different nodes take turns at the key's coordinator. The read waits there for earlier
+updates. The coordinator then delays other writes until this update has written
+(`ring/conditional_write.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import inf
+
+from microos._base.types import Version
+from microos.errors import MicroosError
+from microos.ring.conditional_write import UPDATE_HOLD
+from microos.ring.core import StoreCore
+from microos.ring.entry import end_of, is_tombstone, number_of, shown_version_of, value_of
+
+Run = Callable[[Callable[[StoreCore, float], int], float, int], Awaitable[object]]
+"""Runs one operation of the core and returns its result (`StoreDriver.run`)."""
+
+
+class UpdateTarget:
+    """Adapts one key of the store to `_cluster/combiner.py`. Its state is the key's entry."""
+
+    def __init__(self, run: Run, slot: int, name: bytes, flags: int) -> None:
+        self._run = run
+        self._slot = slot
+        self._name = name
+        self._flags = flags
+
+    async def read(self, deadline: float) -> bytes | None:
+        slot, name = self._slot, self._name
+        entry = await self._run(
+            lambda core, now: core.begin_update(slot, name, deadline=deadline, now=now), deadline, 0
+        )
+        assert entry is None or isinstance(entry, bytes)
+        return entry
+
+    async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
+        assert after is not None
+        value, left = value_of(after), end_of(after)
+        is_absent = before is None or is_tombstone(before)
+        condition = Version(0) if is_absent else number_of(shown_version_of(before))
+        keeps_expiry = before is not None and not is_absent and left == end_of(before)
+        await self._run(
+            lambda core, now: core.write_if(
+                self._slot,
+                self._name,
+                value,
+                left=left,
+                condition=condition,
+                deadline=deadline,
+                now=now,
+                is_update=True,
+                keeps_expiry=keeps_expiry,
+                flags=self._flags,
+            ),
+            deadline,
+            len(value),
+        )
+
+    async def release(self) -> None:
+        slot, name = self._slot, self._name
+        with suppress(
+            MicroosError
+        ):  # After `UPDATE_HOLD` the coordinator ends the update by itself.
+            await self._run(
+                lambda core, now: core.end_update(slot, name, deadline=now + UPDATE_HOLD, now=now),
+                inf,
+                0,
+            )

@@ -1,0 +1,273 @@
+"""The watching node's side of key watches: all of them share one change stream per owner.
+
+    KeyWatch ─▶ wait_for_newer ─▶ watched key ◀── heads ── stream ◀─▶ owner (`ring/watchers.py`)
+
+A stream has at most two calls in flight, however many keys it carries: a `Watch` that adds and
+removes keys, and a `Poll` that waits for changes. A report is only a hint to read the key again.
+
+A key is watched at all of its owners that are up. Every acknowledged write reaches one of them, so
+a watch doesn't depend on detecting that an owner has failed or has missed a write. After any error
+the stream starts over, and the owner reports the current head of every key. No change is lost that
+way, and keys that have not changed are not read again.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from math import inf
+
+import trio
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.types import NodeId
+from microos._cluster.calls.driver import Outcome
+from microos.errors import MicroosError, RemoteProtocolError
+from microos.ring.core import StoreCore
+from microos.ring.entry import is_newer, is_tombstone
+from microos.ring.messages import Changes, Code, Poll, Request, Watch, decode_answer
+from microos.ring.ring import Owner
+from microos.ring.watchers import POLL_SECONDS
+
+RETRY_MIN, RETRY_MAX = 0.1, 2.0
+"""Bounds of the exponential backoff before a failed stream starts over, in seconds."""
+
+REREAD_INTERVAL = 1.0
+"""Seconds between reads of a key for which the owners' reports are not conclusive."""
+
+LINGER = 5.0
+"""A key stays watched for one to two times this many seconds after its last wait."""
+
+Post = Callable[[NodeId, Request, float, Callable[[Outcome], None]], None]
+
+
+class _WatchedKey:
+    __slots__ = ("heads", "reported", "slot", "unwatched_at", "waiters")
+
+    def __init__(self, slot: int) -> None:
+        self.slot = slot
+        self.heads: dict[Owner, bytes | None] = {}
+        """The head that each owner reported last; None if it has no entry."""
+        self.unwatched_at: Owner | None = None
+        """An owner that had no room to watch this key."""
+        self.waiters = 0
+        self.reported = trio.lowlevel.ParkingLot()
+
+
+class _OwnerStream:
+    """The keys that this node watches at one owner."""
+
+    def __init__(self, owner: Owner) -> None:
+        self.owner = owner
+        self.names: dict[bytes, None] = {}
+        self.unsent: OrderedDict[bytes, None] = OrderedDict()
+        """Names that were added or removed since the owner was last told."""
+        self.number = 0
+        """Identifies the stream at the owner; 0 until it is opened."""
+        self.is_busy = False
+        """Whether a `Watch` is in flight, or the stream is backing off."""
+        self.is_polling = False
+        self.backoff = RETRY_MIN
+
+
+class KeyWatches:
+    """All key watches of one node.
+
+    Args:
+        core: Returns the store's core, which knows the ring and the members that are up.
+        post: Sends a request to a node and passes its outcome to a callback.
+    """
+
+    def __init__(self, clock: Clock, core: Callable[[], StoreCore], post: Post) -> None:
+        self._clock = clock
+        self._core = core
+        self._post = post
+        self._keys: dict[bytes, _WatchedKey] = {}
+        self._owners: dict[int, tuple[Owner, ...]] = {}
+        """By slot that has had a watched key: where its keys are watched."""
+        self._streams: dict[Owner, _OwnerStream] = {}
+        self._last_number = 0
+        self._idle: dict[bytes, None] = {}
+        """Keys whose last wait ended since the last sweep."""
+        self._expiring: dict[bytes, None] = {}
+        """Keys whose last wait ended before that."""
+        self._is_sweep_scheduled = False
+        self._is_closed = False
+
+    async def wait_for_newer(self, slot: int, name: bytes, known: bytes) -> bytes:
+        """Wait until a key should be read again.
+
+        Args:
+            known: The head of the entry that was read last.
+
+        Returns:
+            A newer head that an owner has, or `known` if the key may have changed without one.
+        """
+        key = self._keys.get(name)
+        if key is None:
+            key = self._keys[name] = _WatchedKey(slot)
+            if slot not in self._owners:
+                self._owners[slot] = self._owners_up(slot)
+            self._move(name, key, (), self._owners[slot])
+            self._flush_all()
+        self._idle.pop(name, None)
+        self._expiring.pop(name, None)
+        key.waiters += 1
+        try:
+            while not self._is_closed:
+                for head in key.heads.values():
+                    if head is not None and is_newer(head, known):
+                        return head
+                # An owner without an entry either lags, or has already purged a tombstone.
+                may_be_gone = None in key.heads.values() and not is_tombstone(known)
+                is_unsure = may_be_gone or key.unwatched_at is not None
+                until = self._clock.now() + REREAD_INTERVAL if is_unsure else inf
+                with self._clock.timeout_at(until) as scope:
+                    await key.reported.park()
+                if scope.cancelled_caught:
+                    break
+            return known
+        finally:
+            key.waiters -= 1
+            if not key.waiters:
+                self._idle[name] = None
+                self._schedule_sweep()
+
+    def close(self) -> None:
+        """End all waits and streams, because the node has stopped."""
+        self._is_closed = True
+        self._streams.clear()
+        for key in self._keys.values():
+            key.reported.unpark_all()
+
+    def reroute(self) -> None:
+        """Move the watches to the current owners, after the ring or the members have changed."""
+        if not self._keys or self._is_closed:
+            self._owners.clear()
+            return
+        before, self._owners = self._owners, {slot: self._owners_up(slot) for slot in self._owners}
+        if before != self._owners:
+            for name, key in self._keys.items():
+                self._move(name, key, before[key.slot], self._owners[key.slot])
+            self._flush_all()
+
+    def _owners_up(self, slot: int) -> tuple[Owner, ...]:
+        core = self._core()
+        return tuple(filter(core.is_up, core.ring.current(slot)))
+
+    def _move(
+        self, name: bytes, key: _WatchedKey, old: tuple[Owner, ...], new: tuple[Owner, ...]
+    ) -> None:
+        for owner in old:
+            if owner not in new:
+                del self._streams[owner].names[name]
+                self._streams[owner].unsent[name] = None
+                key.heads.pop(owner, None)
+                if key.unwatched_at == owner:
+                    key.unwatched_at = None
+        for owner in new:
+            if owner not in old:
+                if owner not in self._streams:
+                    self._streams[owner] = _OwnerStream(owner)
+                self._streams[owner].names[name] = self._streams[owner].unsent[name] = None
+
+    def _schedule_sweep(self) -> None:
+        if not self._is_sweep_scheduled and (self._idle or self._expiring) and not self._is_closed:
+            self._is_sweep_scheduled = True
+            self._clock.call_at(self._clock.now() + LINGER, self._sweep)
+
+    def _sweep(self) -> None:
+        """Stop watching the keys that nobody has waited for since the last sweep."""
+        if self._is_closed:
+            return
+        expired, self._expiring, self._idle = self._expiring, self._idle, {}
+        for name in expired:
+            key = self._keys.pop(name)
+            self._move(name, key, self._owners[key.slot], ())
+        self._flush_all()
+        self._is_sweep_scheduled = False
+        self._schedule_sweep()
+
+    # Streams.
+
+    def _flush_all(self) -> None:
+        for stream in list(self._streams.values()):
+            self._flush(stream)
+
+    def _flush(self, stream: _OwnerStream) -> None:
+        """Tell an owner about the next batch of added and removed keys."""
+        if self._streams.get(stream.owner) is not stream:
+            return
+        if not stream.names:
+            del self._streams[stream.owner]  # Without polls, it expires at the owner.
+            return
+        if stream.is_busy or not stream.unsent:
+            return
+        count = min(len(stream.unsent), limits.KV_WATCH_BATCH)
+        batch = [stream.unsent.popitem(last=False)[0] for _ in range(count)]
+        add = tuple((self._keys[name].slot, name) for name in batch if name in stream.names)
+        remove = tuple(name for name in batch if name not in stream.names)
+        is_new, stream.is_busy = not stream.number, True
+        if is_new:
+            stream.number = self._last_number = self._last_number + 1
+        request = Watch(*self._header(stream), stream.number, is_new, add, remove)
+        self._send(stream, request, partial(self._watched, stream, request))
+
+    def _watched(self, stream: _OwnerStream, request: Watch, response: Changes) -> None:
+        if response.code == Code.FULL:
+            for _, name in request.add:
+                if name in stream.names:
+                    self._keys[name].unwatched_at = stream.owner
+                    self._keys[name].reported.unpark_all()
+        stream.is_busy = False
+        if not stream.is_polling:
+            self._poll(stream)
+        self._flush(stream)
+
+    def _poll(self, stream: _OwnerStream) -> None:
+        stream.is_polling = True
+        request = Poll(*self._header(stream), stream.number)
+        self._send(stream, request, partial(self._polled, stream))
+
+    def _polled(self, stream: _OwnerStream, response: Changes) -> None:
+        stream.backoff = RETRY_MIN
+        for name, head in response.heads:
+            if name in stream.names:
+                key = self._keys[name]
+                key.heads[stream.owner] = head
+                key.reported.unpark_all()
+        self._poll(stream)
+
+    def _header(self, stream: _OwnerStream) -> tuple[int, int, int]:
+        core = self._core()
+        return stream.owner.boot, core.ring.revision, core.stamp()
+
+    def _send(
+        self, stream: _OwnerStream, request: Watch | Poll, then: Callable[[Changes], None]
+    ) -> None:
+        def done(outcome: Outcome) -> None:
+            if self._streams.get(stream.owner) is not stream or stream.number != request.stream:
+                return
+            try:
+                response = (
+                    None if isinstance(outcome, MicroosError) else decode_answer(outcome.body)
+                )
+            except RemoteProtocolError:
+                response = None
+            if isinstance(response, Changes) and response.code in (Code.OK, Code.FULL):
+                then(response)
+            else:
+                self._start_over(stream)
+
+        self._post(stream.owner.node, request, self._clock.now() + 2 * POLL_SECONDS, done)
+
+    def _start_over(self, stream: _OwnerStream) -> None:
+        def reopen() -> None:
+            stream.is_busy, stream.unsent = False, OrderedDict.fromkeys(stream.names)
+            self._flush(stream)
+
+        stream.number, stream.is_busy, stream.is_polling = 0, True, False
+        self._clock.call_at(self._clock.now() + stream.backoff, reopen)
+        stream.backoff = min(2 * stream.backoff, RETRY_MAX)

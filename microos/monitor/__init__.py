@@ -1,0 +1,1 @@
+"""Health checks, and the health of all services and nodes: `node.monitor`."""

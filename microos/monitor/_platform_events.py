@@ -1,0 +1,256 @@
+"""Publishes what happens in the cluster as durable events, each once.
+
+| topic | value | key |
+|---|---|---|
+| `microos.member.joined`, `.left`, `.died` | `node`, `address` | node |
+| `microos.service.appeared`, `.disappeared` | `service`, `node` | service |
+| `microos.service.health` | `service`, `node`, `health`, `before` | service |
+| `microos.config.changed` | `name`, `namespace`, `version`, `author`, `is_deleted` | name |
+| `microos.leader.changed` | `node`, `term` | |
+| `microos.ring.changed` | `number`, `nodes` | |
+| `microos.lock.lost` | `name`, `namespace`, `node`, `token` | name |
+| `microos.breaker.opened` | `endpoint`, `node`, `by` | endpoint |
+
+`node` and `by` are names of nodes.
+
+Each node publishes the facts about itself: that it has joined or leads, the state of its services,
+and its circuit breakers. All nodes notice the other facts, and the leader publishes them:
+
+    fact ─▶ queue of each node ─▶ on the leader: published
+                               ─▶ on the others: forgotten after a minute
+
+So a new leader publishes the facts of the last minute again. Their ids are equal on all nodes, and
+the log stores an event with a known id only once.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import count
+from typing import Any
+
+import msgspec
+import trio
+
+from microos._base.types import NodeId
+from microos._cluster.kernel import Kernel
+from microos._cluster.notes import Ready
+from microos._telemetry.span_recorder import OWN
+from microos.config._messages import Changed
+from microos.errors import MicroosError
+from microos.event._events import Events
+from microos.gossip.members import Member, State
+from microos.monitor._monitor import services_of
+from microos.raft.notes import BecameLeader
+from microos.ring.notes import EpochProposed
+from microos.router._breaker import BreakerMoved
+from microos.sync._messages import Lost
+
+START_PAUSE = 1.0
+"""After a node has joined, it has more important work for this time [s]."""
+
+PAUSE = 0.1
+"""Facts that are noticed within this time are published together [s]. Otherwise each change of the
+config would cost a second write to the log."""
+
+TOGETHER = 50
+"""Maximum number of facts that are published together. A program may change the config thousands of
+times per second, and the events must not slow it down."""
+
+KEPT = 60.0
+"""How long a fact may wait until it is published [s]."""
+
+FACTS_MAX = 1000
+"""Facts that wait. Beyond it, the oldest are dropped."""
+
+
+class _Fact(msgspec.Struct, frozen=True):
+    noticed: float
+    """[s]"""
+    is_own: bool
+    """Whether only this node publishes it."""
+    topic: str
+    key: str
+    id: str
+    value: dict[str, Any]
+
+
+class PlatformEvents:
+    """Notices what happens in the cluster, and publishes it.
+
+    Args:
+        name: The name of this node.
+    """
+
+    def __init__(self, kernel: Kernel, events: Events, name: str) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._events = events
+        self._name = name
+        self._facts: deque[_Fact] = deque()
+        self._changed = trio.Event()
+        self._ready = trio.Event()
+        self._members: dict[NodeId, Member] = {}
+        self._services: dict[str, str] = {}
+        """The services of this node that have appeared, and their health."""
+        self._numbers = count(1)
+        """Of own facts."""
+        kernel.on_members(self._members_changed)
+        kernel.follow(Ready, self._joined)
+        kernel.follow(BecameLeader, self._leads)
+        kernel.follow(BreakerMoved, self._breaker_moved)
+        kernel.follow(Changed, self._config_changed)
+        kernel.follow(EpochProposed, self._ring_changed)
+        kernel.follow(Lost, self._lock_lost)
+        kernel.on_start(self._run)
+
+    # Publishing.
+
+    def _add(self, topic: str, key: str, value: dict[str, Any], id: str = "") -> None:
+        """Publish a fact soon.
+
+        Args:
+            id: Equal on all nodes. Empty: only this node publishes it.
+        """
+        if len(self._facts) >= FACTS_MAX:
+            self._facts.popleft()
+            self._kernel.counters["events.platform_lost"] += 1
+        own_id = f"{self._kernel.boot:x}.{next(self._numbers)}"
+        now = self._clock.now()
+        self._facts.append(_Fact(now, not id, f"microos.{topic}", key, id or own_id, value))
+        self._changed.set()
+
+    async def _run(self) -> None:
+        await self._ready.wait()
+        await self._clock.sleep_until(self._clock.now() + START_PAUSE)
+        while True:
+            self._changed = trio.Event()
+            facts = self._take()
+            if facts:
+                await self._publish(facts)
+            else:
+                await self._changed.wait()
+            await self._clock.sleep_until(self._clock.now() + PAUSE)
+
+    async def _publish(self, facts: list[_Fact]) -> None:
+        records = [
+            self._events.record(f.topic, f.value, f.key, f.id, {}, "", origin=self._name)
+            for f in facts
+        ]
+        topic = facts[0].topic
+        try:
+            with self._kernel.recorder.span(OWN, topic):
+                await self._events.store(topic, records, KEPT)
+        except MicroosError:
+            self._kernel.counters["events.platform_lost"] += len(facts)
+
+    def _take(self) -> list[_Fact]:
+        """Take the facts that this node publishes now."""
+        leads, since = self._kernel.leads(), self._clock.now() - KEPT
+        while self._facts and self._facts[0].noticed < since:
+            dropped = self._facts.popleft()
+            self._kernel.counters["events.platform_lost"] += dropped.is_own or leads
+        taken: list[_Fact] = []
+        others: deque[_Fact] = deque()
+        for fact in self._facts:
+            is_taken = (fact.is_own or leads) and len(taken) < TOGETHER
+            (taken if is_taken else others).append(fact)
+        self._facts = others
+        return taken
+
+    # Facts about this node.
+
+    def _joined(self, _: Ready) -> None:
+        self._ready.set()
+        member = next(m for m in self._kernel.members() if m.node == self._kernel.node)
+        self._add("member.joined", self._name, _about(member))
+        self._services_changed(member)
+
+    def _leads(self, note: BecameLeader) -> None:
+        self._add("leader.changed", "", {"node": self._name, "term": note.term})
+
+    def _services_changed(self, member: Member) -> None:
+        """Compare the services of this node, and their health, with those before."""
+        if not self._ready.is_set():
+            return
+        before, self._services = self._services, services_of(member)
+        for service in {**before, **self._services}:
+            old, new = before.get(service), self._services.get(service)
+            value = {"service": service, "node": self._name}
+            if new is None:
+                self._add("service.disappeared", service, value)
+                continue
+            if old is None:
+                self._add("service.appeared", service, value)
+                old = "passing"
+            if new != old:
+                self._add("service.health", service, {**value, "health": new, "before": old})
+
+    def _breaker_moved(self, note: BreakerMoved) -> None:
+        if (note.before, note.after) == ("closed", "open"):
+            value = {"endpoint": note.endpoint, "node": self._name_of(note.node), "by": self._name}
+            self._add("breaker.opened", note.endpoint, value)
+
+    # Facts that all members notice.
+
+    def _members_changed(self) -> None:
+        before = self._members
+        self._members = {m.node: m for m in self._kernel.members() if not m.is_client}
+        for node, member in self._members.items():
+            old = before.get(node)
+            if old is member:
+                continue
+            if node == self._kernel.node:
+                self._services_changed(member)
+            elif old is not None and old.boot == member.boot:  # A new process announces itself.
+                was_here, is_here = old.state <= State.SUSPECT, member.state <= State.SUSPECT
+                if was_here and not is_here:
+                    kind = "left" if member.state is State.LEFT else "died"
+                    self._moved(member, kind, "disappeared", f"{node}.{member.incarnation}")
+                elif is_here and not was_here:
+                    self._moved(member, "joined", "appeared", f"{node}.{old.incarnation}")
+
+    def _moved(self, member: Member, kind: str, kind_of_services: str, id: str) -> None:
+        """Report that a member and its services are gone, or that they are back."""
+        self._add(f"member.{kind}", member.name, _about(member), id)
+        for service in services_of(member):
+            value = {"service": service, "node": member.name}
+            self._add(f"service.{kind_of_services}", service, value, f"{id}.{service}")
+
+    def _config_changed(self, event: Changed) -> None:
+        value = {
+            "name": event.name,
+            "namespace": event.namespace,
+            "version": event.version,
+            "author": event.author,
+            "is_deleted": event.document is None,
+        }
+        self._add_from_log("config.changed", event.name, value, event.revision)
+
+    def _ring_changed(self, event: EpochProposed) -> None:
+        nodes = sorted(self._name_of(member.node) for member in self._kernel.ring()[0].members)
+        value = {"number": event.number, "nodes": nodes}
+        self._add_from_log("ring.changed", "", value, event.revision)
+
+    def _lock_lost(self, event: Lost) -> None:
+        if event.token:  # Else it was only waited for.
+            value = {
+                "name": event.name,
+                "namespace": event.namespace,
+                "node": event.node,
+                "token": event.token,
+            }
+            self._add_from_log("lock.lost", event.name, value, event.token)
+
+    def _add_from_log(self, topic: str, key: str, value: dict[str, Any], id: int) -> None:
+        # A node that starts applies old entries. The leader of that time has published them.
+        if self._ready.is_set():
+            self._add(topic, key, value, f"{id:x}")
+
+    def _name_of(self, node: str) -> str:
+        member = self._members.get(NodeId(node))
+        return node if member is None else member.name
+
+
+def _about(member: Member) -> dict[str, Any]:
+    return {"node": member.name, "address": str(member.address)}

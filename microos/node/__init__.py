@@ -1,1 +1,0 @@
-"""The runtime of one node: its cores, driven."""

@@ -1,1 +1,0 @@
-"""Metrics of a node and of its cluster."""

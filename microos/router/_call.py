@@ -1,0 +1,425 @@
+"""The logical call: one result or error for the caller, after one or more attempts.
+
+    call ─▶ call middleware ─▶ encode ─▶ pick ─▶ attempt middleware ─▶ kernel.attempt
+                                          ▲                                 │
+                                          └── pause, another instance ◀─────┤ error that may
+                                                                            ▼ be repeated
+                                                                   decode ─▶ result
+
+The deadline is fixed first. It follows from the caller's timeout, else the endpoint's, else
+the node's. Within a handler it is also at least max(2 ms, 5 %) before the handler's own
+deadline, so that the handler can still answer. Every attempt ends at the deadline, no pause
+extends beyond it, and middleware is cancelled `MIDDLEWARE_GRACE` after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from functools import partial
+from math import inf
+from typing import Any
+
+from microos._base.handle import Executor
+from microos._base.types import Random
+from microos._cluster.calls.driver import CallerStreams, Waiter
+from microos._cluster.kernel import Kernel
+from microos._security.access import actor
+from microos._telemetry.durations import Durations
+from microos.errors import MicroosError, UnavailableError, UncertainError
+from microos.router._hedges import Hedgeable, Hedges
+from microos.router._middleware import Call, CallMiddleware, Contract, compose, of_kind
+from microos.router._retry import Tries, lacks_endpoint, never_started
+from microos.router._selection import Selection
+from microos.router._subclasses import has_application_errors, restore
+from microos.router._view import Attempt, EndpointView
+from microos.rpc.messages import COMMAND, Answer
+from microos.rpc.metadata import Metadata
+
+
+class HandlerDeadline:
+    """The deadline of the running handler."""
+
+    __slots__ = ("deadline",)
+
+    def __init__(self, deadline: float) -> None:
+        self.deadline = deadline
+        """On its node's clock [s]. `inf` once the handler has returned: its tasks may go on."""
+
+
+current_deadline: ContextVar[HandlerDeadline | None] = ContextVar("current_deadline", default=None)
+"""Set by `call_context`."""
+
+MARGIN_MIN = 0.002
+MARGIN_RATIO = 0.05
+"""Time that a call within a handler reserves for the handler: max(2 ms, 5 %)."""
+
+MIDDLEWARE_GRACE = 0.02
+"""An attempt fails up to 10 ms after the deadline; middleware needs time to handle that [s]."""
+
+HEDGE_INTERVAL = 0.05
+"""How often the requests in flight are checked for late ones [s]."""
+
+
+class Caller:
+    """Makes logical calls.
+
+    Args:
+        endpoint: Returns the view of an endpoint, by name.
+        middleware: Of all kinds; only `call` and `attempt` are used.
+        timeout: For endpoints without one [s].
+        executor: Encodes and decodes in the application's thread, if there is middleware. Without
+            middleware, `Node.call` does so before and after the call.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        random: Random,
+        endpoint: Callable[[str], EndpointView],
+        middleware: Sequence[CallMiddleware],
+        timeout: float,
+        executor: Executor,
+    ) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._recorder = kernel.recorder
+        self._access = kernel.access
+        self._random = random
+        self._endpoint = endpoint
+        self._attempt_middleware = of_kind("attempt", middleware)
+        self._chain = compose(of_kind("call", middleware), self._innermost)
+        self.has_middleware = bool(of_kind("call", middleware) or self._attempt_middleware)
+        self._timeout = timeout
+        self._executor = executor
+        self._hedgeable: dict[Waiter, Hedgeable] = {}
+        """Requests in flight that may be hedged, oldest first."""
+        self._hedges: dict[Waiter, Hedges] = {}
+        """Of the late requests."""
+        self._is_check_scheduled = False
+        self._durations = Durations(
+            kernel.metrics,
+            "microos_rpc_duration_seconds",
+            "Duration of calls, with all attempts, as the caller sees it.",
+            "endpoint",
+        )
+
+    async def call(
+        self,
+        contract: Contract,
+        arguments: tuple[Any, ...],
+        timeout: float | None,
+        key: str | None,
+        only: Selection | None,
+        streams: CallerStreams | None,
+    ) -> Any:
+        """Return the result. Arguments and errors are those of `Router.call`."""
+        now = self._clock.now()
+        deadline = self._deadline(contract, timeout, now)
+        endpoint = self._endpoint(contract.name)
+        name = contract.name
+        span = self._recorder.span("call", name, durations=self._durations)
+        call = Call(contract, endpoint.view.service, name, arguments, deadline, span, key)
+        if only is not None or streams is not None:
+            call.only, call.streams = only, streams
+        call.token = self._access.token_for(call.service)
+        # The rights of this node's service are not those of a command that runs here.
+        call.flags = contract.flags if actor.get() is None else contract.flags | COMMAND
+        endpoint.calls += 1
+        endpoint.in_progress += 1
+        failure: BaseException | None = None
+        try:
+            if self.has_middleware:
+                with span.as_current():
+                    result = await self._bounded(call)
+            else:
+                result = await self._run_attempts(call, endpoint, now)
+        except BaseException as error:
+            failure = error
+            if isinstance(error, Exception):  # A cancelled call is neither a success nor an error.
+                endpoint.errors += 1
+            raise
+        finally:
+            endpoint.in_progress -= 1
+            span.end(failure)
+        endpoint.successes += 1
+        return result
+
+    def _deadline(self, contract: Contract, timeout: float | None, now: float) -> float:
+        """Return the deadline of a call that starts now [s].
+
+        Raises:
+            UnavailableError: The handler that makes the call has no time left.
+        """
+        if timeout is None:
+            timeout = self._timeout if contract.timeout is None else contract.timeout
+        if not timeout > 0.0:
+            raise ValueError(f"{contract.name}: the timeout must be positive; found {timeout!r}")
+        outer = current_deadline.get()
+        if outer is not None and outer.deadline < inf:
+            left = outer.deadline - now
+            timeout = min(timeout, left - max(MARGIN_MIN, MARGIN_RATIO * left))
+            if timeout <= 0.0:
+                raise UnavailableError(
+                    f"{contract.name!r} was not called: the handler that calls it has only "
+                    f"{max(0.0, left):.3f} s left; call that handler with a longer timeout",
+                    reason="deadline",
+                )
+        return now + timeout
+
+    async def _bounded(self, call: Call) -> Any:
+        """Run the middleware, and cancel it if it exceeds the deadline."""
+        with self._clock.timeout_at(call.deadline + MIDDLEWARE_GRACE):
+            try:
+                return await self._chain(call)
+            except UnavailableError as error:
+                if call.started:
+                    raise _interrupted(call, error) from error
+                raise
+        message = (
+            f"{call.endpoint!r} has no result: its middleware did not end by the deadline; "
+            "use a longer timeout or faster middleware"
+        )
+        if call.attempt:
+            raise UncertainError(message, reason="deadline")
+        raise UnavailableError(message, reason="deadline")
+
+    async def _innermost(self, call: Call) -> Any:
+        """Continue after the middleware, which may have taken time."""
+        return await self._run_attempts(call, self._endpoint(call.endpoint), self._clock.now())
+
+    async def _run_attempts(self, call: Call, endpoint: EndpointView, now: float) -> Any:
+        """Encode the arguments once, then make attempts until one succeeds or none is left."""
+        if self.has_middleware:
+            body = await self._executor(partial(call.contract.encode, call.arguments))
+        else:
+            body = call.contract.encode(call.arguments)
+        if endpoint.view.splits:
+            call.only = endpoint.view.select(call.only, call.key, call.metadata, self._random)
+        budget = endpoint.view.budget
+        deadline = call.deadline
+        tries = Tries(endpoint.policy.retry, idempotent=call.contract.idempotent, deadline=deadline)
+        if now >= deadline:
+            raise UnavailableError(
+                f"{call.endpoint!r} was not called: its deadline has passed; use a longer timeout",
+                reason="deadline",
+            )
+        budget.called(now)
+        has_new_token = False
+        while True:
+            try:
+                candidate = endpoint.choose(
+                    now, key=call.key, only=call.only, tried=tries.nodes, drained=tries.drained
+                )
+            except MicroosError as error:
+                if tries.last is not None:
+                    error.__cause__ = tries.last
+                raise tries.ending(error)  # noqa: B904 - `from` would replace a handler's cause
+            if candidate is None:
+                assert tries.last is not None
+                raise tries.ending(tries.last)
+            attempt = Attempt(endpoint, candidate, now)
+            call.attempt += 1
+            call.instance = attempt.instance
+            try:
+                if self._attempt_middleware:
+                    return await self._through_middleware(call, body, endpoint, tries, attempt)
+                return await self._attempt(call, body, endpoint, tries, attempt)
+            except MicroosError as error:
+                if call.streams is not None and call.streams.have_begun:
+                    raise tries.ending(error)  # noqa: B904
+                if not has_new_token and self._access.was_refused(call.endpoint, error):
+                    token = await self._access.renewed(call.token, deadline)
+                    if token:
+                        call.token, has_new_token, now = token, True, self._clock.now()
+                        continue
+                tries.failed(call.instance.node, error)
+                if lacks_endpoint(error) and endpoint.is_missing:
+                    raise tries.ending(endpoint.missing())  # noqa: B904
+                now = self._clock.now()
+                has_others = any(c.node not in tries.nodes for c in endpoint.selected(call.only))
+                pause = tries.pause(now, budget, self._random, has_others=has_others)
+                if pause is None:
+                    raise tries.ending(error)  # noqa: B904
+            endpoint.retries += 1
+            if pause > 0.0:
+                await self._clock.sleep_until(now + pause)
+                now = self._clock.now()
+
+    async def _through_middleware(
+        self, call: Call, body: bytes, endpoint: EndpointView, tries: Tries, attempt: Attempt
+    ) -> Any:
+        """Make one attempt through the middleware of attempts."""
+
+        async def innermost(call: Call) -> Any:
+            return await self._attempt(call, body, endpoint, tries, attempt)
+
+        started = call.started
+        try:
+            return await compose(self._attempt_middleware, innermost)(call)
+        except MicroosError as error:
+            if call.started > started and never_started(error):
+                raise _interrupted(call, error) from error
+            raise
+        finally:
+            attempt.close()
+
+    async def _attempt(
+        self, call: Call, body: bytes, endpoint: EndpointView, tries: Tries, attempt: Attempt
+    ) -> Any:
+        """Send the request; report its outcome to the pick, the circuit breaker and the span.
+
+        The duration of a stream says nothing about its instance, and neither does its end after the
+        first item.
+        """
+        number, streams, span = call.attempt, call.streams, call.span
+        if streams is not None:
+            attempt.close()
+        call.started += 1
+        try:
+            if call.idempotent and streams is None:
+                answer = await self._hedged(call, body, endpoint, tries, attempt)
+            else:
+                answer = await self._kernel.attempt(
+                    attempt.node,
+                    call.endpoint,
+                    body,
+                    call.deadline,
+                    attempt=number,
+                    metadata=call.sent_metadata if span.trace.passed_on else call.metadata or None,
+                    flags=call.flags,
+                    span=span.packed(number),
+                    token=call.token,
+                    streams=streams,
+                    fail_if_peer_dead=(
+                        partial(_can_move, call, endpoint, tries) if streams else False
+                    ),
+                )
+            now = self._clock.now()
+            if streams is None:
+                attempt.answered(answer.load, now)
+        except BaseException as error:
+            now = self._clock.now()
+            call.started -= never_started(error)
+            found = _reported(call, attempt, error, now)
+            span.attempted(number, attempt.instance.name, now - attempt.since, span.describe(found))
+            if isinstance(found, MicroosError) and has_application_errors(found):
+                restored = await self._executor(partial(restore, found))
+                raise restored from restored.__cause__
+            if found is error:
+                raise
+            raise found from error
+        finally:
+            attempt.close()
+        if number == 1:
+            span.node = attempt.instance.name
+        else:
+            span.attempted(number, attempt.instance.name, now - attempt.since, "")
+        if answer.metadata:
+            call.reply_metadata = Metadata(answer.metadata)
+        if self.has_middleware:
+            return await self._executor(partial(call.contract.decode, answer.body))
+        return call.contract.decode(answer.body)
+
+    async def _hedged(
+        self, call: Call, body: bytes, endpoint: EndpointView, tries: Tries, attempt: Attempt
+    ) -> Answer:
+        """Send the request; hedge it if it is late."""
+        waiter = Waiter()
+        cancel = self._kernel.post(
+            attempt.node,
+            call.endpoint,
+            body,
+            call.deadline,
+            waiter.settle,
+            fail_if_peer_dead=False,
+            attempt=call.attempt,
+            metadata=call.sent_metadata,
+            flags=call.flags,
+            span=call.span.packed(call.attempt),
+            token=call.token,
+            gather=True,
+        )
+        self._hedgeable[waiter] = Hedgeable(call, body, endpoint, tries, attempt, cancel)
+        if not self._is_check_scheduled:
+            self._schedule_check()
+        try:
+            return await waiter.wait(cancel)
+        except MicroosError as error:
+            if waiter not in self._hedges:
+                raise
+            return await self._hedges[waiter].answer(error)
+        finally:
+            del self._hedgeable[waiter]
+            if waiter in self._hedges:
+                self._hedges.pop(waiter).end()
+
+    def _schedule_check(self) -> None:
+        self._clock.call_at(self._clock.now() + HEDGE_INTERVAL, self._hedge_late)
+        self._is_check_scheduled = True
+
+    def _hedge_late(self) -> None:
+        """Hedge the late requests. Repeat while requests are in flight."""
+        self._is_check_scheduled = False
+        if not self._hedgeable:
+            return
+        self._schedule_check()
+        now = self._clock.now()
+        for waiter, request in list(self._hedgeable.items()):
+            hedges = self._hedges.get(waiter)
+            endpoint = request.endpoint
+            newest = request.attempt if hedges is None else hedges.newest
+            if newest.is_orphaned:
+                is_due = bool(endpoint.candidates)
+            else:
+                delay = endpoint.hedge_delay(request.call.deadline - newest.since)
+                is_due = len(endpoint.candidates) > 1 and now - newest.since >= delay
+            if is_due:
+                if hedges is None:
+                    hedges = Hedges(request, waiter, self._kernel)
+                    self._hedges[waiter] = hedges
+                hedges.send(now)
+
+
+def _can_move(call: Call, endpoint: EndpointView, tries: Tries) -> bool:
+    """Return whether a stream whose instance was declared dead can start again on another one."""
+    assert call.streams is not None
+    assert call.instance is not None
+    others = (c.node != call.instance.node for c in endpoint.selected(call.only))
+    return tries.has_spare_attempt and not call.streams.have_begun and any(others)
+
+
+def _reported(call: Call, attempt: Attempt, error: BaseException, now: float) -> BaseException:
+    """Report that an attempt has failed; return the error for its caller."""
+    streams = call.streams
+    if isinstance(error, MicroosError):
+        if streams is None or not streams.have_begun:
+            attempt.failed(error, now)
+        if isinstance(error, UncertainError) and error.load is None:
+            return _unanswered(call, call.deadline - attempt.since, error)
+    elif now >= call.deadline and streams is None:
+        attempt.timed_out(now)
+    return error
+
+
+def _interrupted(call: Call, error: MicroosError) -> UncertainError:
+    """Return the error for middleware that reports "nothing happened" after a request was sent."""
+    return UncertainError(
+        f"{call.endpoint}: the handler may have run, so repeat the call only if it is idempotent; "
+        f"afterwards its middleware raised {type(error).__name__}: {error}",
+        reason="interrupted",
+    )
+
+
+def _unanswered(call: Call, timeout: float, error: UncertainError) -> UncertainError:
+    """Return `error`, which the link has raised, with the endpoint and the node in its message."""
+    assert call.instance is not None
+    node = call.instance.name
+    if error.reason == "deadline":
+        message = (
+            f"{call.endpoint}: node {node!r} did not answer within {timeout:.3g} s; the call may "
+            "have been executed, so repeat it only if it is idempotent"
+        )
+    else:
+        message = f"{call.endpoint} on node {node!r}: {error}"
+    return UncertainError(message, reason=error.reason)

@@ -1,0 +1,159 @@
+"""Hedged requests: if an answer is late, send the call to another instance as well.
+
+    request ─▶ A ───────────── no answer ────────────▶ cancelled
+                   late ─▶ B ─────── answer: the result of the attempt
+
+Only idempotent calls are hedged. Each hedge counts as an attempt and against the retry
+budget, so a service that has become slow gets at most a tenth more load. The first answer
+wins. If a request fails while another one is in flight, the outcome of that one decides.
+
+A request is also hedged as soon as gossip declares its instance dead. It stays in flight, because
+the instance may only be busy, and then it may well be the first or the only one to respond.
+
+Source: Dean and Barroso, "The Tail at Scale" (CACM 2013), hedged requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from microos._cluster.calls.driver import Outcome, Waiter
+from microos._cluster.kernel import Kernel
+from microos._telemetry.span_recorder import CANCELLED
+from microos.errors import MicroosError
+from microos.router._middleware import Call
+from microos.router._retry import Tries, never_started
+from microos.router._view import Attempt, EndpointView
+from microos.rpc.messages import Answer
+
+
+class Hedgeable(NamedTuple):
+    """A request in flight that will be hedged if it is late."""
+
+    call: Call
+    body: bytes
+    """The encoded arguments."""
+    endpoint: EndpointView
+    tries: Tries
+    attempt: Attempt
+    """Closed by the task that waits for the answer."""
+    cancel: Callable[[], None]
+
+
+class Hedges:
+    """The hedges of one late request.
+
+    Args:
+        waiter: Wakes the task that waits for the outcome of the request.
+    """
+
+    def __init__(self, request: Hedgeable, waiter: Waiter, kernel: Kernel) -> None:
+        self._request = request
+        self._waiter = waiter
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._is_request_in_flight = True
+        self._in_flight: dict[Attempt, tuple[int, Callable[[], None]]] = {}
+        """The hedges in flight, each with its number and a function that cancels it."""
+        self.newest = request.attempt
+        """The request or hedge that was sent last."""
+
+    def send(self, now: float) -> None:
+        """Send the call to one more instance, if there is one and the budget allows it."""
+        call, body, endpoint, tries, first, _ = self._request
+        if self._waiter.is_settled:
+            return
+        tried = dict(tries.nodes)
+        for attempt in (first, *self._in_flight):
+            tried[attempt.node] = False
+        try:
+            candidate = endpoint.choose(
+                now, key=call.key, only=call.only, tried=tried, drained=tries.drained
+            )
+        except MicroosError:
+            return  # All circuit breakers are open.
+        if candidate is None or candidate.node in tried:
+            return
+        is_last_resort = all(attempt.is_orphaned for attempt in (first, *self._in_flight))
+        if endpoint.view.unhealthy.get(candidate.node) == "critical" and not is_last_resort:
+            return  # It may only answer if no other instance can.
+        if not tries.hedge(now, endpoint.view.budget):
+            return
+        endpoint.retries += 1
+        call.attempt += 1
+        hedge = self.newest = Attempt(endpoint, candidate, now)
+        self._in_flight[hedge] = call.attempt, _nothing
+        cancel = self._kernel.post(
+            hedge.node,
+            call.endpoint,
+            body,
+            call.deadline,
+            partial(self._ended, hedge),
+            fail_if_peer_dead=False,
+            attempt=call.attempt,
+            metadata=call.sent_metadata,
+            flags=call.flags,
+            span=call.span.packed(call.attempt),
+            token=call.token,
+            gather=True,
+        )
+        if hedge in self._in_flight:  # Else `_ended` has already been called.
+            self._in_flight[hedge] = call.attempt, cancel
+
+    def _ended(self, hedge: Attempt, outcome: Outcome) -> None:
+        """Process the outcome of one hedge."""
+        number, _ = self._in_flight.pop(hedge)
+        now, request = self._clock.now(), self._request
+        if not self._waiter.is_settled and not self._defers_to_others(hedge, outcome):
+            request.call.instance = hedge.instance
+            self._waiter.settle(outcome)
+            request.cancel()
+            request.attempt.timed_out(now)  # It was sent earlier than the hedge, and is unanswered.
+        if isinstance(outcome, MicroosError):
+            hedge.failed(outcome, now)
+        else:
+            hedge.answered(outcome.load, now)
+        span = request.call.span
+        error = span.describe(outcome) if isinstance(outcome, MicroosError) else ""
+        self._close(hedge, number, error)
+
+    def _close(self, hedge: Attempt, number: int, error: str) -> None:
+        hedge.close()
+        span = self._request.call.span
+        span.attempted(number, hedge.instance.name, self._clock.now() - hedge.since, error)
+
+    def _defers_to_others(self, attempt: Attempt, outcome: Outcome) -> bool:
+        """Return whether to ignore this failure because another request may still succeed."""
+        tries = self._request.tries
+        others = self._is_request_in_flight or self._in_flight
+        if not others or not isinstance(outcome, MicroosError):
+            return False
+        if not (never_started(outcome) or tries.may_repeat(outcome)):
+            return False
+        tries.failed(attempt.node, outcome)
+        return True
+
+    async def answer(self, error: MicroosError) -> Answer:
+        """Return the answer to a hedge, after the request has ended with `error`.
+
+        Raises:
+            MicroosError: `error`, or that of the last hedge.
+        """
+        self._is_request_in_flight = False
+        if not self._defers_to_others(self._request.attempt, error):
+            raise error
+        self._request.attempt.failed(error, self._clock.now())
+        self._waiter = Waiter()
+        return await self._waiter.wait(_nothing)
+
+    def end(self) -> None:
+        """Cancel all hedges, because the call is over."""
+        for hedge, (number, cancel) in self._in_flight.items():
+            cancel()
+            self._close(hedge, number, CANCELLED)
+
+
+def _nothing() -> None:
+    pass

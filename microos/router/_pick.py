@@ -1,0 +1,433 @@
+"""Pick the instance for a call: by least load, in turn, at random, or by key.
+
+Each answer reports the load of its callee (`Load`). A caller computes a score for each
+instance from these reports, its own calls in flight and the number of callers. It picks the
+lowest score. A pick sends no messages.
+
+    score = S · (1 + max(0, Q − cap + 1) / cap)² · penalty · (1 + 0.05·U(0, 1))
+
+    Q   queue:     the reported length with the weight exp(−age / 1 s), the mean of all instances
+                   with the remaining weight, plus this caller's calls in flight × half the number
+                   of callers, because the others send at the same time
+    S   slowness:  its service time / the mean of the endpoint; decays to 1 within seconds
+
+Slowness is a ratio, so calls of different cost can be compared. It decays, because a slow
+instance would otherwise get no more calls, and its recovery would go unnoticed. The square
+keeps callers from all choosing the fastest instance.
+
+An instance that fails becomes *suspect*, for a time that doubles with each failure. So does
+an instance whose oldest call in flight takes much longer than its queue explains. Suspects
+are picked only if no other candidate is left, and members that gossip suspects come last.
+
+With at most two instances, or before any service time is known, the instance with the fewest
+calls in flight is picked. Of more than 32 candidates, only the 16 with the newest reports and
+2 random ones are scored. Of more than 256 instances, each caller uses its own subset of 64.
+
+Source: Suresh et al., "C3" (NSDI 2015), for the exponent of the queue; Wydrowski et al.,
+"Load is not what you should balance: Introducing Prequal" (NSDI 2024), for load reports;
+Ousterhout et al., "Sparrow" (SOSP 2013) and Mitzenmacher, "The power of two choices" (2001),
+for the harm of ranking by outdated load.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+
+from microos._base.hashing import u64
+from microos._base.types import NodeId, Random
+from microos.rpc.messages import Load
+
+CANDIDATES_MAX = 32
+RECENT = 16
+EXPLORED = 2
+"""Of more candidates, the number that is scored: those with the newest reports, and random ones."""
+
+SUBSET_ABOVE = 256
+SUBSET = 64
+"""Of more than `SUBSET_ABOVE` instances, the number that each caller uses."""
+
+QUEUE_AGE = 1.0
+"""Time constant by which a reported queue loses its weight [s]."""
+
+SLOWNESS_AGE = 2.0
+"""Time constant by which slowness decays to 1 [s]."""
+
+SMOOTHING = 0.5
+SMOOTHING_MEAN = 0.02
+"""Weight of a new sample in the moving average of one instance, and in that of all."""
+
+NOISE = 0.05
+"""Breaks ties, so that callers with the same information do not all pick the same instance."""
+
+LATE_MIN = 0.1
+LATE_FACTOR = 10.0
+"""An instance becomes suspect if a call takes 0.1 s + 10 × the time that its queue explains."""
+
+SUSPECT_MIN = 1.0
+SUSPECT_MAX = 30.0
+"""First and longest duration of a suspicion, before a jitter of ± 50 % [s]."""
+
+DRAINING = 1
+"""Flag in `Load.flags`: the callee refuses new calls."""
+
+DRAIN_WAIT = 10.0
+"""How long a draining instance is avoided [s]. Usually it leaves earlier."""
+
+IN_FLIGHT_RATIO = 1.25
+IN_FLIGHT_MIN = 16
+"""An instance that is chosen by key may have 1.25 × the mean number of calls in flight, or 16."""
+
+CAP_MAX = 1 << 16
+QUEUE_MAX = 1 << 20
+SERVICE_MAX_US = 3_600_000_000
+"""Reported values are reduced to these maxima, because another node has sent them."""
+
+
+class Pace:
+    """How long calls of one endpoint take: moving averages over all instances."""
+
+    __slots__ = ("latency", "service_time")
+
+    def __init__(self) -> None:
+        self.service_time = 0.0
+        """As reported by the callees [s]; 0 until the first answer."""
+        self.latency = 0.0
+        """From request to answer, measured by this caller [s]; 0 until the first answer."""
+
+
+class Candidate:
+    """An instance, as this caller sees it."""
+
+    __slots__ = (
+        *("node", "is_gossip_suspect", "queue", "cap", "reported_at", "slowness", "slowness_at"),
+        *("calls", "in_flight", "oldest_at", "suspect_until", "suspicions"),
+    )
+
+    def __init__(self, node: str) -> None:
+        self.node = NodeId(node)
+        self.is_gossip_suspect = False
+        """Whether gossip suspects the member, or several other nodes report the instance. All
+        others are preferred."""
+        self.queue = 0.0
+        """Moving average of the reported calls, running and queued."""
+        self.cap = 1
+        """Calls that it can run in parallel, as reported."""
+        self.reported_at = -math.inf
+        """When its newest report arrived [s]."""
+        self.slowness = 1.0
+        """Its service time / the mean of all instances, as of `slowness_at`. Above 0."""
+        self.slowness_at = -math.inf
+        self.calls: dict[int, tuple[float, Pace]] = {}
+        """This caller's calls in flight, oldest first: (when sent, pace of the endpoint)."""
+        self.in_flight = 0
+        """Number of `calls`."""
+        self.oldest_at = math.inf
+        """When the oldest of `calls` was sent [s]."""
+        self.suspect_until = -math.inf
+        """End of the suspicion [s]."""
+        self.suspicions = 0
+        """Number of suspicions since its last successful answer."""
+
+    def check(self) -> None:
+        """Assert all invariants."""
+        assert self.in_flight == len(self.calls)
+        assert self.oldest_at == next(iter(self.calls.values()), (math.inf, None))[0]
+        assert 0.0 <= self.queue <= QUEUE_MAX
+        assert 1 <= self.cap <= CAP_MAX
+        assert 0.0 < self.slowness < math.inf
+        assert self.suspicions >= 0
+
+
+class Pool:
+    """The instances of one service, as this caller sees them, and the pick among them.
+
+    Args:
+        caller: This node's id, which determines its subset of the instances.
+        random: For ties, jitter and exploration.
+    """
+
+    def __init__(self, caller: str, random: Random) -> None:
+        self._caller = caller
+        self._random = random
+        self._by_node: dict[str, Candidate] = {}
+        """In order of their newest reports, the latest last."""
+        self.candidates: tuple[Candidate, ...] = ()
+        """In the order of the last `sync`."""
+        self.callers = 1
+        """Estimated number of nodes that call this service. At least 1."""
+        self.on_failing: Callable[[Candidate], None] = _ignore
+        """Called when an instance fails again, without a success in between."""
+        self._queue_mean = 0.0
+        self._has_service_times = False
+        self._number = 0
+        self._last_node = ""
+
+    # Instances.
+
+    def sync(self, instances: Sequence[tuple[str, bool]]) -> list[str]:
+        """Replace the set of instances; return the nodes that were removed.
+
+        Args:
+            instances: (node, whether others suspect it) of each, no node twice.
+        """
+        if len(instances) > SUBSET_ABOVE:
+            instances = sorted(instances, key=self._subset_rank)[:SUBSET]
+        for node, is_gossip_suspect in instances:
+            candidate = self._by_node.get(node)
+            if candidate is None:
+                candidate = self._by_node[node] = Candidate(node)
+            candidate.is_gossip_suspect = is_gossip_suspect
+        self.candidates = tuple(self._by_node[node] for node, _ in instances)
+        present = {node: None for node, _ in instances}
+        gone = [node for node in self._by_node if node not in present]
+        self.forgive(gone)  # Otherwise this caller would report them after their return.
+        for node in gone:
+            del self._by_node[node]
+        return gone
+
+    def forgive(self, nodes: Sequence[str]) -> None:
+        """Forget the failures of some instances."""
+        for node in nodes:
+            candidate = self._by_node.get(node)
+            if candidate is not None:
+                candidate.suspicions = 0
+                candidate.suspect_until = -math.inf
+
+    def _subset_rank(self, instance: tuple[str, bool]) -> int:
+        return u64(f"{self._caller}{instance[0]}".encode())
+
+    # Events of calls.
+
+    def sent(self, candidate: Candidate, pace: Pace, now: float) -> int:
+        """Count a call that was sent; return its number, for `ended`."""
+        self._number += 1
+        if not candidate.in_flight:
+            candidate.oldest_at = now
+        candidate.calls[self._number] = (now, pace)
+        candidate.in_flight += 1
+        return self._number
+
+    def ended(self, candidate: Candidate, number: int) -> None:
+        """Count the end of a call, regardless of its outcome."""
+        calls = candidate.calls
+        del calls[number]
+        candidate.in_flight -= 1
+        candidate.oldest_at = next(iter(calls.values()))[0] if calls else math.inf
+
+    def answered(self, candidate: Candidate, pace: Pace, load: Load | None, now: float) -> None:
+        """Record a successful answer: end the suspicion, and update load and slowness."""
+        candidate.suspicions = 0
+        candidate.suspect_until = -math.inf
+        if load is None:
+            return
+        if not 0 < load.service_us <= SERVICE_MAX_US:
+            load = _reduced(load)
+        self.reported(candidate, load, now)
+        service = load.service_us / 1e6
+        pace.service_time += (
+            SMOOTHING_MEAN * (service - pace.service_time) if pace.service_time else service
+        )
+        slowness = _decayed_slowness(candidate, now)
+        candidate.slowness = slowness + SMOOTHING * (service / pace.service_time - slowness)
+        candidate.slowness_at = now
+        self._has_service_times = True
+
+    def reported(self, candidate: Candidate, load: Load, now: float) -> None:
+        """Record the load that any answer reports, also a failure.
+
+        Slowness is updated only by `answered`: a handler that fails at once must not look fast.
+        """
+        if not (0 <= load.in_flight <= QUEUE_MAX and 0 < load.cap <= CAP_MAX):
+            load = _reduced(load)
+        queue = load.in_flight
+        candidate.queue += SMOOTHING * (queue - candidate.queue)
+        self._queue_mean += SMOOTHING_MEAN * (queue - self._queue_mean)
+        candidate.cap = load.cap
+        candidate.reported_at = now
+        if load.flags & DRAINING:
+            self.mark_draining(candidate, now)
+        if self._by_node.get(candidate.node) is candidate:
+            del self._by_node[candidate.node]
+            self._by_node[candidate.node] = candidate
+
+    def mark_draining(self, candidate: Candidate, now: float) -> None:
+        """Avoid an instance that refuses new calls because it is leaving."""
+        self.avoid(candidate, now + DRAIN_WAIT)
+
+    def avoid(self, candidate: Candidate, until: float) -> None:
+        """Prefer all others until a time [s]."""
+        candidate.suspect_until = max(candidate.suspect_until, until)
+
+    def failed(self, candidate: Candidate, now: float, weight: float = 1.0) -> None:
+        """Suspect an instance, twice as long each time. A current suspicion is not extended.
+
+        Args:
+            weight: Of this failure, compared with a usual one. Above 0, at most 1.
+        """
+        has_failed_before = candidate.suspicions > 0
+        if now >= candidate.suspect_until:
+            wait = min(SUSPECT_MAX, SUSPECT_MIN * 2.0 ** min(candidate.suspicions, 16))
+            candidate.suspect_until = now + weight * wait * (0.5 + self._random.random())
+            candidate.suspicions += 1
+        if has_failed_before:
+            self.on_failing(candidate)
+
+    def is_suspect(self, candidate: Candidate, now: float) -> bool:
+        """Return whether an instance is suspect, after a check of its oldest call."""
+        if now - candidate.oldest_at > LATE_MIN:
+            self._suspect_if_late(candidate, now)
+        return now < candidate.suspect_until
+
+    def _suspect_if_late(self, candidate: Candidate, now: float) -> None:
+        """Suspect an instance if its oldest call takes much longer than its queue explains."""
+        since, pace = next(iter(candidate.calls.values()))
+        usual = (
+            _decayed_slowness(candidate, now)
+            * pace.service_time
+            * (1.0 + candidate.queue / candidate.cap)
+        )
+        if now - since > LATE_MIN + LATE_FACTOR * usual:
+            self.failed(candidate, now)
+
+    # The picks. Each takes the candidates (at least one, in the order of `candidates`), the time,
+    # and by node the factors that increase a score.
+
+    def least_load(
+        self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
+    ) -> Candidate:
+        """Return the candidate with the lowest score.
+
+        Cost:
+            0.3 µs per scored candidate, of which there are at most 32.
+        """
+        if len(candidates) <= 2 or not self._has_service_times:
+            return self._fewest_in_flight(candidates, now, penalties)
+        if len(candidates) > CANDIDATES_MAX:
+            candidates = self._shortlist(candidates)
+        share = max(1.0, self.callers / 2)
+        mean = self._queue_mean
+        random = self._random.random
+        exp = math.exp
+        best, least, lowest = candidates[0], math.inf, 4
+        for c in candidates:
+            weight = exp((c.reported_at - now) / QUEUE_AGE)
+            queue = mean + weight * (c.queue - mean) + c.in_flight * share
+            score = 1.0 + (c.slowness - 1.0) * exp((c.slowness_at - now) / SLOWNESS_AGE)
+            above = queue - c.cap + 1.0
+            if above > 0.0:
+                score *= (1.0 + above / c.cap) ** 2
+            if penalties:
+                score *= penalties.get(c.node, 1.0)
+            score *= 1.0 + NOISE * random()
+            if now - c.oldest_at > LATE_MIN:
+                self._suspect_if_late(c, now)
+            # Suspicion is a rank, not a summand: a long queue could exceed any summand.
+            rank = (now < c.suspect_until) + 2 * c.is_gossip_suspect
+            if rank < lowest or (rank == lowest and score < least):
+                best, least, lowest = c, score, rank
+        return best
+
+    def score(self, candidate: Candidate, now: float) -> float:
+        """Return the score by which `least_load` ranks a candidate, without noise and penalties."""
+        weight = math.exp((candidate.reported_at - now) / QUEUE_AGE)
+        queue = self._queue_mean + weight * (candidate.queue - self._queue_mean)
+        queue += candidate.in_flight * max(1.0, self.callers / 2)
+        above = max(0.0, queue - candidate.cap + 1.0)
+        return self.slowness(candidate, now) * (1.0 + above / candidate.cap) ** 2
+
+    def slowness(self, candidate: Candidate, now: float) -> float:
+        """Return the service time of an instance / the mean of all."""
+        return _decayed_slowness(candidate, now)
+
+    def _fewest_in_flight(
+        self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
+    ) -> Candidate:
+        """Return the candidate with the fewest calls in flight; suspects last, ties at random."""
+        best, least = candidates[0], (True, True, math.inf, 1.0)
+        for c in candidates:
+            in_flight = (c.in_flight + 1) * penalties.get(c.node, 1.0)
+            score = (c.is_gossip_suspect, self.is_suspect(c, now), in_flight, self._random.random())
+            if score < least:
+                best, least = c, score
+        return best
+
+    def _shortlist(self, candidates: Sequence[Candidate]) -> Sequence[Candidate]:
+        """Return the candidates with the newest reports and some random ones, perhaps repeated."""
+        recent = reversed(self._by_node.values())
+        if candidates is not self.candidates:
+            among = {candidate.node: None for candidate in candidates}
+            recent = (c for c in recent if c.node in among)
+        explored = (self._random.choice(candidates) for _ in range(EXPLORED))
+        return [*islice(recent, RECENT), *explored]
+
+    def round_robin(
+        self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
+    ) -> Candidate:
+        """Return the next candidate by node id, so that filters do not disturb the order."""
+        among = self._preferred(candidates, now)
+        after = [c for c in among if c.node > self._last_node] or among
+        best = min(after, key=_node)
+        self._last_node = best.node
+        return best
+
+    def at_random(
+        self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
+    ) -> Candidate:
+        """Return a random candidate."""
+        return self._random.choice(self._preferred(candidates, now))
+
+    def by_key(self, candidates: Sequence[Candidate], now: float, key: str) -> Candidate:
+        """Return the same candidate for the same key, while that one is usable.
+
+        Rendezvous hashing: the largest xxh64 of key and node wins. So an instance that joins or
+        leaves moves only its own keys. An instance with many more calls of this caller in flight
+        than the others passes a call on to the next one. Source: Mirrokni et al., "Consistent
+        hashing with bounded loads" (SODA 2018).
+
+        Cost:
+            0.5 µs per candidate.
+        """
+        among = self._preferred(candidates, now)
+        bound = max(IN_FLIGHT_MIN, IN_FLIGHT_RATIO * sum(c.in_flight for c in among) / len(among))
+        free = [c for c in among if c.in_flight <= bound]
+        return max(free, key=lambda c: u64(f"{key}{c.node}".encode()))
+
+    def _preferred(self, candidates: Sequence[Candidate], now: float) -> Sequence[Candidate]:
+        """Return the candidates that are not suspect, else those that gossip trusts, else all."""
+        alive = [c for c in candidates if not c.is_gossip_suspect]
+        return [c for c in alive if not self.is_suspect(c, now)] or alive or candidates
+
+    def check(self) -> None:
+        """Assert all invariants."""
+        assert {c.node for c in self.candidates} == self._by_node.keys()
+        assert self.callers >= 1
+        assert 0.0 <= self._queue_mean <= QUEUE_MAX
+        for candidate in self.candidates:
+            assert self._by_node[candidate.node] is candidate
+            candidate.check()
+
+
+def _reduced(load: Load) -> Load:
+    """Return a load within the bounds."""
+    return Load(
+        min(max(load.in_flight, 0), QUEUE_MAX),
+        min(max(load.service_us, 1), SERVICE_MAX_US),
+        min(max(load.cap, 1), CAP_MAX),
+        load.flags,
+    )
+
+
+def _decayed_slowness(candidate: Candidate, now: float) -> float:
+    """Return the slowness after its decay towards 1."""
+    decay = math.exp((candidate.slowness_at - now) / SLOWNESS_AGE)
+    return 1.0 + (candidate.slowness - 1.0) * decay
+
+
+def _ignore(candidate: Candidate) -> None:
+    pass
+
+
+def _node(candidate: Candidate) -> str:
+    return candidate.node

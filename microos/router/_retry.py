@@ -1,0 +1,189 @@
+"""Retries: whether a failed call is repeated, after which pause, and its final error.
+
+| was the call executed? | error | retried |
+|---|---|---|
+| no | `UnavailableError` | yes |
+| unknown | `UncertainError` | only if the endpoint is idempotent |
+| partly | `RemoteError` with a transient root cause | only if the endpoint is idempotent |
+| yes, or rejected | all others | never |
+
+An instance *declines* a call if it is draining or lacks the endpoint. The call then moves to
+another instance at once, without cost to the budget, and at most once per instance. All other
+retries are limited by the number of attempts, the budget of the service and the deadline. A
+call that a lower layer has already retried is not retried again, so that retries do not
+multiply.
+
+The first retry is immediate if there is another instance. Later pauses are random, from 0 to
+min(1 s, 25 ms·2ⁿ), but at least the callee's `retry_after`.
+
+An `UnavailableError` states that no handler started, and that must be true of all attempts.
+Otherwise the call ends with an earlier attempt's `RemoteError`, or with an `UncertainError`.
+
+Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beyer et al.,
+"Site Reliability Engineering" (2016), ch. 22, retries.
+"""
+
+from __future__ import annotations
+
+from microos._base.types import Random
+from microos.errors import (
+    LeaseLostError,
+    MicroosError,
+    RejectedError,
+    RemoteError,
+    UnavailableError,
+    UncertainError,
+    causes,
+    root_cause,
+)
+from microos.router._budget import Budget
+from microos.router._policy import Retry
+
+PAUSE_MIN = 0.025
+PAUSE_MAX = 1.0
+"""[s]"""
+
+ONCE = Retry(attempts=1)
+
+TRANSIENT = (UnavailableError, UncertainError, LeaseLostError)
+"""A handler that fails with one of these may succeed the next time."""
+
+
+class Tries:
+    """The attempts of one logical call so far."""
+
+    def __init__(self, retry: Retry | None, *, idempotent: bool, deadline: float) -> None:
+        self._retry = retry or ONCE
+        self._idempotent = idempotent
+        self._deadline = deadline
+        self.nodes: dict[str, bool] = {}
+        """Nodes already tried, each with whether it answered, even with an error. They are avoided
+        while there are others. If there are none, those that answered are preferred."""
+        self.drained: dict[str, None] = {}
+        """Nodes that have declined. They are not tried again."""
+        self.last: MicroosError | None = None
+        self.retries = 0
+        self._uncertain: UncertainError | None = None
+        self._handler_failure: RemoteError | None = None
+
+    def failed(self, node: str, error: MicroosError) -> None:
+        """Record the error of an attempt on `node`."""
+        self.last = error
+        self.nodes[node] = error.load is not None
+        if isinstance(error, UncertainError):
+            self._uncertain = error
+        elif isinstance(error, RemoteError):
+            self._handler_failure = error
+        if has_declined(error):
+            self.drained[node] = None
+
+    @property
+    def has_spare_attempt(self) -> bool:
+        """Whether another attempt is allowed even though a handler may have started."""
+        return self._idempotent and 1 + self.retries < self._retry.attempts
+
+    def hedge(self, now: float, budget: Budget) -> bool:
+        """Return whether a late request may be hedged. If so, count the hedge as a retry."""
+        if not (self.has_spare_attempt and budget.take(now, self._retry.budget)):
+            return False
+        self.retries += 1
+        return True
+
+    def pause(
+        self, now: float, budget: Budget, random: Random, *, has_others: bool
+    ) -> float | None:
+        """Return how long to wait before the next attempt [s], or None if the call has failed.
+
+        Args:
+            budget: Is charged for the retry.
+            has_others: Whether there is an instance that was not tried yet.
+        """
+        error = self.last
+        assert error is not None
+        if now >= self._deadline or not self.may_repeat(error):
+            return None
+        if has_declined(error):
+            return 0.0
+        if 1 + self.retries >= self._retry.attempts:
+            return None
+        least = _retry_after(root_cause(error))
+        if not least >= 0.0:
+            return None
+        at_once = self.retries == 0 and has_others
+        ceiling = 0.0 if at_once else min(PAUSE_MAX, PAUSE_MIN * 2.0 ** min(self.retries, 16))
+        wait = max(least, ceiling * random.random())
+        if now + wait >= self._deadline or not budget.take(now, self._retry.budget):
+            return None
+        self.retries += 1
+        return wait
+
+    def may_repeat(self, error: MicroosError) -> bool:
+        """Return whether a retry after this error is safe and useful."""
+        if any(cause.facts.get("retried") for cause in causes(error)):
+            return False
+        if never_started(error):
+            return True
+        cause = root_cause(error)
+        # If the callee had too little time, a later attempt has even less.
+        timed_out = isinstance(cause, UncertainError) and cause.reason == "deadline"
+        had_no_time = timed_out and error.load is not None
+        return self._idempotent and isinstance(cause, TRANSIENT) and not had_no_time
+
+    def ending(self, error: MicroosError) -> MicroosError:
+        """Return the final error of the call.
+
+        Args:
+            error: Of the last attempt, or of the search for another instance.
+        """
+        uncertain = self._uncertain
+        if uncertain is not None and never_started(error):
+            last = error
+            error = UncertainError(
+                f"an earlier attempt may have been executed ({uncertain}); the last one failed: "
+                f"{last}",
+                reason="deadline" if last.reason == "deadline" else uncertain.reason,
+            )
+            error.__cause__ = last
+        elif self._handler_failure is not None and never_started(error):
+            error = self._handler_failure
+        if self.retries:
+            error.facts["retried"] = True
+        return error
+
+    def check(self) -> None:
+        """Assert all invariants."""
+        assert self.retries < self._retry.attempts
+        assert all(node in self.nodes for node in self.drained)
+        assert self._uncertain is None or self.last is not None
+
+
+def never_started(error: BaseException) -> bool:
+    """Return whether an error states that no handler started."""
+    return isinstance(error, UnavailableError) or (
+        isinstance(error, RejectedError) and lacks_endpoint(error)
+    )
+
+
+def has_declined(error: MicroosError) -> bool:
+    """Return whether the instance has refused the call, and others may accept it."""
+    return lacks_endpoint(error) or (
+        isinstance(error, UnavailableError) and error.reason == "draining"
+    )
+
+
+def lacks_endpoint(error: MicroosError) -> bool:
+    """Return whether the instance has refused the call because it lacks the endpoint.
+
+    A handler may raise the same error itself, in which case the error has a load.
+    """
+    return (
+        isinstance(error, RejectedError)
+        and error.reason == "unknown_endpoint"
+        and error.load is None
+    )
+
+
+def _retry_after(error: MicroosError) -> float:
+    """Return how long the callee asks to wait [s]. A negative number forbids a retry."""
+    found = error.facts.get("retry_after", 0.0)
+    return float(found) if isinstance(found, int | float) else 0.0

@@ -1,0 +1,166 @@
+"""Send the application's own error classes to callers that have imported them.
+
+    handler's error ─▶ capture ─▶ `Subclass` in the frame ─▶ built-in error ─▶ restore ─▶ own class
+
+The callee names the class and its bases and encodes each attribute. The caller looks these names up
+among the subclasses of `MicroosError` that already exist in its process, so a peer can never make
+it import a module or instantiate an unrelated class. The error is rebuilt without calling
+`__init__`, whose signature is the application's business.
+
+`capture` and `restore` run application code, such as validators, so they belong in the
+application's thread. A node that lacks the class keeps the description on the fallback error, so
+that the original still reaches its own caller if the error propagates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from inspect import get_annotations
+from typing import Any, get_type_hints
+
+from microos._values import UNTYPED, Codec, codec_of
+from microos.errors import MicroosError, causes, importable_name, is_microos_module
+from microos.rpc.failure import CAPTURED, RECEIVED
+from microos.rpc.messages import CLASSES_MAX, Subclass
+
+LOCAL = ("load", "_origin", CAPTURED, RECEIVED)
+"""Attributes that only have a meaning in this process."""
+
+DECLARED, UNDECLARED = b"d", b"u"
+"""The first byte of a field: whether it was encoded as its annotated type."""
+
+
+def is_application_error(error: MicroosError) -> bool:
+    """Return whether the application has defined the error's class, here or on another node."""
+    return not is_microos_module(type(error).__module__) or RECEIVED in vars(error)
+
+
+def has_application_errors(error: MicroosError) -> bool:
+    """Return whether an error or one of its causes needs `capture` or `restore`."""
+    return any(map(is_application_error, causes(error)))
+
+
+# At the callee.
+
+
+def capture(error: MicroosError) -> None:
+    """Encode the class and the attributes of an error and its causes, ready to be sent."""
+    for each in filter(is_application_error, causes(error)):
+        kind = type(each)
+        bases = (base for base in kind.__mro__ if issubclass(base, MicroosError))
+        names = [
+            name
+            for base in bases
+            if not is_microos_module(base.__module__)
+            for name in _names(base)
+        ]
+        fields = {name: _encode(kind, name, value) for name, value in _attributes(each).items()}
+        vars(each)[CAPTURED] = Subclass(names[:CLASSES_MAX], fields)
+
+
+def _attributes(error: MicroosError) -> dict[str, object]:
+    state: Any = object.__getstate__(error)
+    attributes = {**state[0], **state[1]} if isinstance(state, tuple) else {**state}  # With slots.
+    # Otherwise these are a constructor's arguments, which would bypass their declared types.
+    if all(isinstance(argument, str | int | float | None) for argument in error.args):
+        attributes["args"] = error.args
+    return {name: value for name, value in attributes.items() if _is_field(name)}
+
+
+def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
+    # The error must reach its caller in any case. An attribute may differ in type from the
+    # parameter with its name, as in `self.user = user.id`.
+    with suppress(Exception):
+        return DECLARED + _codec(kind, name).encode(value)
+    with suppress(Exception):
+        return UNDECLARED + UNTYPED.encode(value)
+    return b""
+
+
+# At the caller.
+
+
+def restore(error: MicroosError) -> MicroosError:
+    """Return a received error, and its causes, as the most specific classes that are imported."""
+    cause = None
+    for each in reversed([*causes(error)]):
+        restored = _restore(each)
+        object.__setattr__(restored, "__cause__", cause)
+        cause = restored
+    return restored
+
+
+def _restore(base: MicroosError) -> MicroosError:
+    sent: Subclass | None = vars(base).get(RECEIVED)
+    if sent is None:
+        return base
+    known = {}
+    for kind in _subclasses(type(base)):  # Of classes with the same name, the newest wins.
+        name, *aliases = _names(kind)
+        known[name] = kind
+        for alias in aliases:
+            known.setdefault(alias, kind)
+    for name in filter(known.__contains__, sent.names):
+        with suppress(Exception):  # Its `__new__` may require arguments.
+            error = _rebuild(known[name], base, sent.fields)
+            if name == sent.names[0]:
+                del vars(error)[RECEIVED]
+            return error
+    return base
+
+
+def _rebuild(
+    kind: type[MicroosError], base: MicroosError, fields: dict[str, bytes]
+) -> MicroosError:
+    error = kind.__new__(kind)
+    # Bypass `__setattr__`, because the class may be a frozen dataclass.
+    vars(error).update(vars(base))
+    object.__setattr__(error, "args", base.args)
+    for name in filter(_is_field, fields):
+        form, data = fields[name][:1], fields[name][1:]
+        try:
+            value = (_codec(kind, name) if form == DECLARED else UNTYPED).decode(data)
+            if name == "facts":
+                error.facts.update(value)
+            else:
+                object.__setattr__(error, name, value)
+        except Exception:
+            if name not in ("args", "facts", "reason"):  # These have also arrived as strings.
+                vars(error).setdefault("__notes__", []).append(
+                    f"the attribute {name!r} was lost on the way, because it is too large, cannot "
+                    "be encoded, or has another type on the node that raised the error"
+                )
+    return error
+
+
+def _subclasses(kind: type[MicroosError]) -> Iterator[type[MicroosError]]:
+    for subclass in kind.__subclasses__():
+        yield subclass
+        yield from _subclasses(subclass)
+
+
+# On both sides.
+
+
+def _names(kind: type) -> list[str]:
+    """Return `module:qualname`. For a script's class, add the name under which others import it."""
+    name = importable_name(kind.__module__)
+    modules = [name] if name == kind.__module__ else ["__main__", name]
+    return [f"{module}:{kind.__qualname__}" for module in modules]
+
+
+def _is_field(name: str) -> bool:
+    return not (name in LOCAL or name.startswith("__") or callable(getattr(Exception, name, None)))
+
+
+def _codec(kind: type[MicroosError], name: str) -> Codec[Any]:
+    """Return the codec for an attribute's annotation, or that of the parameter with its name."""
+    for base in kind.__mro__:
+        if is_microos_module(base.__module__):
+            continue
+        for owner, key in ((base, name), (vars(base).get("__init__"), name.lstrip("_"))):
+            with suppress(Exception):  # The annotation cannot be resolved, or is not supported.
+                if owner is not None and key in get_annotations(owner):
+                    return codec_of(get_type_hints(owner, include_extras=True)[key], name)
+    return UNTYPED

@@ -1,0 +1,593 @@
+"""This node's view of the services that it calls.
+
+    View                 one service: its instances, their load, the retry budget
+     └─ EndpointView     one endpoint: its policy, circuit breakers, latency and figures
+         └─ Attempt      one request to one instance
+
+An attempt reports its outcome to the pick and to the circuit breaker itself. A breaker that
+is ordinary middleware would miss the timeouts of the middleware outside it (moleculer#1202).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from types import MappingProxyType
+from typing import NamedTuple
+
+import msgspec
+
+from microos._base.types import Random, is_in_region
+from microos.discovery._discovery import Instance
+from microos.errors import (
+    CircuitOpenError,
+    MicroosError,
+    NoMemberError,
+    NoQuorumError,
+    OverloadedError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+    root_cause,
+)
+from microos.router._breaker import NO_PENALTIES, Circuits, Permit
+from microos.router._budget import Budget
+from microos.router._pick import SMOOTHING_MEAN, Candidate, Pace, Pool
+from microos.router._policy import LeastLoad, Policy, RoundRobin
+from microos.router._retry import lacks_endpoint
+from microos.router._selection import ANY, Selection
+from microos.router._split import Split
+from microos.rpc.messages import Load
+
+OVERLOAD_WEIGHT = 0.5
+"""Weight of the refusal by an overloaded instance, compared with a failure."""
+
+HEDGE_MIN = 0.1
+HEDGE_FACTOR = 4.0
+"""A request is late after 0.1 s + 4 × the usual latency, or after half of its timeout."""
+
+WARNING_SHARE = 0.5
+"""Share of the calls for which an instance with a warning is considered."""
+
+NAMES_MAX = 8
+"""Maximum number of endpoints listed in an error message."""
+
+COMPARED_MAX = 256
+"""With more names, no similar one is searched, because `difflib` would take too long."""
+
+Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
+
+
+LIMITED = ("pending", "rate_limit", "shed")
+"""Reasons of an `OverloadedError` that say nothing about the health of an instance."""
+
+ELSEWHERE = (NoQuorumError, NoMemberError, CircuitOpenError)
+"""Errors of a handler that are about other nodes: those of a key, or of a service that it calls."""
+
+SHED_WAIT = 0.1
+"""How long an instance is avoided that has refused a call for its load [s]."""
+
+
+class Near(NamedTuple):
+    """The usable instances near this node."""
+
+    region: Mapping[str, None]
+    """Those in its region. If its zone names no region, all."""
+    zone: Mapping[str, None]
+    """Those in its zone."""
+    share: float
+    """Share of the calls that stay in the zone. 0..1."""
+
+
+NO_NODES: Mapping[str, None] = MappingProxyType({})
+
+
+class View:
+    """One service."""
+
+    def __init__(self, service: str, caller: str, random: Random) -> None:
+        self.service = service
+        self.pool = Pool(caller, random)
+        self.budget = Budget()
+        self.instances: dict[str, Instance] = {}
+        """By node."""
+        self.unhealthy: dict[str, str] = {}
+        """The health of the instances whose checks do not all pass, by node."""
+        self.endpoints: dict[str, EndpointView] = {}
+        """By name."""
+        self.was_known = False
+        """Whether an instance was ever known."""
+        self.services: Collection[str] = ()
+        """The names of all services that this node has seen."""
+        self.reason: Callable[[], str] = str
+        """Returns why this node cannot serve, such as that it has found no cluster."""
+        self.failing: Mapping[str, None] = {}
+        """Nodes whose instances fail, as several other nodes report."""
+        self.zone = ""
+        """Of this node. Empty: it has none."""
+        self.near: Near | None = None
+        """None: the zones of the instances do not matter."""
+        self.splits: tuple[Split, ...] = ()
+        """How the calls are split between instances. The first that applies to a call counts."""
+
+    def sync(
+        self,
+        instances: Sequence[Instance],
+        callers: int,
+        *,
+        failing: Mapping[str, None] = NO_NODES,
+        zone: str = "",
+        callers_in_zone: float = 1.0,
+    ) -> None:
+        """Replace the instances and the estimated number of callers.
+
+        Args:
+            failing: Nodes whose instances fail, as several other nodes report.
+            zone: Of this node.
+            callers_in_zone: Of the callers in its region, the share in this zone. Above 0, at
+                most 1.
+        """
+        self.failing, self.zone = failing, zone
+        self.near = _near(instances, failing, zone, callers_in_zone) if zone else None
+        self.pool.callers = callers
+        before = self.instances
+        returned = [
+            i.node
+            for i in instances
+            if i.reachable and i.node in before and not before[i.node].reachable
+        ]
+        self.instances = {instance.node: instance for instance in instances}
+        self.unhealthy = {i.node: i.health for i in instances if i.health != "passing"}
+        self.was_known = self.was_known or bool(instances)
+        gone = self.pool.sync(
+            [(i.node, i.state != "alive" or i.node in failing) for i in instances]
+        )
+        # The failures of an unreachable instance say nothing about one that can be reached again.
+        self.pool.forgive(returned)
+        for endpoint in self.endpoints.values():
+            endpoint.sync([*gone, *returned])
+
+    def split_of(self, metadata: Mapping[str, str]) -> Split | None:
+        """Return the split for calls with this metadata, or None if only the load decides."""
+        return next((split for split in self.splits if split.applies(metadata)), None)
+
+    def select(
+        self,
+        only: Selection | None,
+        key: str | None,
+        metadata: Mapping[str, str],
+        random: Random,
+    ) -> Selection | None:
+        """Return the instances for a call: those that it selects, or those of a split."""
+        split = self.split_of(metadata)
+        if split is None or (only is not None and only.fallback is not ANY):
+            return only
+        chosen = split.choose(key, random)
+        return chosen if only is None else msgspec.structs.replace(only, fallback=chosen)
+
+    def check(self) -> None:
+        """Assert all invariants."""
+        self.pool.check()
+        self.budget.check()
+        assert all(candidate.node in self.instances for candidate in self.pool.candidates)
+        for endpoint in self.endpoints.values():
+            if endpoint.circuits is not None:
+                endpoint.circuits.check()
+                assert all(node in self.instances for node in endpoint.circuits.states())
+            assert all(candidate in self.pool.candidates for candidate in endpoint.candidates)
+
+
+def _near(
+    instances: Sequence[Instance], failing: Mapping[str, None], zone: str, callers: float
+) -> Near | None:
+    """Return the instances near the nodes of a zone, and how many calls stay in the zone.
+
+    Calls leave the region only if it has no usable instance. Within the region, all calls stay in
+    the zone if its share of the instances is at least its share of the callers. Otherwise, the part
+    for which its instances are missing goes to other zones. Source: Envoy, zone aware routing.
+    """
+    usable = [
+        i
+        for i in instances
+        if i.state == "alive" and i.health != "critical" and i.node not in failing
+    ]
+    in_region = {i.node: None for i in usable if is_in_region(i.zone, zone)}
+    in_zone = {i.node: None for i in usable if i.zone == zone}
+    if all(len(found) in (0, len(usable)) for found in (in_region, in_zone)):
+        return None
+    return Near(in_region, in_zone, min(1.0, len(in_zone) / len(in_region) / callers))
+
+
+def _suggestion(name: str, names: Collection[str]) -> str:
+    """Return `did you mean …?` with the most similar of these names; empty if none is similar."""
+    if len(names) > COMPARED_MAX:
+        return ""
+    from difflib import get_close_matches  # Imported here because it is needed rarely.
+
+    close = get_close_matches(name, names, 1)
+    return f"did you mean {close[0]!r}?" if close else ""
+
+
+class EndpointView:
+    """One endpoint."""
+
+    def __init__(
+        self,
+        name: str,
+        view: View,
+        policy: Policy,
+        random: Random,
+        observe: Callable[[object], None],
+    ) -> None:
+        self.name = name
+        self.view = view
+        self.pace = Pace()
+        self.calls = self.successes = self.errors = self.retries = 0
+        self.in_progress = 0
+        """Logical calls in flight."""
+        self.last_failure = ""
+        """Why an instance has failed last."""
+        self._function = name.rpartition(".")[2]
+        self._lacking: dict[str, Instance] = {}
+        """Instances without the endpoint, by node, as announced when they refused a call."""
+        self.candidates = self._find_candidates()
+        """The instances that may have the endpoint. Read-only."""
+        self._random = random
+        self._observe = observe
+        self.policy = policy
+        self.circuits = self._new_circuits()
+        self._pick = self._new_pick()
+
+    def adopt(self, policy: Policy) -> None:
+        """Route by `policy` from now on. If its breaker differs, all circuits start closed."""
+        before, self.policy = self.policy, policy
+        if policy.breaker != before.breaker:
+            self.circuits = self._new_circuits()
+        self._pick = self._new_pick()
+
+    def _new_circuits(self) -> Circuits | None:
+        breaker = self.policy.breaker
+        if breaker is None:
+            return None
+        return Circuits(self.name, breaker, self._random, self._observe)
+
+    def _new_pick(self) -> Pick:
+        pool = self.view.pool
+        match self.policy.pick:
+            case LeastLoad():
+                return pool.least_load
+            case RoundRobin():
+                return pool.round_robin
+            case _:
+                return pool.at_random
+
+    # Instances that have the endpoint.
+
+    def _find_candidates(self) -> tuple[Candidate, ...]:
+        """Return the instances that may have the endpoint.
+
+        These are the ones that announce it. If no instance does, the endpoint may be internal, and
+        any instance may have it that has not refused it.
+        """
+        service, instances = self.view.pool.candidates, self.view.instances
+        able = [c for c in service if c.node not in self._lacking]
+        found = [c for c in able if self._function in instances[c.node].endpoints] or able
+        # Return the same tuple if it has all instances, because the pick compares it by identity.
+        return tuple(found) if 0 < len(found) < len(service) else service
+
+    def sync(self, gone: Sequence[str]) -> None:
+        """Update after a change of the service's instances.
+
+        Args:
+            gone: Nodes that were removed, or can be reached again.
+        """
+        instances = self.view.instances
+        self._lacking = {n: i for n, i in self._lacking.items() if instances.get(n) == i}
+        self.candidates = self._find_candidates()
+        if self.circuits is not None:
+            for node in gone:
+                self.circuits.forget(node)
+
+    def refused_by(self, instance: Instance) -> None:
+        """Record that an instance lacks the endpoint, until its announcement changes."""
+        if self.view.instances.get(instance.node) == instance:
+            self._lacking[instance.node] = instance
+            self.candidates = self._find_candidates()
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether every instance has refused the endpoint."""
+        return all(candidate.node in self._lacking for candidate in self.candidates)
+
+    def missing(self) -> RejectedError:
+        """Return the error for an endpoint that no instance has."""
+        names = sorted({name for i in self.view.instances.values() for name in i.endpoints})
+        listed = ", ".join(map(repr, names[:NAMES_MAX])) or "none that it announces"
+        advice = _suggestion(self._function, names) or f"it has {listed}"
+        return RejectedError(
+            f"service {self.view.service!r} has no endpoint {self._function!r}; {advice}",
+            reason="unknown_endpoint",
+        )
+
+    def hedge_delay(self, left: float) -> float:
+        """Return how long to wait for an answer before the request is hedged [s].
+
+        Args:
+            left: Time from the request to the deadline [s].
+        """
+        usual = self.pace.latency
+        if not usual:
+            return left / 2
+        return max(2 * usual, min(HEDGE_MIN + HEDGE_FACTOR * usual, left / 2))
+
+    def choose(
+        self,
+        now: float,
+        *,
+        key: str | None = None,
+        only: Selection | None = None,
+        tried: Mapping[str, bool],
+        drained: Mapping[str, None],
+    ) -> Candidate | None:
+        """Return the instance for the next attempt, or None if all have declined the call.
+
+        Args:
+            key: The same key gives the same instance while that one is usable.
+            only: The instances that may be chosen. Default: all.
+            tried: Nodes to avoid while there are others, each with whether it has answered. If
+                there are no others, those that have answered are preferred.
+            drained: Nodes that have declined the call. They are never chosen.
+
+        Raises:
+            NoMemberError: No instance is known, or `only` includes none.
+            CircuitOpenError: The circuit breakers of all instances are open.
+        """
+        candidates = self.candidates
+        if not candidates:
+            raise self._no_instance()
+        if only is not None:
+            candidates = self._selected_or_fallback(only, now, tried, drained)
+            if not candidates:
+                raise self._none_selected(only)
+        circuits = self.circuits
+        usable: Sequence[Candidate] = candidates
+        penalties = NO_PENALTIES
+        if circuits is not None and not circuits.all_healthy:
+            usable = circuits.usable(candidates, now)
+            if not usable:
+                raise self._all_open(circuits.retry_after(candidates, now))
+            penalties = circuits.penalties(now)
+        if tried:
+            usable = [c for c in usable if c.node not in drained]
+            if not usable:
+                return None
+        unhealthy = self.view.unhealthy
+        if unhealthy:
+            usable = self._without_critical(usable, tried)
+        if tried:
+            untried = [c for c in usable if c.node not in tried]
+            usable = untried or [c for c in usable if tried[c.node]] or usable
+        if len(usable) == 1:
+            return usable[0]
+        if key is not None:
+            return self.view.pool.by_key(usable, now, key)
+        if self.view.near is not None:
+            usable = self._nearest(usable, self.view.near, now)
+        if unhealthy and self._random.random() >= WARNING_SHARE:
+            # So an instance with a warning gets half of its usual share.
+            usable = [c for c in usable if unhealthy.get(c.node) != "warning"] or usable
+        return self._pick(usable, now, penalties)
+
+    def _selected_or_fallback(
+        self,
+        only: Selection,
+        now: float,
+        tried: Mapping[str, bool],
+        drained: Mapping[str, None],
+    ) -> tuple[Candidate, ...]:
+        """Return the candidates of a selection, or of its fallback if none of them is usable."""
+        while only.fallback is not None:
+            selected = self.selected(only)
+            usable = selected if self.circuits is None else self.circuits.usable(selected, now)
+            avoided: Mapping[str, object] = drained if only.keeps_retries else tried
+            if any(self._is_healthy(c) and c.node not in avoided for c in usable):
+                return selected
+            only = only.fallback
+        return self.selected(only)
+
+    def _is_healthy(self, candidate: Candidate) -> bool:
+        """Return whether an instance passes its checks, and gossip does not suspect its node."""
+        is_critical = self.view.unhealthy.get(candidate.node) == "critical"
+        return not (is_critical or candidate.is_gossip_suspect)
+
+    def _nearest(
+        self, candidates: Sequence[Candidate], near: Near, now: float
+    ) -> Sequence[Candidate]:
+        """Leave out the instances of other regions, and of other zones in this region.
+
+        For the calls that do not stay in the zone, leave out those of this zone instead. If all
+        instances in the region are suspect, leave out none.
+        """
+        stays, pool = self._random.random() < near.share, self.view.pool
+        found = [
+            c
+            for c in candidates
+            if c.node in near.region and not (c.is_gossip_suspect or pool.is_suspect(c, now))
+        ]
+        return [c for c in found if (c.node in near.zone) is stays] or found or candidates
+
+    def may_call(self, candidate: Candidate, now: float) -> bool:
+        """Return whether an instance is known, and its circuit breaker lets a call through."""
+        if candidate not in self.candidates:
+            return False
+        return self.circuits is None or candidate in self.circuits.usable(self.candidates, now)
+
+    def _without_critical(
+        self, candidates: Sequence[Candidate], tried: Mapping[str, bool]
+    ) -> Sequence[Candidate]:
+        """Leave out instances that fail a check, unless all others were tried without an answer."""
+        unhealthy = self.view.unhealthy
+        others = [
+            c for c in candidates if unhealthy.get(c.node) != "critical" and not c.is_gossip_suspect
+        ]
+        return candidates if all(tried.get(c.node) is False for c in others) else others
+
+    def _no_instance(self) -> NoMemberError:
+        if self.view.was_known:
+            return NoMemberError(
+                f"service {self.view.service!r} has no instance left: all its nodes have stopped "
+                "or died; start one and call again",
+                reason="none_usable",
+            )
+        advice = (
+            self.view.reason()
+            or _suggestion(self.view.service, self.view.services)
+            or "check its name, and that the node that serves it is in this cluster"
+        )
+        return NoMemberError(
+            f"no node of the cluster announces service {self.view.service!r}; {advice}",
+            reason="unknown_service",
+        )
+
+    def selected(self, only: Selection | None) -> tuple[Candidate, ...]:
+        """Return the candidates that a selection includes."""
+        if only is None:
+            return self.candidates
+        instances = self.view.instances
+        return tuple(c for c in self.candidates if only.includes(instances[c.node]))
+
+    def _none_selected(self, only: Selection) -> NoMemberError:
+        instances = (self.view.instances[candidate.node] for candidate in self.candidates)
+        found = sorted(instances, key=lambda instance: instance.name)
+        listed = []
+        for i in found[:NAMES_MAX]:
+            labels = "".join(f", {name}={text}" for name, text in i.labels.items())
+            listed.append(f"{i.name!r} (version {i.version!r}{labels})")
+        more = f" and {len(found) - NAMES_MAX} more" if len(found) > NAMES_MAX else ""
+        return NoMemberError(
+            f"{self.name!r} has no instance {only}; it runs on {', '.join(listed)}{more}",
+            reason="none_usable",
+        )
+
+    def _all_open(self, wait: float) -> CircuitOpenError:
+        count = len(self.candidates)
+        return CircuitOpenError(
+            f"all {count} instances of {self.view.service!r} fail {self.name!r}, so their circuit "
+            f"breakers are open; call again in {wait:.3f} s. The last error was: "
+            f"{self.last_failure}",
+            reason="open",
+            retry_after=wait,
+        )
+
+
+class Attempt:
+    """One request that is sent to one instance now. Only its first outcome counts."""
+
+    __slots__ = (
+        *("_candidate", "_endpoint", "_is_settled", "_number", "_permit", "_pool"),
+        *("instance", "node", "since"),
+    )
+
+    def __init__(self, endpoint: EndpointView, candidate: Candidate, now: float) -> None:
+        self._pool = endpoint.view.pool
+        self._endpoint = endpoint
+        self._candidate = candidate
+        self.node = candidate.node
+        self.instance = endpoint.view.instances[candidate.node]
+        self.since = now
+        self._number = self._pool.sent(candidate, endpoint.pace, now)
+        circuits = endpoint.circuits
+        self._permit: Permit | None = (
+            None if circuits is None else circuits.begin(candidate.node, now)
+        )
+        self._is_settled = False
+
+    @property
+    def is_orphaned(self) -> bool:
+        """Whether the instance has left the catalog since the request was sent."""
+        return self.node not in self._endpoint.view.instances
+
+    def answered(self, load: Load | None, now: float) -> None:
+        """Record the result."""
+        if self._is_settled:
+            return
+        self._is_settled = True
+        if self._endpoint.view.splits:
+            self._count_for_splits(now, failed=False)
+        pace, took = self._endpoint.pace, now - self.since
+        pace.latency += SMOOTHING_MEAN * (took - pace.latency) if pace.latency else took
+        self._pool.answered(self._candidate, pace, load, now)
+        if self._permit is not None:
+            self._permit.succeeded(now)
+            self._permit = None
+
+    def failed(self, error: MicroosError, now: float) -> None:
+        """Record an error. It comes from the callee if it has a load."""
+        if self._is_settled:
+            return
+        self._is_settled = True
+        self._count_for_splits(now, failed=not _has_refused(error))
+        load: Load | None = getattr(error, "load", None)
+        if load is not None:
+            self._pool.reported(self._candidate, load, now)
+        if lacks_endpoint(error):
+            self._endpoint.refused_by(self.instance)
+        elif isinstance(error, UnavailableError) and error.reason == "draining":
+            self._pool.mark_draining(self._candidate, now)
+        elif isinstance(error, OverloadedError) and error.reason in LIMITED:
+            if error.reason == "shed":
+                self._pool.avoid(self._candidate, now + SHED_WAIT)
+            if self._permit is not None:
+                self._permit.succeeded(now)
+        elif isinstance(error, OverloadedError):
+            self._charge(OVERLOAD_WEIGHT, now, str(error))
+        elif isinstance(root_cause(error), ELSEWHERE) and load is not None:
+            self._avoid_briefly(now)
+        elif isinstance(error, UnavailableError | UncertainError):
+            self._charge(1.0, now, str(error))
+        elif load is not None and self._permit is not None:
+            # The caller or the handler is at fault, not the instance.
+            self._permit.succeeded(now)
+
+    def upstream_failed(self, now: float) -> None:
+        """Record that the instance responded with the failure of something that it depends on."""
+        self._is_settled = True
+        self._count_for_splits(now, failed=True)
+        self._avoid_briefly(now)
+
+    def _avoid_briefly(self, now: float) -> None:
+        # The instance may be cut off from its dependency. Its circuit stays closed, because other
+        # requests may work.
+        self._pool.failed(self._candidate, now, 1.0)
+        if self._permit is not None:
+            self._permit.succeeded(now)
+
+    def timed_out(self, now: float) -> None:
+        """Record that no answer arrived in time."""
+        if not self._is_settled:
+            self._is_settled = True
+            self._count_for_splits(now, failed=True)
+            self._charge(1.0, now, f"node {self.instance.name!r} did not answer in time")
+
+    def close(self) -> None:
+        """End the attempt. Harmless if it is already closed."""
+        number, self._number = self._number, 0
+        if not number:
+            return
+        self._pool.ended(self._candidate, number)
+        if self._permit is not None:
+            self._permit.dropped()
+
+    def _charge(self, weight: float, now: float, failure: str) -> None:
+        self._endpoint.last_failure = failure
+        self._pool.failed(self._candidate, now, weight)
+        if self._permit is not None:
+            self._permit.failed(now, weight)
+
+    def _count_for_splits(self, now: float, *, failed: bool) -> None:
+        for split in self._endpoint.view.splits:
+            split.count(self.instance, now, failed=failed)
+
+
+def _has_refused(error: MicroosError) -> bool:
+    """Return whether an instance that works has refused the call."""
+    return isinstance(error, RejectedError) or error.reason in ("draining", *LIMITED)

@@ -1,0 +1,355 @@
+"""A declared handler as an endpoint: its name, its options, and the encoding of its calls.
+
+`TypedContract` is what a caller needs, `Endpoint` adds what the callee needs.
+
+    caller   encode(arguments) ──bytes──▶ arguments(body) ──▶ handler    callee
+             decode(body)      ◀──bytes── result(value)   ◀──
+
+The caller uses an endpoint as the router's `Contract`. The callee validates in both directions: the
+arguments before the handler runs, and the result before it is sent. All four steps run application
+code, so they belong in the application's thread.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterable
+from typing import Any
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import DECODE_ERRORS, encode, type_name
+from microos._values import UNTYPED, InvalidValueError, codec_of
+from microos._values.writer import Format
+from microos.errors import MicroosError, RejectedError, RemoteProtocolError, about_request
+from microos.rpc.messages import JSON, RETURNS_ITEMS, TAKES_ITEMS
+from microos.service import _types as types
+from microos.service._protection import Rate
+
+_split_arguments = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split_json_arguments = msgspec.json.Decoder(list[msgspec.Raw]).decode
+
+
+class EncodedContract(msgspec.Struct, frozen=True):
+    """The `Contract` of a call whose only argument is its encoded body. It returns bytes."""
+
+    name: str
+    idempotent: bool
+    timeout: float | None
+    flags: int = 0
+
+    def encode(self, arguments: tuple[Any, ...]) -> bytes:
+        body: bytes = arguments[0]
+        return body
+
+    def decode(self, body: bytes) -> Any:
+        return body
+
+
+class TypedContract:
+    """The router's `Contract` of an endpoint whose result has a declared type. Immutable.
+
+    Args:
+        returns: Type of the result, or of each item if `yields`.
+        yields: Whether the endpoint returns a stream.
+
+    Raises:
+        TypeError: The type is not supported.
+        ValueError: The name is not `service.function`, or too long, or the timeout is not positive.
+    """
+
+    flags = 0
+
+    def __init__(
+        self,
+        name: str,
+        returns: Any,
+        *,
+        idempotent: bool,
+        timeout: float | None,
+        yields: bool = False,
+    ) -> None:
+        service, _, function = name.rpartition(".")
+        if not service or not function or len(name) > limits.ENDPOINT_TEXT:
+            raise ValueError(
+                f"an endpoint is named service.function, in at most {limits.ENDPOINT_TEXT} "
+                f"characters; found {name!r}"
+            )
+        if timeout is not None and (math.isnan(timeout) or timeout <= 0):
+            raise ValueError(f"{name}: the timeout must be above 0 s, or inf; found {timeout}")
+        self.name = name
+        self.returns = returns
+        self.yields = yields
+        self.idempotent = idempotent
+        self.timeout = timeout
+        self.encoded = EncodedContract(name, idempotent, timeout)
+        self.result_codec = codec_of(returns, name)
+        self._item_codec = UNTYPED
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name}>"
+
+    def without_stream(
+        self, arguments: tuple[Any, ...]
+    ) -> tuple[tuple[Any, ...], AsyncIterable[Any] | None]:
+        """Return (the arguments to encode, the async iterator among them, if there is one).
+
+        Raises:
+            TypeError: There are several.
+        """
+        for argument in arguments:  # Hot path: most calls have no stream.
+            if hasattr(argument, "__aiter__"):
+                break
+        else:
+            return arguments, None
+        streams = [a for a in arguments if hasattr(a, "__aiter__")]
+        if len(streams) > 1:
+            raise TypeError(f"{self.name}: only one argument can be a stream; found {len(streams)}")
+        return tuple(a for a in arguments if a is not streams[0]), streams[0]
+
+    def encode(self, arguments: tuple[Any, ...]) -> bytes:
+        """Return the body of a call with these arguments. The callee checks their types.
+
+        Raises:
+            TypeError: One of them cannot be encoded.
+        """
+        return encode([msgspec.Raw(UNTYPED.encode_argument(each, self.name)) for each in arguments])
+
+    def encode_item(self, item: Any) -> bytes:
+        """Return an item of the stream that the caller sends. Raises like `encode`."""
+        try:
+            return self._item_codec.encode_argument(item, self.name)
+        except InvalidValueError as error:
+            raise self._rejection("invalid stream item", error) from None
+
+    def _rejection(self, subject: str, error: InvalidValueError) -> RejectedError:
+        return RejectedError(
+            f"{self.name}: {subject}: {error}",
+            reason="bad_request",
+            endpoint=self.name,
+            path=error.path,
+            fault=error.problem,
+        )
+
+    def decode(self, body: bytes) -> Any:
+        """Return the result in the body of an answer.
+
+        Raises:
+            RemoteProtocolError: It is not of the declared type.
+        """
+        if self.yields:
+            return None  # The stream has ended.
+        try:
+            return self.result_codec.decode(body)
+        except InvalidValueError as error:
+            raise RemoteProtocolError(
+                f"{self.name}: this caller declares the result as {type_name(self.returns)}, but "
+                f"the handler returned something else: {error}; declare the type that "
+                "the handler returns"
+            ) from error
+
+
+class Endpoint(TypedContract):
+    """A declared handler. Immutable. `Service.rpc` describes the options.
+
+    Args:
+        function: The name of the endpoint within its service. Default: that of the handler.
+
+    Raises:
+        TypeError: The function cannot be an endpoint.
+        ValueError: The name is too long, or the timeout is not positive.
+    """
+
+    def __init__(
+        self,
+        service: str,
+        handler: types.Handler,
+        *,
+        function: str = "",
+        idempotent: bool = False,
+        timeout: float | None = None,
+        internal: bool = False,
+        limit: Rate | None = None,
+        scope: str | None = None,
+        public: bool = False,
+    ) -> None:
+        self.function: str = function or getattr(handler, "__name__", repr(handler))
+        name = f"{service}.{self.function}"
+        signature = types.signature(name, handler)
+        self.schema = types.schema(name, signature)
+        """JSON schema of the arguments and the result. Equal types give equal bytes."""
+        super().__init__(
+            name,
+            signature.returns,
+            yields=signature.yields,
+            idempotent=idempotent,
+            timeout=timeout,
+        )
+        self.handler = handler
+        self.internal = internal
+        self.limit = limit
+        self.scope = scope
+        self.public = public
+        streams = [i for i, parameter in enumerate(signature.parameters) if parameter.is_stream]
+        self.stream_index = streams[0] if streams else None
+        """Position of the parameter that is a stream; None if there is none."""
+        self.takes = signature.parameters[streams[0]].kind if streams else None
+        """Type of its items."""
+        self.parameters = tuple(p for p in signature.parameters if not p.is_stream)
+        """Without the stream."""
+        self._item_codec = codec_of(self.takes, name)
+        self._set_arguments()
+
+    def _set_arguments(self) -> None:
+        self._required = sum(parameter.required for parameter in self.parameters)
+        self._has_field_defaults = any(parameter.field for parameter in self.parameters)
+        self._codecs = [codec_of(parameter.kind, self.name) for parameter in self.parameters]
+
+    # At the caller.
+
+    def without_stream(
+        self, arguments: tuple[Any, ...]
+    ) -> tuple[tuple[Any, ...], AsyncIterable[Any] | None]:
+        """Return (the arguments to encode, the async iterator among them, if there is one).
+
+        Raises:
+            TypeError: The stream is missing, or is no async iterator.
+        """
+        index = self.stream_index
+        if index is None:
+            return arguments, None
+        stream = arguments[index] if index < len(arguments) else None
+        if not isinstance(stream, AsyncIterable):
+            raise TypeError(
+                f"{self.name}: argument {index + 1} must be an async iterator, or an iterator in "
+                f"threads; found a value of type {type(stream).__name__}"
+            )
+        return (*arguments[:index], *arguments[index + 1 :]), stream
+
+    def encode(self, arguments: tuple[Any, ...]) -> bytes:
+        """Return the body of a call with these arguments.
+
+        Raises:
+            TypeError: There are too few or too many, or one cannot be encoded.
+            RejectedError: A dict or an ORM object in place of a record is not valid.
+        """
+        if not self._required <= len(arguments) <= len(self.parameters):
+            raise TypeError(f"{self.name}: expected {self._arity}, found {len(arguments)}")
+        parts: list[msgspec.Raw] = []
+        try:
+            for codec, argument in zip(self._codecs, arguments, strict=False):
+                parts.append(msgspec.Raw(codec.encode_argument(argument, self.name)))
+        except InvalidValueError as error:
+            raise self._invalid_argument(len(parts), error) from None
+        return encode(parts)
+
+    # At the callee.
+
+    def check_streams(self, flags: int) -> None:
+        """Compare the streams that a caller expects with those of the handler.
+
+        Raises:
+            RejectedError: `bad_request`: they differ.
+        """
+        fault = ""
+        if bool(flags & RETURNS_ITEMS) != self.yields:
+            fault = (
+                "it returns a stream; declare it with microos.remote(..., yields=...) and read it "
+                "with `async for`"
+                if self.yields
+                else "it returns one value and no stream; declare it with returns=..."
+            )
+        elif bool(flags & TAKES_ITEMS) != (self.stream_index is not None):
+            fault = (
+                f"its argument {self.stream_index + 1} must be an async iterator"
+                if self.stream_index is not None
+                else "none of its arguments can be an async iterator"
+            )
+        if fault:
+            message = f"{self.name} was not called: {fault}"
+            raise about_request(RejectedError(message, reason="bad_request", endpoint=self.name))
+
+    def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
+        """Return the arguments in the body of a call, without those left to their defaults.
+
+        Raises:
+            RejectedError: `bad_request`: they are not of the declared types. The fact `path` names
+                the place, e.g. `$[0].id`.
+        """
+        try:
+            parts = _split_json_arguments(body) if is_json else _split_arguments(body)
+        except DECODE_ERRORS as error:
+            raise self._wrong_arity(str(error)) from None
+        if not self._required <= len(parts) <= len(self._codecs):
+            raise self._wrong_arity(f"got {len(parts)}")
+        arguments: list[Any] = []
+        format: Format = "json" if is_json else "msgpack"
+        try:
+            for codec, part in zip(self._codecs, parts, strict=False):
+                arguments.append(codec.decode(part, format, is_foreign=is_json))
+        except InvalidValueError as error:
+            raise about_request(self._invalid_argument(len(arguments), error)) from None
+        if self._has_field_defaults:  # Left to itself, the handler would get a `FieldInfo`.
+            arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
+        return tuple(arguments)
+
+    def decode_item(self, item: msgspec.Raw) -> Any:
+        """Return an item of the stream that the handler takes, or raise `InvalidValueError`."""
+        return self._item_codec.decode(item)
+
+    def _invalid_argument(self, index: int, error: InvalidValueError) -> RejectedError:
+        parameter = self.parameters[index]
+        return self._rejection(
+            f"argument {parameter.name!r} is not a valid {type_name(parameter.kind)}",
+            InvalidValueError(error.problem, f"$[{index}]{error.path[1:]}"),
+        )
+
+    def _wrong_arity(self, problem: str) -> MicroosError:
+        return about_request(self._rejection(f"expected {self._arity}", InvalidValueError(problem)))
+
+    @property
+    def _arity(self) -> str:
+        least, most = self._required, len(self.parameters)
+        return f"{least} arguments" if least == most else f"{least}..{most} arguments"
+
+    def result(self, value: Any, *, is_json: bool = False) -> bytes:
+        """Return a result or an item, encoded. A subclass is reduced to the declared type.
+
+        Raises:
+            TypeError: The value is not of the type that the handler declares to return.
+        """
+        codec = self.result_codec
+        try:
+            return codec.render(value, self.name) if is_json else codec.encode(value, self.name)
+        except TypeError as error:
+            if not isinstance(error.__cause__, InvalidValueError):
+                raise  # A property of the value raised it.
+            raise TypeError(
+                f"{self.name}: the handler declares its result as {type_name(self.returns)}, but "
+                f"returned something else: {error.__cause__}; return what it declares"
+            ) from None
+
+
+class JsonContract:
+    """The `Contract` of an endpoint whose arguments and result are JSON texts. Immutable.
+
+    It needs no types: the callee knows them. The items of a stream are JSON texts, too.
+    """
+
+    flags = JSON
+    returns = bytes
+
+    def __init__(self, name: str, *, idempotent: bool, yields: bool) -> None:
+        self.name = name
+        self.idempotent = idempotent
+        self.yields = yields
+        self.timeout: float | None = None
+
+    def encode(self, arguments: tuple[Any, ...]) -> bytes:
+        """Return the body of a call."""
+        return msgspec.json.encode(arguments)
+
+    def decode(self, body: bytes) -> Any:
+        """Return the result as a JSON text."""
+        return body

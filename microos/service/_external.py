@@ -1,0 +1,48 @@
+"""HTTP services that do not use microos: their address, and a health check by one request."""
+
+from collections.abc import Callable
+from urllib.error import HTTPError
+from urllib.parse import urlsplit
+from urllib.request import ProxyHandler, build_opener
+
+from microos._base.types import Address
+
+TIMEOUT = 2.0
+"""Longest wait for each part of an answer [s]."""
+
+PORTS = {"http": 80, "https": 443}
+
+
+def address_of(service: str, url: str) -> Address:
+    """Return the host and the port of a URL.
+
+    Raises:
+        ValueError: It is no HTTP URL.
+    """
+    try:
+        parts = urlsplit(url)
+        port = parts.port or PORTS[parts.scheme]
+    except (ValueError, KeyError):
+        parts, port = urlsplit(""), 0
+    if not parts.hostname:
+        raise ValueError(
+            f"service {service!r} needs an HTTP URL such as http://10.0.0.9:8080; found {url!r}"
+        )
+    return Address(parts.hostname, port)
+
+
+def health_check(url: str) -> Callable[[], None]:
+    """Return a function that raises unless a request of `url` succeeds."""
+    # Proxies are for requests to the internet.
+    opener = build_opener(ProxyHandler({}))
+
+    def http() -> None:
+        try:
+            opener.open(url, timeout=TIMEOUT).close()
+        except HTTPError as error:
+            error.close()
+            raise ConnectionError(f"{url} answers with status {error.code}") from error
+        except OSError as error:
+            raise ConnectionError(f"{url}: {getattr(error, 'reason', error)}") from error
+
+    return http

@@ -1,0 +1,221 @@
+"""The caller's side of streaming endpoints.
+
+    async with node.call(export, "2026-12") as lines:
+        async for line in lines: ...
+
+    await node.call(upload, "report.pdf", pieces())     pieces() is an async iterator
+
+A call with a stream lasts until its streams have ended (`_cluster/calls/streams.py`). For a stream
+of results, this call runs in a task of the node, because the caller's own task reads the items.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, Awaitable, Callable
+from contextlib import aclosing, suppress
+from inspect import isasyncgen
+from types import TracebackType
+from typing import Any, Generic, TypeVar
+
+import trio
+
+from microos._base import forks
+from microos._base.handle import Handle, in_caller, in_node
+from microos._cluster.calls.driver import CallerStreams
+from microos._cluster.calls.streams import ItemReceiver, ItemSender
+from microos._portal.proxy import ForeignIterator
+from microos.errors import RejectedError, RemoteError, UnavailableError, UncertainError
+
+T = TypeVar("T")
+
+Begin = Callable[[], Awaitable[Any]]
+"""Makes the call of a stream. It returns when the stream has ended."""
+
+
+class Stream(Handle, Generic[T]):
+    """The results of a streaming endpoint: an async iterator, and an async context manager.
+
+    The call begins when the first item is read, or when the block is entered. It is cancelled
+    when the block ends or when the stream is no longer referenced, e.g. after a `break`.
+    """
+
+    def __init__(
+        self,
+        begin: Begin,
+        results: ItemReceiver[T],
+        spawn: Callable[[Callable[[], Awaitable[None]]], bool],
+    ) -> None:
+        self._begin_call = begin
+        self._results = results
+        self._spawn = spawn
+        self._scope: trio.CancelScope | None = None
+        """Of the call; None before it begins."""
+        self._token: trio.lowlevel.TrioToken | None = None
+        self._ended = trio.Event()
+        self._process = forks.process
+
+    def __aiter__(self) -> Stream[T]:
+        return self
+
+    @in_caller
+    async def __anext__(self) -> T:
+        """Return the next item.
+
+        Raises:
+            MicroosError: As `Node.call`. The items before the error have been returned.
+        """
+        try:
+            item = await in_node(self._receive())
+        except UnavailableError as error:
+            # A stopped node rejects the read, but the handler may have started long before.
+            if error.reason == "stopped" and self._scope is not None:
+                raise _node_has_stopped() from error
+            raise
+        return self._results.decode(item)
+
+    async def _receive(self) -> Any:
+        if self._scope is None:
+            self._begin()
+        return await self._results.receive()
+
+    async def __aenter__(self) -> Stream[T]:
+        if self._scope is None:
+            self._begin()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if self._process == forks.process:  # In a forked child, the call is the parent's.
+            await self.aclose()
+
+    async def aclose(self) -> None:
+        """Cancel the call, unless it has ended."""
+        if self._scope is not None:
+            self._scope.cancel()
+            with trio.CancelScope(shield=True):
+                await self._ended.wait()
+        self._results.end()
+
+    def __del__(self) -> None:
+        if self._token is None or self._scope is None or self._ended.is_set():
+            return
+        # The garbage collector runs in any thread, and in the middle of any function.
+        with suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(self._scope.cancel)
+
+    def _begin(self) -> None:
+        # `run` does not refer to this object, so that `__del__` is called while it runs.
+        begin, results, ended = self._begin_call, self._results, self._ended
+        scope = self._scope = trio.CancelScope()
+        self._token = trio.lowlevel.current_trio_token()
+
+        async def run() -> None:
+            error: Exception | None = _node_has_stopped()
+            try:
+                with scope:
+                    await begin()
+                error = None
+            except Exception as caught:
+                error = caught
+            finally:
+                results.end(error)
+                ended.set()
+
+        if not self._spawn(run):
+            results.end(_node_has_stopped())
+            ended.set()
+
+
+def _node_has_stopped() -> UncertainError:
+    return UncertainError(
+        "the stream was interrupted, because this node has stopped; open a node and call again",
+        reason="connection_lost",
+    )
+
+
+async def call_with_arguments(
+    name: str,
+    arguments: AsyncIterable[Any],
+    encode: Callable[[Any], bytes],
+    call: Callable[..., Awaitable[Any]],
+    *call_arguments: Any,
+    streams: CallerStreams | None = None,
+) -> Any:
+    """Make a call that sends a stream; return its result.
+
+    Args:
+        name: The endpoint, for messages.
+        encode: Encodes one item of `arguments`.
+        call: Makes the call, given `call_arguments` and `streams=`.
+        streams: Has the stream of results, if there is one.
+
+    Raises:
+        Exception: What `arguments` has raised, else the error of the call. An `UnavailableError`
+            or `RejectedError` of `arguments` would claim that the call had no effect, so it becomes
+            the cause of an `UncertainError` if the handler may have started.
+    """
+    sender, results = ItemSender(name), None if streams is None else streams.results
+    failure: Exception | None = None
+    has_invalid_item = False
+    """Then `failure` is a rejection of this call's own argument, not an error of the iterator."""
+
+    def encode_item(item: Any) -> bytes:
+        nonlocal has_invalid_item
+        try:
+            encoded = encode(item)
+            sender.check_size(encoded)
+        except RejectedError:
+            has_invalid_item = True
+            raise
+        return encoded
+
+    async def send() -> None:
+        nonlocal failure
+        try:
+            if isinstance(arguments, ForeignIterator):
+                await arguments.drain(encode_item, sender.send)
+            else:
+                async for item in arguments:
+                    await sender.send(encode_item(item))
+        except Exception as error:
+            failure = error
+            told = RemoteError(
+                f"{name}: the caller's stream ended early, because its iterator raised "
+                f"{type(error).__name__}",
+                reason="caller",
+            )
+            sender.end(told)
+        else:
+            sender.end()
+
+    async def send_and_close() -> None:
+        if isasyncgen(arguments):
+            async with aclosing(arguments):
+                await send()
+        else:
+            await send()
+
+    result, error = None, None
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(send_and_close)
+        try:
+            result = await call(*call_arguments, streams=CallerStreams(sender, results))
+        except Exception as caught:
+            error = caught
+        nursery.cancel_scope.cancel()
+    denies_effects = isinstance(failure, UnavailableError | RejectedError)
+    if denies_effects and not has_invalid_item and not isinstance(error, UnavailableError):
+        raise UncertainError(
+            f"{name}: the handler may have run, but the stream that was passed to it failed: "
+            f"{failure}",
+            reason="interrupted",
+        ) from failure
+    if failure is not None:
+        raise failure
+    if error is not None:
+        raise error
+    return result

@@ -1,0 +1,218 @@
+"""The type hints of a handler are its contract: check them, describe them, encode by them.
+
+    async def place(order: Order, count: int = 1) -> Receipt
+
+    parameters   order: Order, count: int = 1      positional and typed
+    arguments    [{"id": ..., "total": ...}, 2]    a MessagePack array; trailing defaults may lack
+    result       {"order_id": ...}                 MessagePack
+    streams      AsyncIterator[Order]              as a parameter, or as the result of a generator
+    schema       {"arguments": {array of Order, integer}, "returns": ..., "$defs": ...}   JSON
+
+Every hint is required, and must be a type that `microos._values` supports.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Generator,
+    Iterator,
+)
+from typing import Annotated, Any, NamedTuple, get_args, get_origin
+
+import msgspec
+
+from microos._values import UNTYPED, codec_of, hints_of, json_schemas
+
+Handler = Callable[..., Any]
+ASYNC_STREAMS = (AsyncGenerator, AsyncIterable, AsyncIterator)
+"""The types of streams in `async def` functions."""
+PLAIN_STREAMS = (Generator, Iterator)
+"""The same in `def` functions."""
+POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+_json = msgspec.json.Encoder(order="deterministic")
+
+
+METHOD = (
+    "{}: a method cannot be a handler; declare a function that calls it, e.g. inside the function "
+    "that makes the service"
+)
+
+
+class Parameter(msgspec.Struct, frozen=True):
+    """A parameter of a handler."""
+
+    name: str
+    kind: Any
+    """Its type, or that of the items if it is a stream."""
+
+    default: Any = msgspec.NODEFAULT
+    is_stream: bool = False
+    field: Any = None
+    """pydantic's `FieldInfo`, if the parameter is declared as `limit: int = Field(10, gt=0)`."""
+
+    def new_default(self) -> Any:
+        return self.field.get_default(call_default_factory=True) if self.field else self.default
+
+    @property
+    def required(self) -> bool:
+        return self.default is msgspec.NODEFAULT
+
+
+class Signature(NamedTuple):
+    """The types of a handler."""
+
+    parameters: tuple[Parameter, ...]
+    returns: Any
+    """Type of the result, or of each item if the handler yields."""
+    yields: bool
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Return whether a function was defined with `async def`."""
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def signature(name: str, handler: Handler) -> Signature:
+    """Return the types of a handler.
+
+    Args:
+        name: The endpoint, for messages.
+
+    Raises:
+        TypeError: It is no function, or a parameter is untyped or not positional.
+    """
+    yields = inspect.isasyncgenfunction(handler) or inspect.isgeneratorfunction(handler)
+    if inspect.ismethod(handler):
+        raise TypeError(METHOD.format(name))
+    if not inspect.isfunction(handler):
+        raise TypeError(f"{name}: a handler must be a function; found {handler!r}")
+    try:
+        hints = hints_of(handler)
+    except (NameError, AttributeError, SyntaxError, TypeError) as error:
+        raise TypeError(
+            f"{name}: the type hints cannot be resolved: {error}; "
+            "define the types at module level, above the handler"
+        ) from error
+    parameters = inspect.signature(handler).parameters.values()
+    for parameter in parameters:
+        if parameter.kind not in POSITIONAL:
+            raise TypeError(
+                f"{name}: parameter `{parameter}` is not positional; make it positional, "
+                "or a field of a dataclass"
+            )
+    for hinted in (*(parameter.name for parameter in parameters), "return"):
+        if hinted == "self" and hinted not in hints:
+            raise TypeError(METHOD.format(name))
+        if hinted not in hints:
+            raise TypeError(f"{name}: `{hinted}` has no type hint; add one")
+    of_async = is_async(handler)
+    returns, returns_stream = _item_type(name, "return", hints["return"], of_async)
+    if yields and not returns_stream:
+        raise TypeError(
+            f"{name}: it yields, but declares to return {hints['return']}; "
+            f"declare `-> {_stream_name(of_async)}`"
+        )
+    if returns_stream and not yields:
+        raise TypeError(
+            f"{name}: it returns {hints['return']}, but does not yield; write a generator, "
+            "or return a list"
+        )
+    found = [
+        _parameter(name, parameter, hints[parameter.name], of_async) for parameter in parameters
+    ]
+    if sum(parameter.is_stream for parameter in found) > 1:
+        raise TypeError(f"{name}: it has two streams as parameters; use one with a union as items")
+    return Signature(tuple(found), returns, yields)
+
+
+def _parameter(name: str, parameter: inspect.Parameter, hint: Any, of_async: bool) -> Parameter:
+    kind, is_stream = _item_type(name, parameter.name, hint, of_async)
+    default = msgspec.NODEFAULT if parameter.default is parameter.empty else parameter.default
+    if type(default).__name__ == "FieldInfo":
+        field: Any = default
+        kind = Annotated[kind, *field.metadata] if field.metadata else kind
+        default = (
+            msgspec.NODEFAULT
+            if field.is_required()
+            else field.get_default(call_default_factory=True)
+        )
+        return Parameter(parameter.name, kind, default, is_stream, field)
+    if is_stream and default is not msgspec.NODEFAULT:
+        raise TypeError(f"{name}: the stream `{parameter.name}` cannot have a default; remove it")
+    return Parameter(parameter.name, kind, default, is_stream)
+
+
+def _item_type(name: str, hinted: str, hint: Any, of_async: bool) -> tuple[Any, bool]:
+    """Return (type of the items, True) of a stream, else (the type itself, False).
+
+    Args:
+        of_async: Whether the handler is an `async def` function.
+    """
+    origin = get_origin(hint) or hint
+    if origin not in (*ASYNC_STREAMS, *PLAIN_STREAMS):
+        return hint, False
+    if (origin in ASYNC_STREAMS) != of_async:
+        kind = "an `async def`" if of_async else "a `def`"
+        raise TypeError(
+            f"{name}: `{hinted}` is {hint}, but the handler is {kind} function; "
+            f"use {_stream_name(of_async)}"
+        )
+    items = get_args(hint)
+    if not items:
+        raise TypeError(
+            f"{name}: `{hinted}` does not say what its items are; use {_stream_name(of_async)}"
+        )
+    return items[0], True
+
+
+def _stream_name(of_async: bool) -> str:
+    return "AsyncIterator[T]" if of_async else "Iterator[T]"
+
+
+def is_stream(kind: Any) -> bool:
+    """Return whether a type is that of a stream."""
+    return (get_origin(kind) or kind) in (*ASYNC_STREAMS, *PLAIN_STREAMS)
+
+
+def schema(name: str, signature: Signature) -> bytes:
+    """Return the JSON schemas of an endpoint's arguments and result, with common definitions.
+
+    The schema of a stream is that of its items: `yields` in place of `returns`, and `takes` for a
+    parameter. Equal types give equal bytes.
+
+    Raises:
+        TypeError: A type is not supported, or JSON cannot express a default.
+    """
+    found, definitions = json_schemas([codec_of(each.kind, name) for each in signature.parameters])
+    (result,), rendered = json_schemas([codec_of(signature.returns, name)], "serialization")
+    definitions = rendered | definitions
+    items, takes = [], {}
+    for parameter, item in zip(signature.parameters, found, strict=True):
+        item["title"] = parameter.name
+        if parameter.is_stream:
+            takes = {"takes": item}
+            continue
+        items.append(item)
+        if not parameter.required and not (parameter.field and parameter.field.default_factory):
+            try:
+                item["default"] = msgspec.Raw(UNTYPED.render(parameter.default, ""))
+            except TypeError as error:
+                raise TypeError(
+                    f"{name}: the default of `{parameter.name}` cannot be written as JSON: "
+                    f"{error}; use a plain value, or None"
+                ) from error
+    arguments = {
+        "type": "array",
+        "prefixItems": items,
+        "minItems": sum(p.required for p in signature.parameters if not p.is_stream),
+        "maxItems": len(items),
+    }
+    returned = {"yields" if signature.yields else "returns": result}
+    return _json.encode(
+        {"title": name, "arguments": arguments, **takes, **returned, "$defs": definitions}
+    )

@@ -1,1 +1,0 @@
-"""Deterministic simulation: whole clusters on virtual time, replayed from a seed."""

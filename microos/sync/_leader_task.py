@@ -1,0 +1,131 @@
+"""Tasks of a service that run on one of its instances at a time.
+
+    wait for the leadership SERVICE.FUNCTION ─▶ run the function ─▶ resign ─▶ pause ─┐
+                    ▲                                                               │
+                    └───────────────────────────────────────────────────────────────┘
+
+`Service.leader_task` declares them. A node resigns when its function ends or fails, and the next
+node in the queue starts the function at once. Each node doubles its own pause after every run, so a
+function that always fails does not use up the cluster. A long run makes the pause short again.
+
+A stopping node cancels the function, but resigns only once it has really ended, which for a thread
+can be much later (`_cluster/shutdown/leases.py`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from inspect import iscoroutinefunction, signature
+from traceback import format_exception
+from typing import Any
+
+import msgspec
+
+from microos._base import limits
+from microos._base.types import FencingToken
+from microos._cluster.kernel import Kernel
+from microos._portal.activity import Activity
+from microos._telemetry.log_record import text_of
+from microos.errors import MicroosError, without_groups
+from microos.sync._lock import Lease, Sync
+
+PAUSE_MIN = 1.0
+PAUSE_MAX = 60.0
+"""Shortest and longest pause of a node after a run [s]."""
+
+
+class LeaderTask(msgspec.Struct, frozen=True):
+    """A declared task. `Service.leader_task` describes it."""
+
+    service: str
+    name: str
+    function: Callable[..., Any]
+    timeout: float = math.inf
+    """A run may last forever."""
+
+    @property
+    def title(self) -> str:
+        """The name of its election."""
+        return f"{self.service}.{self.name}"
+
+    @property
+    def is_async(self) -> bool:
+        return iscoroutinefunction(self.function)
+
+    @property
+    def takes_lease(self) -> bool:
+        return bool(signature(self.function).parameters)
+
+
+BoundLeaderTask = tuple[LeaderTask, Callable[..., Awaitable[Any]]]
+"""A task, and a function that runs it in the right thread."""
+
+
+class LeaderTaskStarted(msgspec.Struct, frozen=True):
+    """This node leads, and has started a task."""
+
+    task: str
+    token: FencingToken
+
+
+class LeaderTaskEnded(msgspec.Struct, frozen=True):
+    """A task has ended on this node, or the node could not wait for the leadership."""
+
+    task: str
+    why: str
+    pause: float
+    """Until this node is a candidate again [s]."""
+    traceback: str
+
+
+class LeaderTasks:
+    """Runs the leader tasks of one node."""
+
+    def __init__(self, kernel: Kernel, sync: Sync, tasks: Sequence[BoundLeaderTask]) -> None:
+        self._sync = sync
+        self._clock = kernel.runtime.clock
+        self._observe = kernel.runtime.observe
+        self._stopping = kernel.leases.stopping
+        self._leases: dict[Lease, None] = {}
+        self._stopping.callbacks.append(self._stop)
+        for task, run in tasks:
+            repeat = partial(self._repeat, task, run)
+            (kernel.spawn if kernel.has_started else kernel.on_start)(repeat)
+
+    def _stop(self) -> None:
+        """Make `lease.check()` raise, which is the only way to stop a thread."""
+        for lease in self._leases:
+            lease._must_stop = True
+
+    async def _repeat(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
+        pause = PAUSE_MIN
+        while True:
+            began, why, trace = self._clock.now(), "the function returned", ""
+            activity = Activity()
+            try:
+                async with self._sync.leader(task.title) as lease:
+                    began = self._clock.now()
+                    self._observe("sync", LeaderTaskStarted(task.title, lease.token))
+                    self._leases[lease] = None
+                    try:
+                        with activity, self._stopping.cancels():
+                            await (run(lease) if task.takes_lease else run())
+                        await activity.wait_ended()
+                    finally:
+                        del self._leases[lease]
+            except Exception as error:
+                cause = without_groups(error)
+                why = f"{type(cause).__name__}: {text_of(cause)}"[: limits.HANDLER_ERROR_TEXT]
+                if not isinstance(cause, MicroosError):
+                    trace = "".join(format_exception(error))[-limits.TRACEBACK_TEXT :]
+            if self._stopping.is_reached and not trace:
+                return
+            if self._clock.now() - began >= PAUSE_MAX:
+                pause = PAUSE_MIN
+            self._observe("sync", LeaderTaskEnded(task.title, why, pause, trace))
+            await self._clock.sleep_until(self._clock.now() + pause)
+            # After a lost lease, the previous run may still be going on in its thread.
+            await activity.wait_ended()
+            pause = min(2 * pause, PAUSE_MAX)

@@ -1,0 +1,380 @@
+"""State machine 1: locks, each with its owners and a queue of waiters.
+
+                 Acquire                       Release, Cancel, end of session
+    (no record) ─────────▶ owned by X, token ──────────────────────────────▶ first waiter owns it,
+                                                                             or no record
+
+Each owner has a limit: the most owners that the lock may have while this owner holds it. So one
+rule covers three kinds of locks:
+
+| lock | limit |
+|---|---|
+| exclusive | 1 |
+| semaphore | its size |
+| shared, for readers | `limits.LOCK_OWNERS_MAX` |
+
+Waiters get the lock in order of arrival. No request overtakes the first waiter, so readers cannot
+keep a writer waiting forever.
+
+Fencing tokens increase strictly over all grants of all locks. A token is the log index of its
+grant, or the last token plus one if that is greater: one entry can grant many locks. The last token
+is part of the state, so it survives snapshots and restarts.
+
+When a session ends, its waiters leave the queues first and its locks are granted afterwards. So
+no lock is granted to an ended session.
+
+Releasing a lock and granting it to the next waiter is one step. Waiters need no polling.
+
+Source: Burrows, "The Chubby lock service" (OSDI 2006), §2.4 (sequencers); a queue in
+the state machine instead of watched keys as in etcd.
+"""
+
+from collections import OrderedDict
+from itertools import starmap
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import FencingToken, SessionId, packed
+from microos.errors import RemoteProtocolError
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, Refused
+from microos.sync._messages import (
+    Acquire,
+    Cancel,
+    Cancelled,
+    Freed,
+    Grant,
+    Granted,
+    LockOwner,
+    Lost,
+    Queued,
+    Release,
+    Released,
+    Result,
+    Taken,
+    decode_command,
+)
+
+NUMBER = 1
+
+_Key = tuple[str, str]
+"""(namespace, name)."""
+
+_Owner = tuple[SessionId, int]
+"""(session, owner number)."""
+
+
+class _Claim(msgspec.Struct, frozen=True, array_like=True):
+    """An owner of a lock, or a waiter."""
+
+    session: SessionId
+    owner: int
+    number: int
+    """The fencing token of an owner, or the index of the entry that queued a waiter."""
+    limit: int = 1
+    """Most owners of the lock, this one included, while this one holds it."""
+    node: str = ""
+    """The name of its node."""
+    clock: int = 0
+    """The wall clock of its node at log time 0 [µs since 1970]."""
+    granted: int = 0
+    """Log time of the grant [µs]."""
+
+
+class _Lock(msgspec.Struct):
+    owners: dict[_Owner, _Claim] = msgspec.field(default_factory=dict)
+    waiters: OrderedDict[_Owner, _Claim] = msgspec.field(default_factory=OrderedDict)
+    """In order of arrival."""
+
+
+class _FrozenLock(msgspec.Struct, frozen=True, array_like=True):
+    namespace: str
+    name: str
+    owner: _Owner
+    """The first owner. Older nodes read this field and the next four, and not the last two."""
+    token: FencingToken
+    last: _Owner
+    free_at: int
+    waiters: tuple[tuple[SessionId, int, int], ...]
+    owners: tuple[_Claim, ...] = ()
+    queue: tuple[_Claim, ...] = ()
+
+
+class _Frozen(msgspec.Struct, frozen=True, array_like=True):
+    """The state of the machine in a snapshot."""
+
+    last_token: FencingToken = FencingToken(0)
+    locks: tuple[_FrozenLock, ...] = ()
+
+
+_decode_state: Decoder[_Frozen] = Decoder(_Frozen)
+
+
+class LockMachine:
+    """All locks of the cluster."""
+
+    number = NUMBER
+    name = "locks"
+    version = 1
+
+    def __init__(self) -> None:
+        self._locks: dict[_Key, _Lock] = {}
+        self._of_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
+        self._last_token = FencingToken(0)
+        """Token of the latest grant of any lock."""
+
+    # The interface of a replicated state machine.
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        """Apply one command of an open session.
+
+        Cost: O(owners of the lock), for a repeated `Acquire` O(waiters).
+        """
+        events: list[object] = []
+        result = self._apply(session, command, stamp, events)
+        return Outcome(encode(result), tuple(events))
+
+    def _apply(
+        self, session: SessionId, command: bytes, stamp: Stamp, events: list[object]
+    ) -> Result:
+        try:
+            body = decode_command(command)
+        except RemoteProtocolError:
+            return Refused(
+                "RejectedError",
+                "bad_request",
+                "lock: the command cannot be decoded; all nodes must run compatible versions",
+            )
+        for text in (body.namespace, body.name):
+            if len(text) > limits.LOCK_NAME_TEXT:
+                return Refused(
+                    "LimitError",
+                    "size",
+                    f"a lock name and its namespace have at most {limits.LOCK_NAME_TEXT} "
+                    f"characters each, found {len(text)}",
+                )
+        if not body.name:
+            return Refused("RejectedError", "bad_request", "a lock name must not be empty")
+        match body:
+            case Acquire():
+                return self._acquire(session, body, stamp, events)
+            case Release():
+                return self._release(session, body, stamp, events)
+            case Cancel():
+                return self._cancel(session, body, stamp, events)
+
+    def _acquire(
+        self, session: SessionId, body: Acquire, stamp: Stamp, events: list[object]
+    ) -> Result:
+        key, me = (body.namespace, body.name), (session, body.owner)
+        lock = self._locks.get(key) or _Lock()
+        if me in lock.owners:
+            return Granted(FencingToken(lock.owners[me].number))
+        if me in lock.waiters:
+            return Queued(1 + list(lock.waiters).index(me))
+        if not lock.owners and len(self._locks) >= limits.LOCKS_MAX:
+            return Refused(
+                "LimitError",
+                "count",
+                f"lock {body.name!r} cannot be acquired: {limits.LOCKS_MAX} locks are in use; "
+                "release some first",
+            )
+        limit = min(body.limit, limits.LOCK_OWNERS_MAX)
+        has_room = not lock.waiters and len(lock.owners) < min(limit, _limit(lock))
+        if not has_room and not body.wait:
+            return Taken(*next(iter(lock.owners)))
+        if len(lock.waiters) >= limits.LOCK_WAITERS_MAX:
+            return Refused(
+                "OverloadedError",
+                "queue_full",
+                f"lock {body.name!r} already has {limits.LOCK_WAITERS_MAX} waiters; "
+                "try again later",
+            )
+        clock = body.time - stamp.time
+        lock.waiters[me] = _Claim(*me, stamp.index, limit, body.node, clock)
+        self._locks[key] = lock
+        self._remember(key, me)
+        if not has_room:
+            return Queued(len(lock.waiters))
+        self._grant(key, stamp, events)
+        return Granted(self._last_token)
+
+    def _release(
+        self, session: SessionId, body: Release, stamp: Stamp, events: list[object]
+    ) -> Result:
+        key, me = (body.namespace, body.name), (session, body.owner)
+        lock = self._locks.get(key)
+        if lock is None or me not in lock.owners or lock.owners[me].number != body.token:
+            return Released(False)
+        self._free(key, me, stamp, events)
+        return Released(True)
+
+    def _cancel(
+        self, session: SessionId, body: Cancel, stamp: Stamp, events: list[object]
+    ) -> Result:
+        key, me = (body.namespace, body.name), (session, body.owner)
+        lock = self._locks.get(key)
+        if lock is None:
+            return Cancelled(False)
+        if me in lock.owners:
+            self._free(key, me, stamp, events)
+            return Cancelled(True)
+        if me in lock.waiters:
+            del lock.waiters[me]
+            self._forget(key, me)
+            self._grant(key, stamp, events)  # The next waiters may share the lock.
+        return Cancelled(False)
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        """Remove these sessions from all locks, then grant the locks to the next waiters.
+
+        Cost: O(locks and queue places of these sessions).
+        """
+        events: list[object] = []
+        changed: dict[_Key, None] = {}
+        for session in sessions:
+            for key, number in sorted(self._of_session.pop(session, {})):
+                lock, me = self._locks[key], (session, number)
+                owner = lock.owners.pop(me, None)
+                if owner is None:
+                    del lock.waiters[me]
+                if owner is None:
+                    lost = Lost(*key, session, number, FencingToken(0))
+                else:
+                    lost = Lost(*key, session, number, FencingToken(owner.number), owner.node)
+                events.append(lost)
+                changed[key] = None
+        for key in changed:
+            self._grant(key, stamp, events)
+        return tuple(events)
+
+    # Changes of the owners.
+
+    def _free(self, key: _Key, me: _Owner, stamp: Stamp, events: list[object]) -> None:
+        owner = self._locks[key].owners.pop(me)
+        events.append(Freed(*key, *me, FencingToken(owner.number)))
+        self._forget(key, me)
+        self._grant(key, stamp, events)
+
+    def _grant(self, key: _Key, stamp: Stamp, events: list[object]) -> None:
+        """Grant a lock to its next waiters while there is room. Delete its record if it is free.
+
+        Cost: O(owners).
+        """
+        lock = self._locks[key]
+        limit = _limit(lock)
+        while lock.waiters:
+            me, waiter = next(iter(lock.waiters.items()))
+            limit = min(limit, waiter.limit)
+            if len(lock.owners) >= limit:
+                return
+            del lock.waiters[me]
+            token = self._next_token(stamp)
+            lock.owners[me] = msgspec.structs.replace(waiter, number=token, granted=stamp.time)
+            events.append(Grant(*key, *me, token, waiter.limit))
+        if not lock.owners:
+            del self._locks[key]
+
+    def _next_token(self, stamp: Stamp) -> FencingToken:
+        # The token exceeds the index by at most the number of waiters. Each waiter had a separate
+        # entry, so the tokens cannot outrun the log.
+        token = max(packed(stamp.epoch, stamp.index), self._last_token + 1)
+        self._last_token = FencingToken(token)
+        return self._last_token
+
+    def _remember(self, key: _Key, me: _Owner) -> None:
+        self._of_session.setdefault(me[0], {})[key, me[1]] = None
+
+    def _forget(self, key: _Key, me: _Owner) -> None:
+        mine = self._of_session[me[0]]
+        del mine[key, me[1]]
+        if not mine:
+            del self._of_session[me[0]]
+
+    # Local reads of the state that this member has applied.
+
+    def owner(self, namespace: str, name: str) -> LockOwner | None:
+        """Return the owner of a lock, the first one if it has several, or None if it is free."""
+        lock = self._locks.get((namespace, name))
+        if lock is None:
+            return None
+        owners = tuple(lock.owners.values())  # A copy, because other threads read it, too.
+        return _shown((namespace, name), lock, owners[0]) if owners else None
+
+    def token_of(
+        self, namespace: str, name: str, session: SessionId, owner: int
+    ) -> FencingToken | None:
+        """Return the fencing token of this owner, or None if it does not hold the lock."""
+        lock = self._locks.get((namespace, name))
+        found = None if lock is None else lock.owners.get((session, owner))
+        return None if found is None else FencingToken(found.number)
+
+    def owners(self) -> tuple[LockOwner, ...]:
+        """Return the owners of all locks, sorted by namespace and name. Cost: O(n log n)."""
+        return tuple(
+            _shown(key, lock, owner)
+            for key, lock in sorted(self._locks.items(), key=lambda item: item[0])
+            for owner in lock.owners.values()
+        )
+
+    # Snapshots and invariants.
+
+    def freeze(self) -> bytes:
+        locks = []
+        for key, lock in self._locks.items():
+            owners, queue = tuple(lock.owners.values()), tuple(lock.waiters.values())
+            waiters = tuple((each.session, each.owner, each.number) for each in queue)
+            first = (owners[0].session, owners[0].owner)
+            token = FencingToken(owners[0].number)
+            locks.append(_FrozenLock(*key, first, token, first, -1, waiters, owners, queue))
+        return encode(_Frozen(self._last_token, tuple(locks)))
+
+    def restore(self, data: bytes) -> None:
+        state = _decode_state(data) if data else _Frozen()
+        self._locks, self._of_session = {}, {}
+        self._last_token = state.last_token
+        for frozen in state.locks:
+            key = (frozen.namespace, frozen.name)
+            lock = self._locks[key] = _Lock()
+            for owner in frozen.owners or (_Claim(*frozen.owner, frozen.token),):
+                lock.owners[owner.session, owner.owner] = owner
+            for waiter in frozen.queue or starmap(_Claim, frozen.waiters):
+                lock.waiters[waiter.session, waiter.owner] = waiter
+            for me in (*lock.owners, *lock.waiters):
+                self._remember(key, me)
+
+    def check(self) -> None:
+        """Assert all invariants. Cost: O(owners and waiters)."""
+        places = 0
+        tokens = []
+        assert len(self._locks) <= limits.LOCKS_MAX
+        for key, lock in self._locks.items():
+            assert 0 < len(lock.owners) <= _limit(lock)
+            assert not lock.owners.keys() & lock.waiters.keys()
+            assert len(lock.waiters) <= limits.LOCK_WAITERS_MAX
+            indexes = [waiter.number for waiter in lock.waiters.values()]
+            assert indexes == sorted(set(indexes))
+            if lock.waiters:  # The first one does not wait without a reason.
+                first = next(iter(lock.waiters.values()))
+                assert len(lock.owners) >= min(first.limit, _limit(lock))
+            for me in (*lock.owners, *lock.waiters):
+                assert (key, me[1]) in self._of_session[me[0]]
+                places += 1
+            tokens += [owner.number for owner in lock.owners.values()]
+        assert len(set(tokens)) == len(tokens)
+        assert max(tokens, default=0) <= self._last_token
+        assert places == sum(len(mine) for mine in self._of_session.values())
+        assert all(self._of_session.values())
+
+
+def _limit(lock: _Lock) -> int:
+    """Return the most owners that a lock may have now. Cost: O(owners)."""
+    return min((owner.limit for owner in lock.owners.values()), default=limits.LOCK_OWNERS_MAX)
+
+
+def _shown(key: _Key, lock: _Lock, owner: _Claim) -> LockOwner:
+    since = (owner.clock + owner.granted) / 1e6
+    token = FencingToken(owner.number)
+    return LockOwner(*key, owner.node, token, since, len(lock.waiters), owner.session, owner.owner)

@@ -1,0 +1,1 @@
+"""The deterministic simulator: virtual time, a lossy network and processes that crash."""

@@ -1,0 +1,521 @@
+"""Runs a written scenario against a cluster of real nodes on virtual time.
+
+    Cluster(5, seed=7).run(scenario)
+
+starts the nodes and awaits `scenario(cluster)`. It fails if the scenario or a node raises. Only the
+clock, the random numbers, the sockets and the files are simulated. `cluster[0]` is the same `Node`
+that an application gets from `microos.open`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from math import ceil, log2, log10
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.types import region_of
+from microos._net import wire
+from microos._net.memory import MemoryHost, MemoryNetwork
+from microos._node.node import Node
+from microos._node.open import open_in_runtime
+from microos._storage.memory import MemoryDisk
+from microos.errors import RemoteProtocolError
+from microos.gossip.messages import decode_datagram
+from microos.raft.messages import decode_message, unpack_epoch
+from microos.service._service import Service
+from microos.settings import GossipSettings, Settings
+from microos.testing._sim.application import FrontEnd
+from microos.testing._sim.clock import Line
+from microos.testing._sim.loop import simulate
+from microos.testing._sim.machine import PORT, NodeMachine
+from microos.testing._sim.network import Breakage, SimulatedNetwork, Weather
+from microos.testing._sim.process import Process
+from microos.testing._sim.world import MILLISECOND, SECOND, World, exponential
+
+
+class Bounds(msgspec.Struct, frozen=True):
+    """The time bounds of `docs/guarantees.md` for this cluster, in seconds."""
+
+    T: float
+    """Probe interval."""
+    S: float
+    """Longest time that a member stays suspect."""
+    E: float
+    """Upper end of the election timeout."""
+    G: float
+    """Time in which gossip reaches all members."""
+    tick: float = 0.01
+
+
+DISTANCE = 40 * MILLISECOND
+"""Added to the latency between regions, in each direction [ns]."""
+
+SCENARIO_TIMEOUT = 600.0
+"""A scenario fails if it runs longer than this [s of world time]."""
+
+
+class Note(msgspec.Struct, frozen=True):
+    """An observation that a node has reported."""
+
+    at: float
+    """World time [s]."""
+    node: int
+    boot: int
+    source: str
+    what: object
+
+
+class Captured(msgspec.Struct, frozen=True):
+    """A packet as an eavesdropper on the network sees it."""
+
+    kind: str
+    """`datagram` or `segment`."""
+    sender: str
+    receiver: str
+    data: bytes
+
+
+class Wires(SimulatedNetwork):
+    """A network that can capture packets and count frames.
+
+    Args:
+        sealed: Streams use TLS. OpenSSL's random numbers change their bytes in every run, but not
+            their sizes. So the trace records sizes only, and the world can still be replayed.
+    """
+
+    def __init__(self, world: World, weather: Weather, *, sealed: bool = False) -> None:
+        super().__init__(world, weather)
+        self._sealed = sealed
+        self.captured: list[Captured] | None = None
+        """All packets that arrived since `Cluster.capture`; None before that."""
+        self.frames: Counter[tuple[str, str]] | None = None
+        """Arrived frames by (sender, kind) since `Cluster.count_frames`; None before that."""
+
+    def delivered(self, kind: str, sender: str, receiver: str, data: bytes) -> None:
+        hidden = self._sealed and kind == "segment"
+        super().delivered(kind, sender, receiver, b"%d" % len(data) if hidden else data)
+        if self.captured is not None:
+            self.captured.append(Captured(kind, sender, receiver, data))
+        if self.frames is not None:
+            self.frames.update((sender, frame) for frame in kinds_in(kind, data))
+
+
+def kinds_in(kind: str, data: bytes) -> Iterator[str]:
+    """Yield the kinds of message in a datagram or segment: `gossip.Ping`, `raft.Append`, …
+
+    The kind is `part` for a segment that begins in the middle of a frame, and for encrypted data.
+    """
+    try:
+        if kind == "datagram":
+            messages, _ = decode_datagram(data[limits.DATAGRAM_HEAD : -limits.DATAGRAM_TAIL])
+            yield from (f"gossip.{type(message).__name__}" for message in messages)
+            return
+        if data.startswith(wire.MAGIC):
+            yield "preface"
+            data = data[wire.PREFACE_SIZE :]
+        for channel, body in wire.FrameReader().feed(data):
+            if channel is wire.Channel.RAFT:
+                _, message = unpack_epoch(body)
+                yield f"raft.{type(decode_message(message)).__name__}"
+            else:
+                yield channel.name.lower()
+    except RemoteProtocolError:
+        yield "part"
+
+
+class Member(NodeMachine):
+    """A machine of a `Cluster`."""
+
+    def __init__(self, cluster: Cluster, number: int) -> None:
+        line = Line(cluster.world, offset=(number + 1) * SECOND)
+        super().__init__(cluster.world, number, line)
+        self.cluster = cluster
+        self.sync_ns = cluster.sync_ns
+        """Mean duration of an fsync [ns]."""
+        self.opened = trio.Event()
+        self.stop = trio.Event()
+        self.front_end: FrontEnd = "trio"
+        """How this machine runs event handlers and leader tasks, from its next start on."""
+        self.changes: dict[str, Any] = {}
+        """Settings that differ on this machine, from its next start on."""
+
+    def sync_time(self) -> int:
+        return self.sync_ns // 4 + exponential(self.chance.getrandbits(64), self.sync_ns)
+
+    def settings(self) -> Settings:
+        own = {
+            "name": self.name,
+            "bind": f"{self.ip}:{PORT}",
+            "seeds": self.cluster.seeds,
+            # Any path selects the simulated disk. With None the node keeps its data in memory.
+            "data_dir": Path(self.name),
+        }
+        settings = self.cluster.settings
+        if self.cluster.zones:
+            own["ring"] = replace(settings.ring, zone=self.cluster.zones[self.number])
+        return replace(settings, **{**own, **self.changes})
+
+    def observe(self, boot: int, source: str, what: object) -> None:
+        world = self.cluster.world
+        kind = type(what).__name__
+        world.sometimes(f"{source}.{kind}")
+        world.trace("note", self.name, kind)
+        note = Note(world.now / SECOND, self.number, boot, source, what)
+        self.cluster._record(note)
+
+    async def live(self, process: Process) -> None:
+        """Run a node until `stop` is set or the process is killed."""
+        runtime = self.runtime(process, partial(self.observe, process.boot))
+        cluster = self.cluster
+        services = cluster.services(self.number)
+        process.application.front_end = self.front_end
+        async with open_in_runtime(
+            runtime, self.settings(), services, cluster.middleware, process.application.attach
+        ) as node:
+            self.node = node
+            self.opened.set()
+            await self.stop.wait()
+        await runtime.disk.close()
+
+
+class Cluster:
+    """A simulated cluster, with methods that start, stop and disturb its nodes.
+
+    Args:
+        nodes: Number of machines.
+        seed: Determines the whole run.
+        settings: Settings of every node except name and addresses. Default: `Settings.local()`.
+        seeds: The first machines, this many, are the seed nodes.
+        weather: Latency, loss and corruption of the network.
+        sync_ns: Mean duration of an fsync [ns].
+        first: Number of machines that start at once; default all. `start` starts the others.
+        services: Return the services of a machine, by its number. Called at each start.
+        middleware: Middleware of every node.
+        platform_events: Whether the nodes publish events such as `microos.member.died`.
+        zones: The zone of each machine. Its regions are `DISTANCE` apart.
+    """
+
+    def __init__(
+        self,
+        nodes: int,
+        *,
+        seed: int = 0,
+        settings: Settings | None = None,
+        seeds: int = 3,
+        weather: Weather | None = None,
+        sync_ns: int = MILLISECOND,
+        first: int | None = None,
+        services: Callable[[int], Sequence[Service]] = lambda _: (),
+        middleware: Sequence[Callable[..., Any]] = (),
+        platform_events: bool = False,
+        zones: Sequence[str] = (),
+    ) -> None:
+        self.world = World(seed)
+        settings = settings or Settings.local()
+        self.settings = settings.replace(event={"platform": platform_events})
+        self.sync_ns = sync_ns
+        self.services = services
+        self.middleware = middleware
+        self.zones = zones
+        sealed = self.settings.secret is not None or self.settings.uses_tokens
+        self.rules = Wires(self.world, weather or Weather(rare=False), sealed=sealed)
+        self.hub = MemoryNetwork(self.rules)
+        self.notes: list[Note] = []
+        self.machines = [Member(self, number) for number in range(nodes)]
+        self.rules.separate({f"n{number}": zone for number, zone in enumerate(zones)}, DISTANCE)
+        self.seeds = tuple(f"{m.ip}:{PORT}" for m in self.machines[:seeds])
+        self.departed: dict[str, None] = {}
+        """The ids of the nodes that left cleanly and haven't returned."""
+        self.error: Exception | None = None
+        self._first = nodes if first is None else first
+        self._nursery: trio.Nursery | None = None
+
+    # Running.
+
+    def run(
+        self, scenario: Callable[[Cluster], Awaitable[None]], within: float = SCENARIO_TIMEOUT
+    ) -> None:
+        """Start the nodes and run the scenario to its end.
+
+        Raises:
+            AssertionError: A node failed, or the scenario took longer than `within`
+                [s of world time].
+        """
+        self.world.at(int(within * SECOND), lambda: self._too_long(within))
+        simulate(self.world, lambda: self._main(scenario))
+        if self.error is not None:
+            raise self.error
+        if self.world.failure is not None:
+            raise AssertionError(f"seed {self.world.seed}: {self.world.failure}")
+
+    def _record(self, note: Note) -> None:
+        self.notes.append(note)
+
+    def _too_long(self, within: float) -> None:
+        self.world.fail("liveness", "scenario", f"the scenario did not end within {within:g} s")
+
+    async def _main(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            for machine in self.machines[: self._first]:
+                self._boot(machine)
+            try:
+                await scenario(self)
+            except Exception as error:
+                self.error = error
+            nursery.cancel_scope.cancel()
+
+    def _boot(self, machine: Member) -> None:
+        assert self._nursery is not None
+        machine.opened = trio.Event()
+        machine.stop = trio.Event()
+        self._nursery.start_soon(machine.begin(self.hub).run, machine.live)
+
+    def __getitem__(self, number: int) -> Node:
+        node = self.machines[number].node
+        assert node is not None, f"n{number} has not opened yet"
+        return node
+
+    @property
+    def nodes(self) -> list[Node]:
+        """All running nodes, by machine number."""
+        return [m.node for m in self.machines if m.running and m.node is not None]
+
+    @property
+    def now(self) -> float:
+        """World time [s]."""
+        return self.world.now / SECOND
+
+    def start_soon(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Run a task beside the scenario."""
+        assert self._nursery is not None
+        self._nursery.start_soon(task)
+
+    async def sleep(self, seconds: float) -> None:
+        """Sleep in world time [s]."""
+        lot = trio.lowlevel.ParkingLot()
+        timer = self.world.at(self.world.now + int(seconds * SECOND), lot.unpark_all)
+        try:
+            await lot.park()
+        finally:
+            timer.cancel()
+
+    async def wait_until(
+        self, condition: Callable[[], bool], within: float, what: str = "the condition"
+    ) -> float:
+        """Wait until `condition()` is true and return how long that took, to within a tick [s].
+
+        Raises:
+            AssertionError: The condition did not hold within `within` [s].
+        """
+        begun = self.now
+        while not condition():
+            if self.now - begun > within:
+                raise AssertionError(f"{what} did not hold within {within:g} s (seed {self.seed})")
+            await self.sleep(self.bounds.tick / 2)
+        return self.now - begun
+
+    async def ready(self, within: float = 30.0) -> None:
+        """Wait until `is_whole` is true."""
+        await self.wait_until(self.is_whole, within, "the cluster was whole")
+
+    def is_whole(self) -> bool:
+        """Return whether every running node is ready, has a leader and sees all others alive."""
+        running = [m for m in self.machines if m.running]
+        return all(
+            m.node is not None
+            and m.node._lifecycle.is_ready  # Cheap, and false for most of the wait.
+            and (s := m.node.statistics())
+            and s.members_alive == len(running)
+            and s.leader
+            for m in running
+        )
+
+    def regions(self) -> dict[str, list[int]]:
+        """Return the numbers of the machines in each region."""
+        found: dict[str, list[int]] = {}
+        for number, zone in enumerate(self.zones):
+            found.setdefault(region_of(zone), []).append(number)
+        return found
+
+    @property
+    def seed(self) -> int:
+        return self.world.seed
+
+    @property
+    def bounds(self) -> Bounds:
+        """The time bounds of this cluster."""
+        gossip: GossipSettings = self.settings.gossip
+        n = len(self.machines)
+        interval = gossip.probe_interval
+        base = gossip.suspicion_factor * max(1.0, log10(n)) * interval
+        return Bounds(
+            T=interval,
+            S=gossip.suspicion_ceiling_factor * base,
+            E=self.settings.raft.election_timeout_max,
+            G=ceil(log2(n) + 2) * gossip.gossip_interval,
+        )
+
+    def leader(self) -> int:
+        """Return the machine number of the Raft leader.
+
+        Raises:
+            AssertionError: No running node is leader.
+        """
+        leaders = [
+            m.number
+            for m in self.machines
+            if m.running and m.node is not None and m.node.statistics().role == "leader"
+        ]
+        assert leaders, "no running node is leader"
+        return max(leaders, key=lambda number: self[number].statistics().raft_term)
+
+    # Faults.
+
+    def crash(self, number: int, *, silent: bool = False, power: bool = True) -> None:
+        """Kill a process.
+
+        Args:
+            silent: The machine fails, so peers see neither a reset nor a refusal.
+            power: The machine loses power, so writes without fsync are lost or torn.
+        """
+        machine = self.machines[number]
+        assert machine.process is not None
+        machine.process.crash(silent=silent)
+        if power:
+            machine.platter.crash(self.world.random(f"{machine.name}/{machine.boot}/crash"))
+        else:
+            machine.platter.kill()
+
+    def start(self, number: int, **changes: Any) -> None:
+        """Start the node of a machine, with changed settings if any are given."""
+        machine = self.machines[number]
+        assert not machine.running
+        machine.changes.update(changes)
+        if machine.node is not None:
+            self.departed.pop(machine.node.id, None)
+        self._boot(machine)
+
+    def restart(self, number: int, *, disk: bool = True) -> None:
+        """Start a process again, with its old disk or an empty one."""
+        machine = self.machines[number]
+        assert not machine.running
+        if not (disk and machine.settings().data_dir):
+            machine.platter = MemoryDisk()
+        self.start(number)
+
+    async def leave(self, number: int) -> None:
+        """Let a node leave the cluster for good, and end its process."""
+        await self._end(number, self[number].leave)
+
+    async def stop(self, number: int) -> None:
+        """Stop a node cleanly, as SIGTERM does, and end its process."""
+        await self._end(number, self[number]._lifecycle.stop)
+
+    async def _end(self, number: int, way: Callable[[], Awaitable[None]]) -> None:
+        machine = self.machines[number]
+        self.departed[self[number].id] = None
+        await way()
+        machine.stop.set()
+        await self.wait_until(lambda: not machine.running, 10.0, "the process ended")
+
+    def partition(self, *groups: Sequence[int]) -> None:
+        """Cut all links between the groups.
+
+        Raises:
+            ValueError: There is no node with such a number.
+        """
+        for number in chain(*groups):
+            if number not in range(len(self.machines)):
+                raise ValueError(
+                    f"partition: expected numbers of nodes below {len(self.machines)}, "
+                    f"found {number!r}"
+                )
+        for group in groups:
+            for other in groups:
+                if group is not other:
+                    for a in group:
+                        for b in other:
+                            self.rules.cut(f"n{a}", f"n{b}")
+
+    def break_link(self, a: int, b: int, how: Breakage = "drop") -> None:
+        """Break the link between two nodes, until `heal`.
+
+        Args:
+            how: `drop` silently discards all packets, `outbound` only those from `a` to `b`, and
+                `inbound` only those from `b` to `a`. `reset` also resets the connection and refuses
+                new ones, as a rejecting firewall does.
+        """
+        self.rules.break_link(self.hub, f"n{a}", f"n{b}", how)
+
+    def heal(self) -> None:
+        """Restore all cut links."""
+        self.hub.rejected.clear()
+        self.rules.calm(self.rules.weather)
+
+    def weather(self, *, loss: float = 0.0, latency: float = 0.001) -> None:
+        """Set the packet loss (0 to 1) and the mean one-way latency [s] of every link."""
+        self.rules.weather = Weather(
+            loss_ppm=int(loss * 1_000_000), latency_mean_ns=int(latency * SECOND), rare=False
+        )
+
+    def disk(
+        self,
+        number: int,
+        *,
+        full: bool | None = None,
+        broken: bool | None = None,
+        stalled: bool | None = None,
+        sync: float | None = None,
+    ) -> None:
+        """Change the state of a disk. Arguments that are None change nothing.
+
+        Args:
+            full: Writes fail for lack of space.
+            broken: Every fsync fails.
+            stalled: Every operation hangs.
+            sync: Mean duration of an fsync [s].
+        """
+        machine = self.machines[number]
+        if full is not None:
+            machine.platter.full = full
+        if broken is not None:
+            machine.sync_fails = broken
+        if stalled is not None:
+            machine.stalled = stalled
+        if sync is not None:
+            machine.sync_ns = int(sync * SECOND)
+
+    def count_frames(self) -> Counter[tuple[str, str]]:
+        """Return a counter of the frames that arrive from now on, by (sender, kind)."""
+        self.rules.frames = Counter()
+        return self.rules.frames
+
+    def capture(self) -> list[Captured]:
+        """Return a list that receives every packet from now on, in order of arrival."""
+        self.rules.captured = []
+        return self.rules.captured
+
+    def outside_host(self, name: str = "client") -> MemoryHost:
+        """Return a network host that is not a member of the cluster."""
+        return self.hub.host(name, ip="10.0.9.9")
+
+    def pause(self, number: int, seconds: float) -> None:
+        """Pause a process for `seconds`."""
+        process = self.machines[number].process
+        assert process is not None
+        process.gate.pause()
+        self.world.at(self.world.now + int(seconds * SECOND), process.gate.resume)
+
+    def shift_wall_clock(self, number: int, seconds: float) -> None:
+        """Move the wall clock of a machine by `seconds`."""
+        self.machines[number].line.wall_offset += int(seconds * SECOND)

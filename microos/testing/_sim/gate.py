@@ -1,0 +1,73 @@
+"""The gate of a simulated process. Every external wake-up of the process passes through it.
+
+A paused process receives its wake-ups in order when it resumes. A slow process receives each
+of them late, a dead process none. Timers are the exception: they still fire in a dead process,
+so that shielded clean-up code with a deadline ends.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from microos.testing._sim.world import World
+
+
+class Gate:
+    """Delivers, delays, holds back or drops the wake-ups of one process."""
+
+    def __init__(self, world: World) -> None:
+        self.dead = False
+        self.paused = False
+        self.undisturbed_ns = world.now
+        """Begin of the time in which no fault has held back or delayed a wake-up [ns]."""
+        self._delay = 0
+        self._world = world
+        self._waiting: deque[tuple[Callable[[], object], bool]] = deque()
+
+    def __call__(self, fn: Callable[[], object]) -> None:
+        """Call `fn` now, after the delay, on resume, or never, as the state demands."""
+        if not self.dead:
+            self._deliver(fn, False)
+
+    def timer(self, fn: Callable[[], object]) -> None:
+        """Call `fn` for a timer of the process, even if the process is dead."""
+        if self.dead:
+            fn()
+        else:
+            self._deliver(fn, True)
+
+    def _deliver(self, fn: Callable[[], object], timer: bool) -> None:
+        if self.paused:
+            self._waiting.append((fn, timer))
+        elif self._delay:
+            self._world.after(self._delay, lambda: self._late(fn, timer))
+        else:
+            fn()
+
+    def _late(self, fn: Callable[[], object], timer: bool) -> None:
+        if self.paused:
+            self._waiting.append((fn, timer))
+        elif timer or not self.dead:
+            fn()
+
+    def slow(self, delay: int) -> None:
+        """Delay every wake-up from now on, to simulate an overloaded process [ns]."""
+        self._delay = delay
+        self.undisturbed_ns = self._world.now
+
+    def pause(self) -> None:
+        self.paused = not self.dead
+
+    def resume(self) -> None:
+        """Deliver the wake-ups held back by the pause, in order."""
+        self.paused = False
+        self.undisturbed_ns = self._world.now
+        while self._waiting and not self.paused:
+            fn, timer = self._waiting.popleft()
+            if timer or not self.dead:
+                fn()
+
+    def kill(self) -> None:
+        self.dead = True
+        self.resume()

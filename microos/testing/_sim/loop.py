@@ -1,0 +1,65 @@
+"""Runs trio on virtual time, in a repeatable order, with every task step in the trace."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from microos.testing._sim.clock import WorldClock
+from microos.testing._sim.schedule import repeatable
+from microos.testing._sim.world import World
+
+
+class Steps(trio.abc.Instrument):
+    """Adds every task step to the world's trace."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.count = 0
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self.count += 1
+        self._world.trace("step", task.name)
+
+
+def simulate(world: World, main: Callable[[], Awaitable[None]]) -> None:
+    """Run `main` on virtual time until it returns or the world fails.
+
+    Effects: disables garbage collection meanwhile. Finalizers run at times that a replay cannot
+    repeat.
+    """
+    clock = WorldClock(world)
+    clock.describe_blocked = _blocked
+
+    async def guarded() -> None:
+        try:
+            with clock.scope:
+                await main()
+        finally:
+            clock.main_ended = True
+
+    collecting = gc.isenabled()
+    gc.disable()
+    try:
+        with repeatable(str(world.seed)):
+            trio.run(guarded, clock=clock, instruments=[Steps(world)])
+    except (Exception, trio.TrioInternalError) as error:
+        if world.failure is None:
+            world.fail("simulator", "run", repr(error))
+    finally:
+        if collecting:
+            gc.enable()
+
+
+def _blocked() -> str:
+    """Return the names of the tasks that still exist."""
+    names: list[str] = []
+    todo = [trio.lowlevel.current_root_task()]
+    while todo:
+        task = todo.pop(0)
+        if task is not None:
+            names.append(task.name.rpartition(".")[2])
+            todo.extend(child for nursery in task.child_nurseries for child in nursery.child_tasks)
+    return ", ".join(sorted(names)[:50])

@@ -1,0 +1,127 @@
+"""A simulated machine: the clock, disk and address that survive a restart of its process."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from random import Random
+
+import trio
+
+from microos._cluster.runtime import Runtime
+from microos._net.memory import MemoryNetwork
+from microos._node.node import Node
+from microos._storage.memory import MemoryDisk
+from microos.testing._sim.clock import Line
+from microos.testing._sim.gate import Gate
+from microos.testing._sim.process import Process
+from microos.testing._sim.world import MILLISECOND, World
+
+PORT = 7946
+STALL_STEP = 10 * MILLISECOND
+
+
+class Machine:
+    """A machine of either layer, on which one process runs at a time.
+
+    Args:
+        line: The clock of the machine.
+    """
+
+    def __init__(self, world: World, number: int, line: Line) -> None:
+        self.world = world
+        self.number = number
+        self.name = f"n{number}"
+        self.line = line
+        self.platter = MemoryDisk()
+        self.boot = 0
+        self.gate = Gate(world)
+        """The gate of the current process."""
+        self.gate.dead = True
+        self.stalled = False
+        self.sync_fails = False
+        self.fsync_failed = False
+        """An fsync has failed, so the current process will end."""
+        self.is_faulty = False
+        """Its processes send nonsense at times (`tests/sim/faulty_member.py`)."""
+        self.chance = world.random(f"{self.name}/disk")
+
+    @property
+    def running(self) -> bool:
+        return not self.gate.dead
+
+    def set_disk_fault(self, kind: str, on: bool) -> None:
+        """Begin or end a fault of the disk: `stall`, `full` or `sync_error`."""
+        if kind == "stall":
+            self.stalled = on
+        elif kind == "full":
+            self.platter.full = on
+        else:
+            self.sync_fails = on
+
+    def crash_disk(self, chance: Random) -> None:
+        """Let the process lose its files; half of the time the machine loses power, too."""
+        self.sync_fails = False
+        if self.fsync_failed or chance.random() < 0.5:
+            self.platter.crash(chance)
+        else:
+            self.platter.kill()
+
+    async def _before(self, operation: str, name: str) -> None:
+        """Delay a disk operation, or let it fail."""
+        while self.stalled:
+            await self.wait(STALL_STEP)
+        if operation not in ("sync", "syncdir"):
+            return
+        await self.wait(self.sync_time())
+        if self.sync_fails:
+            self.fsync_failed = True
+            raise OSError(errno.EIO, "input/output error", name)
+        self.world.trace("sync", self.name, name)
+
+    def sync_time(self) -> int:
+        """Return the duration of the fsync that begins now [ns]."""
+        raise NotImplementedError
+
+    async def wait(self, delay: int) -> None:
+        """Let the current process wait [ns]."""
+        raise NotImplementedError
+
+
+class NodeMachine(Machine):
+    """A machine that runs whole nodes under trio."""
+
+    def __init__(self, world: World, number: int, line: Line) -> None:
+        super().__init__(world, number, line)
+        self.ip = f"10.0.0.{number + 1}"
+        self.process: Process | None = None
+        self.node: Node | None = None
+        """None until the current process has opened its node."""
+
+    def begin(self, hub: MemoryNetwork) -> Process:
+        """Create the next process of this machine and return it."""
+        self.boot += 1
+        self.fsync_failed = False
+        self.node = None
+        self.process = Process(
+            self.world, self.name, self.boot, line=self.line, hub=hub, ip=self.ip
+        )
+        self.gate = self.process.gate
+        return self.process
+
+    def runtime(self, process: Process, observe: Callable[[str, object], None]) -> Runtime:
+        """Return the simulated runtime for a node in this process."""
+        self.platter.before = self._before
+        return Runtime(
+            clock=process.clock,
+            random=process.random,
+            entropy=process.entropy,
+            network=process.network,
+            disk=self.platter.attach(),
+            observe=observe,
+        )
+
+    async def wait(self, delay: int) -> None:
+        lot, gate = trio.lowlevel.ParkingLot(), self.gate
+        self.world.after(delay, lambda: gate(lot.unpark_all))
+        await lot.park()

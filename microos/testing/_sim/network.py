@@ -1,0 +1,216 @@
+"""The simulated network: latency, loss, duplication, bit errors, cut and clogged links.
+
+The fate of the n-th packet of a link depends only on (seed, link, n) and on the cuts and clogs at
+that time. All delays are integer nanoseconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import permutations
+from typing import Literal, get_args
+
+import msgspec
+import xxhash
+
+from microos._base.types import region_of
+from microos._net.memory import MemoryNetwork
+from microos.testing._sim.world import MILLISECOND, SECOND, U64, World, exponential, uniform
+
+PPM = 1_000_000
+RARE_ONE_IN = 1000
+RARE_FACTOR = 100
+DELAY_MAX = 10 * SECOND
+
+COPIES, FLIP, LOSS, LATENCY, CHUNK, BIAS = range(6)
+"""Salts, which make the random decisions about one packet independent of each other."""
+
+Breakage = Literal["drop", "outbound", "inbound", "reset"]
+BREAKAGES: tuple[Breakage, ...] = get_args(Breakage)
+
+
+class Weather(msgspec.Struct):
+    """Latency, loss, duplication and corruption of all links."""
+
+    latency_min_ns: int = MILLISECOND // 5
+    latency_mean_ns: int = MILLISECOND
+    """Mean of the exponential part, which is added to `latency_min_ns`."""
+    loss_ppm: int = 0
+    duplication_ppm: int = 0
+    corruption_ppm: int = 0
+    rare: bool = True
+    """One packet in 1000 has 100 times the latency."""
+    bias: bool = True
+    """Each link has a constant factor of 1 to 2 on its latency."""
+    in_order: bool = False
+    """Packets of a link arrive in the order in which they were sent, as frames do."""
+
+
+class _Link:
+    __slots__ = ("arrives", "bias", "datagrams", "id", "segments")
+
+    def __init__(self, id: int, bias: int) -> None:
+        self.id = id
+        self.bias = bias
+        self.datagrams = 0
+        self.segments = 0
+        self.arrives = 0
+        """When the last datagram sent in order arrives [ns]."""
+
+
+class SimulatedNetwork:
+    """Decides when and whether packets arrive.
+
+    Implements the `Rules` of `net.memory`. Layer `cores` uses it for its messages as well.
+    """
+
+    def __init__(self, world: World, weather: Weather) -> None:
+        self.world = world
+        self.weather = weather
+        self.horizon = 0
+        """Begin of the quiet tail [ns]. Packets sent earlier arrive by then at the latest."""
+        self._distances: dict[tuple[str, str], int] = {}
+        """Added to the latency of a link [ns]."""
+        self._cuts: dict[tuple[str, str], int] = {}
+        self._clogs: dict[tuple[str, str], int] = {}
+        self._links: dict[tuple[str, str], _Link] = {}
+
+    def separate(self, zones: Mapping[str, str], distance: int) -> None:
+        """Add `distance` to the latency between regions [ns], given the zone of each node."""
+        regions = {name: region_of(zone) for name, zone in zones.items()}
+        pairs = permutations(regions, 2)
+        self._distances = {(a, b): distance for a, b in pairs if regions[a] != regions[b]}
+
+    # Faults. Cuts are counted, because several faults may cut the same link.
+
+    def cut(self, sender: str, receiver: str) -> None:
+        """Drop everything sent from `sender` to `receiver`."""
+        key = (sender, receiver)
+        self._cuts[key] = self._cuts.get(key, 0) + 1
+
+    def mend(self, sender: str, receiver: str) -> None:
+        """Undo one `cut`. Does nothing if `calm` has removed it already."""
+        key = (sender, receiver)
+        left = self._cuts.get(key, 1) - 1
+        if left:
+            self._cuts[key] = left
+        else:
+            self._cuts.pop(key, None)
+
+    def break_link(self, hub: MemoryNetwork, a: str, b: str, how: Breakage) -> Callable[[], None]:
+        """Break a link as `Cluster.break_link` describes, and return what repairs it."""
+        pairs = {"outbound": [(a, b)], "inbound": [(b, a)]}.get(how, [(a, b), (b, a)])
+        for pair in pairs:
+            self.cut(*pair)
+        if how == "reset":
+            hub.reject(a, b)
+
+        def repair() -> None:
+            for pair in pairs:
+                self.mend(*pair)
+                hub.rejected.discard(pair)
+
+        return repair
+
+    def is_cut(self, sender: str, receiver: str) -> bool:
+        return (sender, receiver) in self._cuts
+
+    def clog(self, sender: str, receiver: str, until: int) -> None:
+        """Delay everything sent from `sender` to `receiver` until the time `until` [ns]."""
+        key = (sender, receiver)
+        self._clogs[key] = max(until, self._clogs.get(key, 0))
+
+    def calm(self, weather: Weather) -> None:
+        """Remove all cuts and clogs, and use `weather` from now on."""
+        self._cuts.clear()
+        self._clogs.clear()
+        self.weather = weather
+
+    # Rules.
+
+    def after(self, delay: int, fn: Callable[[], None]) -> None:
+        self.world.after(delay, fn)
+
+    def datagram(self, sender: str, receiver: str, data: bytes) -> Sequence[tuple[int, bytes]]:
+        link = self._link(sender, receiver)
+        number = link.datagrams
+        link.datagrams = number + 1
+        if self._cuts and (sender, receiver) in self._cuts:
+            return ()
+        weather = self.weather
+        chance = self.world.chance
+        if weather.loss_ppm and chance(link.id, number, LOSS) % PPM < weather.loss_ppm:
+            return ()
+        if weather.corruption_ppm and chance(link.id, number, FLIP) % PPM < weather.corruption_ppm:
+            data = _flipped(data, chance(link.id, number, FLIP + 16))
+        delay = self._delay(link, sender, receiver, 2 * number)
+        if weather.in_order:
+            link.arrives = max(self.world.now + delay, link.arrives)
+            delay = link.arrives - self.world.now
+        first = (delay, data)
+        if (
+            weather.duplication_ppm
+            and chance(link.id, number, COPIES) % PPM < weather.duplication_ppm
+        ):
+            return first, (self._delay(link, sender, receiver, 2 * number + 1), data)
+        return (first,)
+
+    def segment(self, sender: str, receiver: str) -> int | None:
+        link = self._link(sender, receiver)
+        number = link.segments
+        link.segments = number + 1
+        if self._cuts and (sender, receiver) in self._cuts:
+            return None
+        delay = self._delay(link, sender, receiver, 2 * number, 32)
+        loss = self.weather.loss_ppm
+        if loss and self.world.chance(link.id, number, LOSS + 32) % PPM < loss:
+            delay += 200 * MILLISECOND  # TCP retransmits the lost segment.
+        return delay
+
+    def chunk(self, sender: str, receiver: str, size: int) -> int:
+        link = self._link(receiver, sender)
+        number = link.segments
+        link.segments = number + 1
+        bits = self.world.chance(link.id, number, CHUNK)
+        if bits & 3 or size == 1:
+            return size
+        return uniform(bits, 1, size + 1)
+
+    def delivered(self, kind: str, sender: str, receiver: str, data: bytes) -> None:
+        self.world.trace(kind, sender, receiver, data)
+
+    def _link(self, sender: str, receiver: str) -> _Link:
+        link = self._links.get((sender, receiver))
+        if link is None:
+            id = xxhash.xxh3_64_intdigest(f"{sender}>{receiver}".encode())
+            bias = self.world.chance(id, 0, BIAS) % PPM
+            link = self._links[sender, receiver] = _Link(id, bias)
+        return link
+
+    def _delay(self, link: _Link, sender: str, receiver: str, number: int, salt: int = 0) -> int:
+        weather = self.weather
+        bits = self.world.chance(link.id, number, LATENCY + salt)
+        delay = weather.latency_min_ns + exponential(bits, weather.latency_mean_ns)
+        if weather.bias:
+            delay += delay * link.bias // PPM
+        if weather.rare and (bits & (U64 >> 16) - 1) % RARE_ONE_IN == 0:
+            delay *= RARE_FACTOR
+        if self._distances:
+            delay += self._distances.get((sender, receiver), 0)
+        delay = min(delay, DELAY_MAX)
+        if self.world.now < self.horizon:
+            delay = min(delay, self.horizon - self.world.now)
+        if self._clogs:
+            held = self._clogs.get((sender, receiver), 0) - self.world.now
+            if held > 0:
+                delay += held
+        return delay
+
+
+def _flipped(data: bytes, bits: int) -> bytes:
+    if not data:
+        return data
+    place = bits % (8 * len(data))
+    changed = bytearray(data)
+    changed[place // 8] ^= 1 << place % 8
+    return bytes(changed)

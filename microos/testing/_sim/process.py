@@ -1,0 +1,87 @@
+"""A simulated process: it runs a node under trio and can crash at any time."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Awaitable, Callable
+from random import Random
+
+import trio
+
+from microos._net.memory import MemoryHost, MemoryNetwork
+from microos.testing._sim.application import SimulatedApplication
+from microos.testing._sim.clock import Line, NodeClock
+from microos.testing._sim.gate import Gate
+from microos.testing._sim.world import SECOND, World
+
+GRACE = 10 * SECOND
+"""After a crash, all tasks of the process must end within this time [ns]."""
+
+
+class Process:
+    """One run of a node, from its start to its crash or orderly end.
+
+    Args:
+        name: The name of the node.
+        boot: The number of this run, from 1.
+    """
+
+    def __init__(
+        self, world: World, name: str, boot: int, *, line: Line, hub: MemoryNetwork, ip: str
+    ) -> None:
+        self.world = world
+        self.name = name
+        self.boot = boot
+        self.ended = False
+        self.gate = Gate(world)
+        self.clock = NodeClock(line, self.gate.timer)
+        self.application = SimulatedApplication(self.clock)
+        self.network: MemoryHost = hub.host(name, ip=ip, gate=self.gate)
+        self._scope = trio.CancelScope()
+        self._streams: dict[str, Random] = {}
+        self._entropy = self.random("entropy")
+
+    def random(self, consumer: str) -> Random:
+        """Return the random stream of one consumer. Repeated calls return the same object."""
+        stream = self._streams.get(consumer)
+        if stream is None:
+            stream = self.world.random(f"{self.name}/{self.boot}/{consumer}")
+            self._streams[consumer] = stream
+        return stream
+
+    def entropy(self, size: int) -> bytes:
+        return self._entropy.randbytes(size)
+
+    async def run(self, main: Callable[[Process], Awaitable[None]]) -> None:
+        """Run the process. An exception fails the world, unless the process has crashed."""
+        try:
+            with self._scope:
+                await main(self)
+        except Exception:
+            if not self.gate.dead:
+                self.world.fail("exception", self.name, traceback.format_exc())
+        finally:
+            self.ended = True
+            self.crash()
+
+    def crash(self, *, silent: bool = False) -> None:
+        """Kill the process. Its tasks are cancelled, and their output is dropped.
+
+        Args:
+            silent: The whole machine fails, so peers see neither a reset nor a refusal.
+        """
+        if self.gate.dead:
+            return
+        self.network.crash(silent=silent)
+        self.gate.kill()
+        self._scope.cancel()
+        if not self.ended:
+            self.world.after(GRACE, self._check_gone)
+
+    def _check_gone(self) -> None:
+        if not self.ended:
+            self.world.fail(
+                "exception",
+                self.name,
+                f"tasks of boot {self.boot} still run {GRACE} ns after its end",
+            )

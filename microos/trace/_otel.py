@@ -1,0 +1,137 @@
+"""Connects traces with OpenTelemetry (extra `otel`).
+
+    from microos.trace import otel
+    otel.join()
+
+Afterwards, the spans of all its instrumentation in this process, such as for FastAPI or SQLAlchemy,
+belong to the same traces as those of microos, and `microos trace` shows them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import Token
+from typing import Any
+
+from microos._base.extras import missing_extra
+from microos._telemetry import span_recorder as recorder
+from microos._telemetry.span import Event, Span
+from microos._telemetry.span_recorder import OpenSpan
+from microos._telemetry.trace_context import SAMPLED, Parent
+
+try:
+    from opentelemetry import context, trace
+    from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+    from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.trace import Event as OtelEvent
+    from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
+    from opentelemetry.sdk.trace.export import SpanExportResult
+    from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags
+except ImportError as error:
+    raise ImportError(missing_extra("microos.trace._otel", "otel")) from error
+
+KINDS = {
+    "call": SpanKind.CLIENT,
+    "attempt": SpanKind.CLIENT,
+    "handler": SpanKind.SERVER,
+    "publish": SpanKind.PRODUCER,
+    **{kind.name.lower(): kind for kind in SpanKind},
+}
+
+
+def join(provider: TracerProvider | None = None) -> None:
+    """Let OpenTelemetry and microos record one trace. Call it once, when the program starts.
+
+    Args:
+        provider: Default: the global one.
+
+    Raises:
+        TypeError: The program has not set a global provider yet.
+    """
+    chosen = provider or trace.get_tracer_provider()
+    if not isinstance(chosen, TracerProvider):
+        raise TypeError(
+            "OpenTelemetry has no TracerProvider yet, so it records nothing; call "
+            "opentelemetry.trace.set_tracer_provider before, or pass a provider"
+        )
+    chosen.add_span_processor(_Processor())
+    recorder.joined = _Joined()
+
+
+class _Joined:
+    """Exchanges the current span between microos and OpenTelemetry."""
+
+    def parent(self) -> Parent | None:
+        found = trace.get_current_span().get_span_context()
+        if not found.is_valid:
+            return None
+        is_sampled = bool(found.trace_flags & SAMPLED)
+        return Parent(found.trace_id.to_bytes(16, "big"), found.span_id, is_sampled)
+
+    def enter(self, span: OpenSpan) -> Token[context.Context]:
+        found = _context_of(
+            span.trace.id.hex(), f"{span.id:016x}", is_sampled=span.trace.is_sampled
+        )
+        return context.attach(trace.set_span_in_context(trace.NonRecordingSpan(found)))
+
+    def leave(self, token: Token[context.Context]) -> None:
+        context.detach(token)
+
+
+class _Processor(SpanProcessor):
+    """Adds the spans of OpenTelemetry to those of the node."""
+
+    def on_end(self, span: ReadableSpan) -> None:
+        """Record a span that has ended."""
+        found = span.get_span_context()
+        if not recorder.recorders or found is None or not span.start_time or not span.end_time:
+            return
+        parent = Parent(
+            found.trace_id.to_bytes(16, "big"),
+            span.parent.span_id if span.parent else 0,
+            bool(found.trace_flags & SAMPLED),
+        )
+        fields = {name: recorder.plain(value) for name, value in (span.attributes or {}).items()}
+        ours = recorder.recorders[0].received(span.kind.name.lower(), span.name, parent, fields)
+        ours.id = found.span_id
+        ours.began -= (span.end_time - span.start_time) / 1e9
+        ours.trace.ahead = span.start_time / 1e9 - ours.began
+        ours.events = tuple(Event(event.timestamp / 1e9, event.name) for event in span.events)
+        if span.status.status_code is StatusCode.ERROR:
+            ours.error = span.status.description or "error"
+            ours.keep()
+        ours.end()
+
+
+def _context_of(trace_id: str, span_id: str, *, is_sampled: bool = True) -> SpanContext:
+    flags = TraceFlags(SAMPLED if is_sampled else 0)
+    return SpanContext(int(trace_id, 16), int(span_id, 16), False, flags)
+
+
+def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
+    """Return a function that sends spans to a collector."""
+    exporter = OTLPSpanExporter(url, timeout=timeout)
+
+    def send(spans: Sequence[Span]) -> None:
+        if exporter.export([_readable(span) for span in spans]) is not SpanExportResult.SUCCESS:
+            raise ConnectionError("the collector did not accept the spans")
+
+    return send
+
+
+def _readable(span: Span) -> ReadableSpan:
+    """Return a span as the exporters of OpenTelemetry take it."""
+    resource = {"service.name": span.service or span.node, "service.instance.id": span.node}
+    fields: Mapping[str, Any] = {k: v for k, v in span.fields.items() if v is not None}
+    return ReadableSpan(
+        name=span.name,
+        context=_context_of(span.trace, span.id),
+        parent=_context_of(span.trace, span.parent) if span.parent else None,
+        resource=Resource(resource),
+        attributes=fields,
+        events=[OtelEvent(event.text, timestamp=round(event.time * 1e9)) for event in span.events],
+        kind=KINDS.get(span.kind, SpanKind.INTERNAL),
+        status=Status(StatusCode.ERROR, span.error) if span.error else Status(StatusCode.UNSET),
+        start_time=round(span.time * 1e9),
+        end_time=round((span.time + span.duration) * 1e9),
+    )

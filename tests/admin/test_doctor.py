@@ -1,0 +1,304 @@
+"""`microos doctor` finds each problem of a cluster, and none in a healthy one."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from microos._admin.doctor import Finding, NodePicture, Picture, findings, look
+from microos._cluster.membership.ring_membership import RingAdvert
+from microos.event._events import GroupInfo
+from microos.kv._durable import DurableUsage
+from microos.log._recent import Line, recent
+from microos.monitor._monitor import ServiceHealth, Usage
+from microos.raft.sessions import LEVEL
+from tests.acceptance.test_kv import ready
+from tests.admin.nodes import FakeNode
+from tests.sim.scenario import Cluster, run_cluster
+
+GIB = float(1 << 30)
+USAGE = Usage(
+    "", 1.0, 1, 1, 50, 0.0, 0.0, [], files_max=1024, disk_free=9 * GIB, disk_size=10 * GIB
+)
+
+
+def node(name: str, **changes: Any) -> NodePicture:
+    advert = RingAdvert(participate=True, zone=f"zone {name}", durable=True)
+    return replace(NodePicture(name, f"host-{name}:1", "alive", advert, True, USAGE), **changes)
+
+
+HEALTHY = Picture(
+    replace(
+        FakeNode().statistics(), voters=("a", "b", "c"), voters_may_fail=1, reason="", name="a"
+    ),
+    tuple(node(name) for name in "abcd"),
+    services=(ServiceHealth("shop", "passing", 3, 0, 0),),
+    groups=(GroupInfo("mailer", ("order.*",), ("a",), 10, 0),),
+)
+
+Damage = Callable[[Picture], Picture]
+
+
+def changed(name: str, **changes: Any) -> Damage:
+    """Return a change of one node."""
+    return lambda seen: replace(
+        seen,
+        nodes=tuple(replace(n, **changes) if n.name == name else n for n in seen.nodes),
+    )
+
+
+def used(name: str, **changes: Any) -> Damage:
+    """Return a change of the figures of one node."""
+
+    def change(seen: Picture) -> Picture:
+        [usage] = [each.usage for each in seen.nodes if each.name == name]
+        return changed(name, usage=replace(usage, **changes))(seen)  # type: ignore[type-var]
+
+    return change
+
+
+def group(**changes: Any) -> Damage:
+    return lambda seen: replace(seen, groups=(replace(seen.groups[0], **changes),))
+
+
+def own(**changes: Any) -> Damage:
+    return lambda seen: replace(seen, own=replace(seen.own, **changes))
+
+
+DAMAGES: dict[str, Damage] = {
+    "critical: one more failure among the voters a, b, c": own(voters_may_fail=0),
+    "critical: d is dead and has copies": changed("d", state="dead", usage=None),
+    "critical: 7 of 1024 slots": lambda seen: replace(seen, lacking=7),
+    "critical: b cannot serve: its log": used("b", reason="its log was set aside"),
+    "critical: the disk of a is nearly full: 100 MiB": used("a", disk_free=100 * 2.0**20),
+    "critical: the service shop is critical on 1 node": lambda seen: replace(
+        seen, services=(ServiceHealth("shop", "critical", 2, 0, 1),)
+    ),
+    "warning: the disk of c is nearly full: 400 MiB": used("c", disk_free=400 * 2.0**20),
+    "warning: the clock of b is 3.0 s behind": changed("b", ahead=-3.0),
+    "warning: the connection between b and c fails": used("c", unheard=("b",)),
+    "warning: z (host-z:1) has the same label": own(other_clusters=("z (host-z:1)",)),
+    "warning: new features are refused, because c": own(level_held_by=("c",)),
+    "warning: a has opened 900 of at most 1024": used("a", open_files=900),
+    "warning: the store is nearly full: a uses 95%": lambda seen: replace(seen, memory=0.95),
+    "warning: shop has started 7 times in the last 10 minutes": lambda seen: replace(
+        seen, starts={"shop": 7}
+    ),
+    "warning: c has logged: node.threads_stuck threads=40": lambda seen: replace(
+        seen,
+        logged=(Line(0.0, "warning", "microos", "node.threads_stuck", {"threads": 40}, node="c"),),
+    ),
+    "warning: the group mailer is 5000": group(behind=5000),
+    "warning: the group mailer fails to handle 1 event": group(failing=1),
+}
+
+
+@given(st.sets(st.sampled_from(sorted(DAMAGES))))
+def test_each_problem_is_found_and_critical_ones_come_first(damages: set[str]) -> None:
+    seen = HEALTHY
+    for damage in sorted(damages):
+        seen = DAMAGES[damage](seen)
+
+    found = [f"{each.level}: {each.problem}" for each in findings(seen)]
+
+    levels = [line.partition(":")[0] for line in found]
+    assert levels == sorted(damage.partition(":")[0] for damage in damages)
+    assert all(any(line.startswith(damage) for line in found) for damage in damages)
+
+
+def only_finding(*changes: Damage) -> Finding:
+    seen = HEALTHY
+    for change in changes:
+        seen = change(seen)
+    [found] = findings(seen)
+    return found
+
+
+def test_a_replaced_node_is_not_mistaken_for_an_older_version() -> None:
+    assert not findings(own(level_held_by=("c",), feature_level=LEVEL)(HEALTHY))
+
+
+def test_durable_buckets_on_voters_without_a_data_directory_are_critical() -> None:
+    found = only_finding(
+        changed("b", advert=RingAdvert(participate=True)),
+        lambda seen: replace(seen, durable=DurableUsage(keys=2)),
+    )
+
+    assert found.level == "critical"
+    assert "no data directory: b; durable buckets, config" in found.problem
+
+
+ZONES = (("a", "eu/1"), ("b", "eu/1"), ("c", "us/1"))
+
+
+def test_the_placement_of_voters_is_checked() -> None:
+    zone = RingAdvert(participate=True, zone="x", durable=True)
+
+    alone = only_finding(own(voters=("a",), voters_may_fail=0))
+    in_memory = only_finding(changed("b", advert=RingAdvert(participate=True)))
+    together = only_finding(changed("a", advert=zone), changed("b", advert=zone))
+    abroad = only_finding(*(changed(n, advert=replace(zone, zone=at)) for n, at in ZONES))
+    in_one_region = HEALTHY
+    for name in "abcd":
+        in_one_region = changed(name, advert=replace(zone, zone=f"eu/{name}"))(in_one_region)
+    lost = only_finding(own(leader="", reason="b and c do not answer"))
+    observer = RingAdvert(participate=True, durable=True, has_log=False)
+    no_copy = only_finding(
+        own(leader="", reason="no answer"), *(changed(n, advert=observer) for n in "abcd")
+    )
+
+    with_tokens = only_finding(
+        own(voters=("a",), voters_may_fail=0), lambda seen: replace(seen, has_tokens=True)
+    )
+
+    assert alone.problem.endswith("only a can vote")
+    assert "microos-node --join " in alone.advice
+    assert "microos cluster token" in with_tokens.advice
+    assert "no data directory: b;" in in_memory.problem
+    assert together.problem.startswith("zone x has 2 of 3 voters")
+    assert abroad.problem.startswith("region eu has 2 of 3 voters")
+    assert "at least three regions" in abroad.advice
+    assert not findings(in_one_region)
+    assert lost.problem.endswith("b and c do not answer")
+    assert "microos-node recover" in lost.advice
+    assert "microos backup --stale" in no_copy.advice
+
+
+@pytest.mark.parametrize(
+    ("free", "advice"),
+    [(0.0, "free disk space on b"), (9 * GIB, "repair the disk of b and restart the node")],
+)
+def test_a_voter_that_cannot_write_needs_no_start(free: float, advice: str) -> None:
+    usage = replace(USAGE, disk_free=free, reason="input/output error")
+    broken = changed("b", advert=RingAdvert(participate=True, writable=False), usage=usage)
+
+    found = findings(broken(own(voters_may_fail=0)(HEALTHY)))
+
+    assert found[0].advice == f"{advice}, and stop no other one"
+    assert found[1].problem == "b cannot write to its disk: input/output error"
+    assert found[1].advice == advice
+
+
+def test_the_missing_voter_is_named() -> None:
+    seen = changed("c", state="dead", usage=None)(own(voters_may_fail=0)(HEALTHY))
+
+    found = findings(seen)[0]
+
+    assert found.problem.endswith("stops config, locks and events, because c cannot be reached")
+    assert found.advice == "start c, and stop no other one"
+
+
+def test_a_lost_node_is_not_said_to_run_an_older_version() -> None:
+    found = only_finding(changed("d", state="dead", usage=None), own(level_held_by=("d",)))
+
+    assert found.problem == "d is dead and has copies of keys"
+
+
+def test_the_asked_node_may_have_the_wrong_clock() -> None:
+    found = only_finding(*(changed(name, ahead=-9.0) for name in "bcd"))
+
+    assert found.problem == "the clock of a is 9.0 s ahead of the others"
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+def test_problems_of_a_cluster_are_found_until_they_are_solved() -> None:
+    recent._lines.clear()  # Other tests in this process have logged problems.
+
+    async def scenario(cluster: Cluster) -> None:
+        async def problems() -> list[str]:
+            asked = cluster[leader]
+            seen = await look(asked, asked._lifecycle.runtime.clock, 1.0)
+            return [found.problem for found in findings(seen)]
+
+        await cluster.ready()
+        for number, node in enumerate(cluster.nodes):
+            cluster.shift_wall_clock(number, -number)  # They begin a second apart.
+            await node.wait_ready()
+        leader = cluster.leader()
+        one, two, three, four = (number for number in range(5) if number != leader)
+        assert await problems() == []
+
+        cluster.shift_wall_clock(three, 5.0)
+        cluster.partition([one], [two])
+        cluster.disk(four, full=True)
+        await cluster.sleep(15.0)
+        assert await problems() == [
+            f"the disk of n{four} is nearly full: 0 MiB are free",
+            f"the clock of n{three} is 5.0 s ahead of the others",
+            f"the connection between n{one} and n{two} fails, but others reach both",
+        ]
+
+        cluster.shift_wall_clock(three, -5.0)
+        cluster.heal()
+        cluster.disk(four, full=False)
+        await cluster.sleep(10.0)
+        assert await problems() == []
+
+        cluster.crash(four)
+        await cluster.sleep(3.0)
+        assert f"n{four} is dead and has copies of keys" in await problems()
+
+    run_cluster(scenario, 5, seed=18)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(
+    ("size", "ending", "data", "is_lost"),
+    [
+        (1, "stop", "kept", True),
+        (3, "stop", "kept", True),
+        (3, "power loss", "kept", True),
+        (2, "rolling restart", "kept", False),
+        (1, "stop", "deleted", False),
+    ],
+)
+def test_doctor_reports_a_loss_of_application_data_in_memory(
+    size: int, ending: str, data: str, is_lost: bool
+) -> None:
+    async def losses(cluster: Cluster) -> list[Finding]:
+        seen = await look(cluster[size - 1], cluster[size - 1]._lifecycle.runtime.clock, 1.0)
+        return [finding for finding in findings(seen) if "data was lost" in finding.problem]
+
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        kv = cluster[0].kv
+        await kv.bucket("cache", int, evict=True).put("k", 1)
+        await kv.bucket("microos.own", int).put("k", 1)
+        await kv.bucket("stock", int, durable=True).put("k", 1)
+        await kv.bucket("carts", int).put("ann", 1)
+        if ending == "power loss" or data == "deleted":
+            await cluster.sleep(1.5)
+        if data == "deleted":
+            await kv.bucket("carts", int).delete("ann")
+        assert not await losses(cluster)
+
+        groups = [[n] for n in range(size)] if ending == "rolling restart" else [[*range(size)]]
+        for group in groups:
+            async with trio.open_nursery() as nursery:
+                for number in group:
+                    if ending == "power loss":
+                        cluster.crash(number)
+                    else:
+                        nursery.start_soon(cluster.stop, number)
+            for number in group:
+                cluster.restart(number)
+            await cluster.ready()
+            for node in cluster.nodes:
+                await node.wait_ready()
+        await cluster.sleep(0.1)
+
+        found = await losses(cluster)
+        assert len(found) == is_lost
+        for finding in found:
+            assert re.search(r"at \d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC", finding.problem)
+            assert "durable=True" in finding.advice
+
+    run_cluster(scenario, size)

@@ -1,0 +1,103 @@
+"""The control client with TLS, over real sockets."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from typing import TypeVar
+
+import pytest
+import trio
+
+from microos._admin.client import Client
+from microos._base import limits
+from microos._net.system import SystemNetwork
+from microos._security.keyring import key_text
+from microos.errors import MicroosError, SettingsError, UnauthorizedError, UnavailableError
+from tests.admin.nodes import FakeNode, serving
+
+A, B = b"a" * 32, b"b" * 32
+
+T = TypeVar("T")
+
+
+async def against(
+    user: Callable[[Client], T],
+    *,
+    key: bytes | None = A,
+    secret: str | None = key_text(A),
+    cluster: str = "local",
+) -> T:
+    """Serve a node, and run `user` with a blocking client in a thread."""
+
+    def use() -> T | Exception:
+        try:
+            with Client(str(address), cluster=cluster, timeout=20.0, secret=secret) as client:
+                return user(client)
+        except MicroosError as error:
+            return error
+
+    async with serving(FakeNode(), SystemNetwork(), key=key) as address:
+        result = await trio.to_thread.run_sync(use)
+    if isinstance(result, Exception):
+        raise result
+    return result
+
+
+async def test_a_client_with_the_secret_is_served() -> None:
+    document = "x" * (limits.MIB - 100)
+
+    def user(client: Client) -> object:
+        client.call("config.set", path="limits", value=document)
+        return client.call("config.get", path="limits")["value"]
+
+    assert await against(user) == document
+    assert await against(user, secret=f"{key_text(A)},{key_text(B)}") == document
+
+
+async def test_another_thread_can_cancel_a_stream() -> None:
+    def user(client: Client) -> list[object]:
+        with client.stream("lock", name="x", ttl=None, wait=None) as stream:
+            grants = [next(stream)]
+            timer = threading.Timer(0.0, stream.cancel)
+            timer.start()
+            grants += list(stream)
+            timer.join()
+        return grants
+
+    assert await against(user) == [{"name": "x", "token": 1}]
+
+
+@pytest.mark.parametrize(
+    ("secret", "cluster"), [(key_text(B), "local"), (key_text(A), "other")], ids=["key", "label"]
+)
+async def test_a_client_with_another_secret_is_refused(secret: str, cluster: str) -> None:
+    with pytest.raises(
+        UnauthorizedError, match=r"does not belong to cluster .* or has another secret; pass"
+    ):
+        await against(lambda client: client.call("members"), secret=secret, cluster=cluster)
+
+
+async def test_tcp_requires_the_secret_on_the_same_machine_as_well() -> None:
+    with pytest.raises(UnauthorizedError, match="requires the cluster secret; pass --secret-file"):
+        await against(lambda client: client.call("members"), secret=None)
+
+
+async def test_a_node_without_a_secret_refuses_tls() -> None:
+    with pytest.raises(UnavailableError, match=r"during the TLS handshake .* if it has no secret"):
+        await against(lambda client: client.call("members"), key=None)
+
+
+async def test_an_invalid_secret_is_a_settings_error() -> None:
+    with pytest.raises(SettingsError, match="secret: expected 32 bytes as base64 or hex"):
+        await against(lambda client: client.call("members"), secret="hunter2")
+
+
+def test_importing_the_tls_client_imports_no_event_loop() -> None:
+    code = "import microos._admin.sealed, sys; print({'trio', 'asyncio'} & set(sys.modules))"
+
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+
+    assert ended.stdout == "set()\n", ended.stderr

@@ -1,0 +1,430 @@
+"""The control server on a simulated network with virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+import trio
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from trio.testing import MockClock
+
+from microos._admin.messages import (
+    SILENCE,
+    Answer,
+    Beat,
+    Cancel,
+    End,
+    Failure,
+    Item,
+    Request,
+    decode_reply,
+)
+from microos._admin.server import IDLE, REQUESTS_MAX
+from microos._base import limits
+from microos._base.clock import SystemClock
+from microos._base.codec import encode
+from microos._base.hashing import label_hash
+from microos._net import wire
+from microos._net.memory import MemoryNetwork
+from microos._net.network import Stream
+from microos._net.wire import Channel, FrameReader
+from microos._security.access import Identity
+from microos.config._config import ConfigItem
+from microos.errors import ShutdownError
+from tests.admin.nodes import FakeNode, serving
+from tests.net.rules import PlainRules
+
+
+class RawClient:
+    """A client that sends and receives single messages."""
+
+    def __init__(self, stream: Stream) -> None:
+        self.stream = stream
+        self._reader = FrameReader()
+        self._received: list[Any] = []
+
+    async def send(self, *messages: Request | Cancel) -> None:
+        data = b"".join(wire.pack_frame(Channel.CONTROL, encode(message)) for message in messages)
+        await self.stream.send_all(data)
+
+    async def receive(self, *, beats: bool = False) -> Any:
+        """Return the next message; None at the end of the connection."""
+        with trio.fail_after(100.0):
+            while True:
+                while not self._received:
+                    data = await self.stream.receive_some(64 * limits.KIB)
+                    if not data:
+                        return None
+                    self._received += [decode_reply(body) for _, body in self._reader.feed(data)]
+                message = self._received.pop(0)
+                if beats or not isinstance(message, Beat):
+                    return message
+
+    async def ask(self, verb: str, **arguments: Any) -> Any:
+        await self.send(Request(1, verb, 2.0, arguments))
+        return await self.receive()
+
+
+class NodeSetup:
+    """A fake node and a simulated network."""
+
+    def __init__(self) -> None:
+        self.node = FakeNode()
+        self.network = MemoryNetwork(PlainRules(SystemClock(), latency=0.001))
+
+    @asynccontextmanager
+    async def clients(self, count: int = 1) -> AsyncIterator[list[RawClient]]:
+        async with serving(self.node, self.network.host("node")) as address:
+            client = self.network.host("client")
+            streams = [await client.dial(address) for _ in range(count)]
+            for stream in streams:
+                await stream.send_all(wire.pack_preface(label_hash("local"), wire.FLAG_CONTROL))
+            yield [RawClient(stream) for stream in streams]
+            for stream in streams:
+                stream.abort()
+
+
+@pytest.fixture
+def setup() -> NodeSetup:
+    return NodeSetup()
+
+
+async def test_a_request_gets_one_answer(autojump_clock: MockClock, setup: NodeSetup) -> None:
+    async with setup.clients() as [client]:
+        assert await client.ask("config.set", path="a", value={"b": [1]}) == Answer(
+            1, {"path": "a", "version": 1}
+        )
+        assert await client.ask("config.get", path="a") == Answer(
+            1, {"path": "a", "value": {"b": [1]}, "version": 1, "revision": 7, "is_stale": False}
+        )
+
+
+async def test_a_missing_extra_on_the_node_is_reported_to_the_command(
+    autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def publish(topic: str, message: Any) -> int:
+        raise ImportError("this requires the `redis` extra")
+
+    monkeypatch.setattr(setup.node, "publish", publish)
+    async with setup.clients() as [client]:
+        failure = await client.ask("publish", topic="a", message=1)
+
+    assert isinstance(failure, Failure)
+    assert failure.message == "node 'a': this requires the `redis` extra"
+
+
+async def test_calls_of_a_command_carry_the_token_of_its_account_and_never_that_of_the_node(
+    autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    access, sent = setup.node.access, []
+    access.own = Identity("node", frozenset(), token="of the node")
+
+    async def verify(token: str) -> Identity:
+        return Identity("ann", frozenset(), token=token)
+
+    async def publish(topic: str, message: Any) -> int:
+        sent.append(access.token_for("orders"))
+        return 0
+
+    access.verify = verify
+    monkeypatch.setattr(setup.node, "publish", publish)
+    async with setup.clients() as [client]:
+        for token in ("t", ""):
+            await client.send(Request(1, "publish", 2.0, {"topic": "a", "message": 1}, token))
+            await client.receive()
+
+    assert sent == ["t", ""]
+    assert access.token_for("orders") == "of the node"
+
+
+async def test_a_command_waits_until_the_node_knows_the_rules(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    access = setup.node.access
+
+    async def learn(timeout: float) -> None:
+        access.replace([], "enforce")
+
+    access.learn = learn
+    async with setup.clients() as [client]:
+        access.is_known = False
+        assert (await client.ask("config.get", path="a")).reason == "unauthenticated"
+        # The rules of the last start may be old.
+        access.is_known = True
+        access.replace([], "off")
+        assert (await client.ask("policy.mode", mode="off")).reason == "unauthenticated"
+
+
+@pytest.mark.parametrize("stays", [True, False])
+async def test_a_node_finishes_leaving_even_if_the_client_disconnects(
+    autojump_clock: MockClock, setup: NodeSetup, stays: bool
+) -> None:
+    async with setup.clients() as [client]:
+        await client.send(Request(1, "leave", 2.0, {}))
+        await trio.sleep(0.05)
+        if stays:
+            assert await client.receive() == Item(1, {"node": "a"})
+        client.stream.abort()
+        await trio.sleep(0.1)
+
+    # The process exits after the confirmation, so the answer must be sent before.
+    assert setup.node.life == ["left", "confirmed"]
+
+
+async def test_an_incomplete_leave_fails_and_still_ends_the_process(
+    autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def leave() -> None:
+        raise ShutdownError("stopped without handing over 3 keys", reason="stalled")
+
+    monkeypatch.setattr(setup.node, "leave", leave)
+    async with setup.clients() as [client]:
+        await client.send(Request(1, "leave", 2.0, {}))
+        failure = await client.receive()
+        await trio.sleep(0.1)
+
+    assert failure == Failure(1, "ShutdownError", "stalled", "stopped without handing over 3 keys")
+    assert setup.node.life == ["confirmed"]
+
+
+@pytest.mark.parametrize("reason", ["", "29 of its 1024 slots are not in sync yet"])
+async def test_the_status_agrees_with_the_readiness_probe(
+    autojump_clock: MockClock, setup: NodeSetup, reason: str
+) -> None:
+    setup.node.monitor.unready_reason = reason
+    async with setup.clients() as [client]:
+        status = await client.ask("status")
+
+    assert status.result["readiness_probe"] == (reason or "passing")
+
+
+@pytest.mark.parametrize(
+    ("state", "why"),
+    [
+        ({"name": "a", "voters": ("a", "b", "c")}, "too many of the 3 voters are down"),
+        ({"members_alive": 2}, "5 slots of the store lack a copy"),
+    ],
+)
+async def test_a_node_that_the_cluster_needs_refuses_to_leave(
+    autojump_clock: MockClock, setup: NodeSetup, state: dict[str, object], why: str
+) -> None:
+    setup.node.state = state
+    async with setup.clients() as [client]:
+        await client.send(Request(1, "leave", 2.0, {}))
+        answer = await client.receive()
+
+    assert isinstance(answer, Failure)
+    assert (answer.error, answer.reason) == ("RejectedError", "needed")
+    assert why in answer.message
+    assert setup.node.life == []
+
+
+@pytest.mark.parametrize(
+    ("verb", "arguments", "error", "words"),
+    [
+        ("config.set", {"path": "a", "value": 1, "if_version": 5}, "ConflictError", "found 0"),
+        ("config.get", {"path": 3}, "RejectedError", "Expected `str`, got `int` - at `$.path`"),
+        ("config.get", {"path": "a", "now": 1}, "RejectedError", "unknown field"),
+        ("config.get", {"path": "a" * 300}, "RejectedError", "length <= 256"),
+        ("lock", {"name": "a", "ttl": -1.0}, "RejectedError", "> 0"),
+        ("lock", {"name": "a", "ttl": 13.0}, "RejectedError", "ttl must not be 13"),
+        ("fly", {}, "RejectedError", "node 'a' does not know 'fly', only members, status,"),
+    ],
+)
+async def test_a_failure_contains_the_class_and_message_of_the_error(
+    autojump_clock: MockClock,
+    setup: NodeSetup,
+    verb: str,
+    arguments: dict[str, Any],
+    error: str,
+    words: str,
+) -> None:
+    async with setup.clients() as [client]:
+        failure = await client.ask(verb, **arguments)
+
+        assert isinstance(failure, Failure)
+        assert (failure.id, failure.error) == (1, error)
+        assert words in failure.message
+
+
+async def test_a_request_ends_at_its_timeout(autojump_clock: MockClock, setup: NodeSetup) -> None:
+    setup.node.config.quorum = False
+    async with setup.clients() as [client]:
+        started = trio.current_time()
+
+        failure = await client.ask("config.set", path="a", value=1)
+
+        assert failure.error == "NoQuorumError"
+        assert trio.current_time() - started == pytest.approx(2.0, abs=0.1)
+
+
+async def test_a_watch_sends_the_current_state_and_each_change(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    async with setup.clients(2) as [watcher, changer]:
+        first = await watcher.ask("config.watch", path="a")
+        await changer.ask("config.set", path="a", value=1)
+        second = await watcher.receive()
+        await watcher.send(Cancel(1))
+
+        assert [first.value["version"], second.value["version"]] == [0, 1]
+        assert await watcher.receive() == End(1)
+
+
+async def test_a_lock_is_held_until_its_request_is_cancelled(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    async with setup.clients(2) as [owner, other]:
+        assert await owner.ask("lock", name="x") == Item(1, {"name": "x", "token": 1})
+        taken = await other.ask("lock", name="x", wait=0.0)
+        await owner.send(Cancel(1))
+
+        assert (taken.error, taken.reason) == ("UnavailableError", "taken")
+        assert await owner.receive() == End(1)
+        assert (await other.ask("lock", name="x")).value["token"] == 2
+
+
+async def test_the_end_of_a_connection_releases_its_locks(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    async with setup.clients(2) as [owner, other]:
+        await owner.ask("lock", name="x")
+        owner.stream.abort()
+
+        assert (await other.ask("lock", name="x")).value["token"] == 2
+
+
+async def test_cancelling_a_waiting_request_leaves_the_queue(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    async with setup.clients(2) as [owner, other]:
+        await owner.ask("lock", name="x")
+        await other.send(Request(1, "lock", 2.0, {"name": "x"}))
+        await trio.sleep(1.0)
+        await other.send(Cancel(1))
+
+        assert await other.receive() == End(1)
+        assert setup.node.sync.granted == 1
+
+
+async def test_a_lost_lease_is_reported(autojump_clock: MockClock, setup: NodeSetup) -> None:
+    async with setup.clients() as [owner]:
+        await owner.ask("lock", name="x")
+        setup.node.sync.lose("x")
+
+        assert (await owner.receive()).error == "LeaseLostError"
+
+
+async def test_a_stream_sends_a_beat_well_before_the_client_gives_up(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    async with setup.clients() as [client]:
+        await client.ask("config.watch", path="a")
+        started = trio.current_time()
+
+        assert await client.receive(beats=True) == Beat()
+        assert trio.current_time() - started < SILENCE / 3
+
+
+async def test_an_idle_connection_is_closed(autojump_clock: MockClock, setup: NodeSetup) -> None:
+    async with setup.clients() as [client]:
+        started = trio.current_time()
+
+        assert await client.receive() is None
+        assert trio.current_time() - started == pytest.approx(IDLE, abs=1.0)
+
+
+async def test_a_connection_with_a_running_stream_is_not_idle(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    async with setup.clients() as [client]:
+        await client.ask("config.watch", path="a")
+        await trio.sleep(3 * IDLE)
+        await setup.node.config.set("a", 1, if_version=None, timeout=1.0)
+
+        assert (await client.receive()).value["version"] == 1
+
+
+async def test_connections_are_limited_and_refusals_counted(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    async with setup.clients(limits.CONTROL_CLIENTS + 1) as clients:
+        answers = [await client.ask("status") for client in clients]
+        (queue,) = setup.node.server.queues()
+
+        (refused,) = [answer for answer in answers if isinstance(answer, Failure)]
+
+        assert (refused.id, refused.error) == (0, "OverloadedError")
+        assert (queue.size, queue.bound, queue.drops) == (len(clients) - 1, queue.bound, 1)
+
+
+async def test_requests_per_connection_are_limited(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    async with setup.clients() as [client]:
+        asks = [Request(id, "config.watch", 1.0, {"path": "a"}) for id in range(1, 100)]
+        await client.send(*asks)
+        replies = [await client.receive() for _ in asks]
+
+        assert sum(isinstance(reply, Item) for reply in replies) == REQUESTS_MAX
+        assert {r.error for r in replies if isinstance(r, Failure)} == {"OverloadedError"}
+
+
+async def test_a_client_that_reads_no_answers_gets_no_more_of_them(
+    autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = setup.node.config
+    config.states["a"] = ConfigItem("x" * 500_000, 1, 7)
+    reads: list[str] = []
+
+    def read(path: str, *, secrets: str) -> ConfigItem:
+        reads.append(path)
+        return config.states[path]
+
+    monkeypatch.setattr(config, "read", read)
+    async with setup.clients() as [client]:
+        for id in range(1, 200):
+            await client.send(Request(id, "config.get", 1.0, {"path": "a"}))
+            await trio.sleep(0.01)
+
+        assert len(reads) <= 2
+
+
+async def test_a_request_id_in_use_is_refused(autojump_clock: MockClock, setup: NodeSetup) -> None:
+    async with setup.clients() as [client]:
+        await client.ask("config.watch", path="a")
+
+        assert "id 1 is still in use" in (await client.ask("status")).message
+
+
+async def test_an_answer_that_is_too_large_becomes_a_failure(
+    autojump_clock: MockClock, setup: NodeSetup
+) -> None:
+    setup.node.config.states = dict.fromkeys(
+        (f"{n}" * 200 for n in range(10_000, 13_000)), setup.node.config.read("")
+    )
+    async with setup.clients() as [client]:
+        assert (await client.ask("config.list")).error == "LimitError"
+
+
+@given(
+    data=st.binary(max_size=200)
+    | st.binary(max_size=60).map(lambda b: wire.pack_frame(6, b"x" + b))
+)
+@settings(max_examples=40)
+def test_foreign_bytes_end_only_their_own_connection(data: bytes) -> None:
+    async def main() -> None:
+        setup = NodeSetup()
+        async with setup.clients(2) as [sender, client]:
+            await sender.stream.send_all(data)
+            with trio.move_on_after(1.0):
+                while (reply := await sender.receive()) is not None:
+                    assert isinstance(reply, Failure)
+
+            assert isinstance(await client.ask("status"), Answer)
+
+    trio.run(main, clock=MockClock(autojump_threshold=0.0))

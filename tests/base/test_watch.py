@@ -1,0 +1,61 @@
+"""A watch gives the current state first and always ends on the newest one."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+import trio.testing
+
+from microos._base.watch import Watches
+
+
+async def test_a_watch_gives_the_current_state_first_then_only_the_newest() -> None:
+    watches = Watches()
+    state = [1]
+    async with watches.watch("a", lambda: state[0]) as states:
+        first = await anext(states)
+        for value in (2, 3, 4):
+            state[0] = value
+            watches.notify("a")
+        second = await anext(states)
+
+        assert (first, second) == (1, 4)
+        with pytest.raises(trio.TooSlowError), trio.fail_after(0.01):
+            await anext(states)
+
+
+async def test_a_cancelled_wait_loses_no_change(autojump_clock: trio.testing.MockClock) -> None:
+    watches = Watches()
+    async with watches.watch("a", lambda: 1) as states:
+        await anext(states)
+        with trio.move_on_after(1.0):
+            await anext(states)
+        watches.notify("a")
+
+        assert await anext(states) == 1
+
+
+async def test_a_watch_is_open_in_one_block_at_a_time() -> None:
+    watches = Watches()
+    watch = watches.watch("a", lambda: 1)
+    with pytest.raises(RuntimeError, match="async with"):
+        await anext(watch)
+    async with watch:
+        assert len(watches) == 1
+        with pytest.raises(RuntimeError, match="another"):
+            await watch.__aenter__()
+    assert len(watches) == 0
+    async with watch as states:
+        assert await anext(states) == 1
+
+
+async def test_a_change_wakes_the_watches_of_its_key_and_closed_watches_are_forgotten() -> None:
+    watches = Watches()
+    async with watches.watch("a", lambda: "a") as first, watches.watch("b", lambda: "b") as second:
+        await anext(first)
+        await anext(second)
+        assert (len(watches), watches.waiting) == (2, 0)
+        watches.notify("a")
+        watches.notify("unknown")
+        assert (first.is_behind, second.is_behind, watches.waiting) == (True, False, 1)
+    assert (list(watches), len(watches)) == ([], 0)

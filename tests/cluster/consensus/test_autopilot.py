@@ -1,0 +1,140 @@
+"""When the autopilot runs, and what it sees."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Literal, cast
+
+import pytest
+import trio
+import trio.testing
+from msgspec.structs import replace
+
+from microos._base.clock import SystemClock
+from microos._base.types import NodeId
+from microos._cluster.consensus.autopilot import AutopilotDriver
+from microos._cluster.consensus.driver import Consensus
+from microos.raft.autopilot import MemberView
+from microos.raft.entry import Change, Configuration
+from microos.raft.sessions import LEVEL
+from microos.settings import Settings
+
+A, B, C, D = (NodeId(letter * 32) for letter in "abcd")
+RAFT = replace(Settings.local().raft, dead_after=3.0)
+E = RAFT.election_timeout_max
+
+
+ALIVE = MemberView("alive", 0.0)
+
+
+class Group:
+    """A consensus in which all followers answer except the silent ones."""
+
+    def __init__(self) -> None:
+        self.leading = True
+        self.level = LEVEL
+        self.configuration = Configuration(voters=(A, B, C))
+        self.silent: dict[NodeId, float] = {}
+        self.changes: list[Change] = []
+        self.transfers: list[NodeId] = []
+        self.looks = 0
+        self.leader = A
+
+    def leads(self) -> bool:
+        return self.leading
+
+    def change(self, change: Change) -> None:
+        self.changes.append(change)
+
+    def transfer(self, to: NodeId) -> None:
+        self.transfers.append(to)
+
+    def last_contact(self, node: NodeId) -> float | None:
+        return self.silent.get(node, trio.current_time())
+
+    @property
+    def raft(self) -> SimpleNamespace:
+        self.looks += 1
+        followers = [node for node in self.configuration.members() if node != A]
+        progress = dict.fromkeys(followers, SimpleNamespace(match=9))
+        return SimpleNamespace(
+            commit=9,
+            applied=9,
+            own_term_committed=True,
+            configuration=self.configuration,
+            leadership=SimpleNamespace(
+                pending_change=0,
+                transferee=None,
+                replication=SimpleNamespace(progress=progress),
+            ),
+        )
+
+
+def autopilot(group: Group, members: dict[NodeId, MemberView]) -> AutopilotDriver:
+    return AutopilotDriver(
+        clock=SystemClock(),
+        settings=RAFT,
+        node=A,
+        consensus=cast(Consensus, group),
+        members=lambda: members,
+    )
+
+
+async def run_for(autopilot: AutopilotDriver, seconds: float) -> None:
+    with trio.move_on_after(seconds):
+        await autopilot.run()
+
+
+async def test_the_autopilot_runs_only_on_the_leader_at_each_timeout_and_change(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    group = Group()
+    group.leading = False
+    careful = autopilot(group, dict.fromkeys((A, B, C), ALIVE))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(careful.run)
+        await trio.sleep(10 * E)
+        assert group.looks == 0
+
+        group.leading = True
+        careful.notify()
+        await trio.sleep(9.5 * E)
+        assert group.looks == 10
+        careful.notify()
+        await trio.testing.wait_all_tasks_blocked()
+        assert group.looks == 11
+        nursery.cancel_scope.cancel()
+    assert not group.changes
+
+
+@pytest.mark.parametrize("state", ["left", "dead", "stopped"])
+async def test_a_voter_that_left_is_replaced_at_once_and_a_dead_one_after_dead_after(
+    state: Literal["left", "dead", "stopped"], autojump_clock: trio.testing.MockClock
+) -> None:
+    group = Group()
+    group.configuration = Configuration(voters=(A, B, C), learners=(D,))
+    now = trio.current_time()
+    group.silent[C] = now
+    careful = autopilot(group, {A: ALIVE, B: ALIVE, C: MemberView(state, now), D: ALIVE})
+
+    await run_for(careful, RAFT.dead_after - E)
+    early = list(group.changes)
+    await run_for(careful, 2 * E)
+
+    wanted = Change(add_voters=(D,), remove=(C,))
+    assert early[:1] == ([wanted] if state == "left" else [])
+    assert wanted in group.changes
+
+
+async def test_no_change_is_proposed_without_an_answering_majority(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    group = Group()
+    group.configuration = Configuration(voters=(A, B, C), learners=(D,))
+    group.silent = {B: trio.current_time(), C: trio.current_time()}
+    members = {A: ALIVE, B: ALIVE, C: MemberView("left", 0.0), D: ALIVE}
+    await trio.sleep(2 * E)
+
+    await run_for(autopilot(group, members), 10 * RAFT.dead_after)
+
+    assert group.changes == []

@@ -1,0 +1,88 @@
+"""How a member of a Raft group talks to the others, and what it does if its disk fails."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from microos._base.types import NodeId
+from microos._cluster.consensus.driver import Consensus
+from microos._cluster.consensus.group import Group
+from microos.errors import NoQuorumError
+from microos.raft.messages import Append, Message
+from microos.testing._sim.world import SECOND
+from tests.sim.scenario import Cluster, run_cluster
+
+
+def test_the_next_command_brings_followers_the_commit_index(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    without_entries: list[NodeId] = []
+    dispatch = Consensus._dispatch
+
+    def record(self: Consensus, node: NodeId, message: Message) -> None:
+        if isinstance(message, Append) and not message.entries:
+            without_entries.append(node)
+        dispatch(self, node, message)
+
+    monkeypatch.setattr(Consensus, "_dispatch", record)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(5.0)
+        leader, follower = (cluster[(cluster.leader() + step) % 3] for step in (0, 1))
+        without_entries.clear()
+        for count in range(50):
+            await leader.config.set("counter", count)
+            async with leader.sync.lock("ledger"):
+                pass
+        assert len(without_entries) < 20
+
+        await leader.config.set("counter", "last")
+        await cluster.wait_until(
+            lambda: follower.config.get("counter") == "last", 0.02, "the follower knows it at once"
+        )
+
+    run_cluster(scenario, 3, seed=1)
+
+
+def test_reads_of_a_member_end_when_its_disk_fails() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.partition([0], [1, 2])
+        refusals: list[str] = []
+
+        async def read() -> None:
+            with pytest.raises(NoQuorumError) as refused:
+                await cluster[0].config.read_latest("orders", timeout=60.0)
+            refusals.append(str(refused.value))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read)
+            await cluster.sleep(1.0)
+            assert refusals == []
+            group = cluster[0]._lifecycle._group
+            assert isinstance(group, Group)
+            group.consensus._end(OSError("disk"))
+            with trio.fail_after(0.1):
+                await read()
+        assert len(refusals) == 2
+
+    run_cluster(scenario, 3, seed=1)
+
+
+def test_a_confirmed_read_fails_if_the_disk_fails_before_the_member_has_caught_up() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(5.0)
+        leader, follower = cluster.leader(), (cluster.leader() + 1) % 3
+        cluster.machines[follower].set_disk_fault("stall", True)
+        await cluster[leader].config.set("orders", 1)
+        group = cluster[follower]._lifecycle._group
+        assert isinstance(group, Group)
+        cluster.world.after(SECOND // 10, lambda: group.consensus._end(OSError("disk")))
+
+        with pytest.raises(NoQuorumError):
+            await cluster[follower].config.read_latest("orders", timeout=60.0)
+
+    run_cluster(scenario, 3, seed=1)

@@ -1,0 +1,46 @@
+"""The files of one node while its disk has no room."""
+
+from __future__ import annotations
+
+import errno
+from random import Random
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from microos._base.types import Index, NodeId, Term
+from microos._cluster.consensus.files import Files
+from microos._cluster.runtime import Runtime
+from microos._storage.memory import MemoryDisk, MemoryFile
+from microos.errors import StorageError
+from microos.raft.bootstrap import Cluster
+from microos.raft.entry import Configuration, SnapshotMark
+
+
+async def test_each_failed_beginning_of_a_log_closes_its_files(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It is repeated every second, until the disk has room."""
+    files: dict[MemoryFile, None] = {}
+    create = MemoryFile.__init__
+
+    def remember(file: MemoryFile, *args: Any) -> None:
+        create(file, *args)
+        files[file] = None
+
+    async def refuse_snapshots(operation: str, name: str) -> None:
+        if operation == "write" and name.startswith("snap-"):
+            raise OSError(errno.ENOSPC, "no space left")
+
+    disk = MemoryDisk()
+    disk.before = refuse_snapshots
+    monkeypatch.setattr(MemoryFile, "__init__", remember)
+    runtime = SimpleNamespace(disk=disk.attach(), entropy=Random(1).randbytes)
+    own = await Files.load(cast("Runtime", runtime), "local")
+    mark = SnapshotMark(Index(5), Term(2), Configuration((NodeId("a"),)), 0)
+    with pytest.raises(StorageError, match="the disk is full"):
+        await own.begin_log(Cluster(bytes(16), 1), mark, [b"state"])
+
+    assert files
+    assert all(file._closed for file in files)

@@ -1,0 +1,121 @@
+"""A session on the node that owns it."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from microos._base.types import SessionId
+from microos._cluster.consensus.sessions import Session, Sessions
+from microos.errors import NoQuorumError, UncertainError
+from microos.raft.entry import Command
+
+
+class Watch:
+    """A clock that the test sets."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+
+
+@pytest.fixture
+def watch() -> Watch:
+    return Watch()
+
+
+@pytest.fixture
+def session(watch: Watch) -> Session:
+    return Session(SessionId(1), 10.0, 9.0, lambda: watch.now)
+
+
+async def test_a_late_acknowledgement_does_not_revive_a_lost_session(
+    session: Session, watch: Watch
+) -> None:
+    told: list[str] = []
+    session.on_lost(lambda: told.append(session.lost))
+    session.renew(12.0)
+    session.renew(11.0)  # Answers may arrive out of order.
+    watch.now = 11.9
+    assert not told
+    assert session.lost == ""
+    watch.now = 12.0
+
+    session.renew(100.0)
+
+    assert told == ["expired"]
+    session.end("revoked")
+    assert [session.lost, *told] == ["expired", "expired"]
+
+
+async def test_on_lost_calls_back_at_once_if_lost_and_never_after_unregistering(
+    session: Session,
+) -> None:
+    told: list[int] = []
+    undo = session.on_lost(lambda: told.append(1))
+    undo()
+    undo()
+    session.end("revoked")
+    session.on_lost(lambda: told.append(2))
+
+    assert told == [2]
+    assert session.lost == "revoked"
+
+
+@given(st.lists(st.none() | st.integers(0, 30), max_size=30))
+def test_answered_is_the_last_of_the_contiguous_finished_sequence_numbers(
+    steps: list[int | None],
+) -> None:
+    session = Session(SessionId(1), 10.0, 9.0, lambda: 0.0)
+    finished: set[int] = set()
+    begun = 0
+    for step in steps:
+        unfinished = sorted(set(range(1, begun + 1)) - finished)
+        if unfinished and step is not None:
+            sequence = unfinished[step % len(unfinished)]
+            session.finish(sequence)
+            finished.add(sequence)
+        else:
+            begun += 1
+            assert session.begin() == begun
+
+        prefix = 0
+        while prefix + 1 in finished:
+            prefix += 1
+        assert session.answered == prefix
+        assert session.in_flight == begun - len(finished)
+
+
+async def test_a_session_is_unused_after_a_ttl_without_locks(
+    session: Session, watch: Watch
+) -> None:
+    assert not session.is_unused  # A session used only for commands stays.
+    release = session.on_lost(lambda: None)
+    watch.now = 5.0
+    release()
+    hold = session.on_lost(lambda: None)
+    session.renew(100.0)
+    watch.now = 20.0
+    assert not session.is_unused
+    hold()
+    watch.now = 29.9
+    assert not session.is_unused
+    watch.now = 30.0
+    assert session.is_unused
+
+
+async def test_a_command_sent_before_a_change_of_role_is_never_reported_as_not_sent() -> None:
+    async def as_client(command: object, deadline: float) -> bytes:
+        raise NoQuorumError("not sent")
+
+    async def as_member(command: object, deadline: float) -> bytes:
+        sessions._consensus = SimpleNamespace(submit=as_client)
+        raise UncertainError("sent")
+
+    sessions: Any = SimpleNamespace(_consensus=SimpleNamespace(submit=as_member))
+
+    with pytest.raises(UncertainError, match="role changed"):
+        await Sessions._submit(sessions, Command(0, 0, 1, 0, b""), 1.0)

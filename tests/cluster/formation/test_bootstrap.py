@@ -1,0 +1,143 @@
+"""Three acceptors create one cluster over a lossy network and write promises to disk first."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+
+import pytest
+import trio
+import trio.testing
+
+from microos._base.clock import SystemClock
+from microos._base.codec import Decoder, encode
+from microos._base.types import Address, NodeId
+from microos._cluster.formation.bootstrap import FILE, INBOX, Bootstrapper
+from microos._cluster.runtime import Runtime
+from microos._net.memory import MemoryNetwork
+from microos._net.wire import Channel
+from microos._storage.files import read_small
+from microos._storage.memory import MemoryDisk
+from microos.errors import RemoteProtocolError
+from microos.raft.bootstrap import Ballot, Bootstrap, BootstrapState, Cluster, Prepare
+from microos.settings import Settings
+from tests.net.rules import PlainRules
+
+ADDRESSES = tuple(Address("10.0.0.1", port) for port in (1, 2, 3))
+NODES = tuple(NodeId(letter * 32) for letter in "abc")
+decode_state: Decoder[BootstrapState] = Decoder(BootstrapState)
+
+
+class Acceptors:
+    """Three bootstrapping nodes and their messages."""
+
+    def __init__(self, *, loss: float = 0.0, seed: int = 1) -> None:
+        self.chance = random.Random(seed)
+        self.loss = loss
+        self.disks = [MemoryDisk().attach() for _ in ADDRESSES]
+        self.bootstrappers = [self._create(number, seed) for number in range(3)]
+        self.said = 0
+
+    def _create(self, number: int, seed: int) -> Bootstrapper:
+        clock = SystemClock()
+        runtime = Runtime(
+            clock=clock,
+            random=random.Random,
+            entropy=lambda size: bytes(size),
+            network=MemoryNetwork(PlainRules()).host(str(number)),
+            disk=self.disks[number],
+            observe=lambda source, note: None,
+        )
+
+        def seen() -> tuple[Mapping[Address, NodeId], Sequence[NodeId]]:
+            return dict(zip(ADDRESSES, NODES, strict=True)), NODES
+
+        def send(node: NodeId, channel: Channel, body: bytes) -> bool:
+            assert channel is Channel.BOOTSTRAP
+            self.said += 1
+            if self.chance.random() >= self.loss:
+                self.bootstrappers[NODES.index(node)].receive(body, ADDRESSES[number])
+            return True
+
+        return Bootstrapper(
+            runtime=runtime,
+            core=Bootstrap(
+                NODES[number],
+                ADDRESSES[number],
+                ADDRESSES,
+                None,
+                settings=Settings.local().raft,
+                random=random.Random(f"{seed}/{number}"),
+                cluster_id=bytes([number + 1]) * 16,
+                now=clock.now(),
+            ),
+            seen=seen,
+            send=send,
+            on_note=lambda note: None,
+        )
+
+    async def run(self) -> list[Cluster]:
+        found: list[Cluster] = []
+
+        async def one(bootstrapper: Bootstrapper) -> None:
+            found.append(await bootstrapper.run())
+            for other in self.bootstrappers:  # As gossip would report it.
+                other.cluster_found(found[-1])
+
+        with trio.fail_after(120.0):
+            async with trio.open_nursery() as nursery:
+                for bootstrapper in self.bootstrappers:
+                    nursery.start_soon(one, bootstrapper)
+        return found
+
+
+@pytest.mark.seeds(5)
+@pytest.mark.parametrize("loss", [0.0, 0.3])
+async def test_three_acceptors_create_one_cluster_and_remember_what_they_accepted(
+    loss: float, seed: int, autojump_clock: trio.testing.MockClock
+) -> None:
+    acceptors = Acceptors(loss=loss, seed=seed)
+
+    found = await acceptors.run()
+
+    assert len({cluster.id for cluster in found}) == 1
+    kept = [await read_small(disk, FILE) for disk in acceptors.disks]
+    values = [decode_state(data).value for data in kept if data is not None]
+    assert sum(value == found[0] for value in values) >= 2
+    assert found[0].voters == NODES
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_an_acceptor_answers_only_after_its_promise_is_on_disk(
+    hangs: bool, autojump_clock: trio.testing.MockClock
+) -> None:
+    acceptors = Acceptors()
+    answers: list[bytes] = []
+
+    async def before(operation: str, name: str) -> None:
+        if hangs and operation == "syncdir":
+            await trio.sleep_forever()
+
+    def send(node: NodeId, channel: Channel, body: bytes) -> bool:
+        answers.append(body)
+        return True
+
+    acceptors.disks[1]._platter.before = before
+    bootstrapper = acceptors.bootstrappers[1]
+    bootstrapper._send = send
+    bootstrapper.receive(encode(Prepare(Ballot(1, 0), ADDRESSES)), ADDRESSES[0])
+    with trio.move_on_after(0.5):
+        await bootstrapper.run()
+
+    assert len(answers) == (0 if hangs else 1)
+
+
+async def test_the_inbox_is_bounded_and_malformed_messages_are_refused() -> None:
+    bootstrapper = Acceptors().bootstrappers[0]
+    with pytest.raises(RemoteProtocolError):
+        bootstrapper.receive(b"\xff", ADDRESSES[1])
+    for number in range(INBOX + 10):
+        bootstrapper.receive(encode(Prepare(Ballot(number, 1), ADDRESSES)), ADDRESSES[1])
+
+    (queue,) = bootstrapper.queues()
+    assert (queue.size, queue.bound, queue.drops) == (INBOX, INBOX, 10)

@@ -1,0 +1,145 @@
+"""A node that cannot join reports the reason and the seed within two seconds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from microos._cluster.formation.join import FoundedAlone
+from microos._cluster.notes import NotReady
+from microos._security.keyring import key_text
+from microos.errors import NoQuorumError
+from microos.gossip.members import State, listed_members
+from microos.settings import Settings
+from microos.testing._sim.machine import PORT
+from tests.sim.scenario import Cluster, run_cluster
+
+KEY, OTHER = (key_text(bytes([byte]) * 32) for byte in (1, 2))
+SEED = f"10.0.0.1:{PORT}"
+NOBODY = "10.0.0.1:1"
+SILENT = f"10.0.0.3:{PORT}"
+NEWCOMER = f"10.0.0.2:{PORT}"
+
+
+@pytest.mark.parametrize("preset", [Settings.local, Settings.wan])
+@pytest.mark.parametrize(
+    ("secret", "changes", "problem"),
+    [
+        (None, {"name": "n0"}, f"{SEED}: the name 'n0' is taken by the node at {SEED}; choose an"),
+        (None, {"seeds": (NOBODY,)}, f"{NOBODY}: nothing listens there"),
+        (None, {"seeds": (SILENT,)}, f"{SILENT}: no answer"),
+        (None, {"seeds": (f"n9:{PORT}",)}, f"n9:{PORT} does not resolve to an address"),
+        (None, {"seeds": (NEWCOMER,), "bootstrap": "join"}, f"the only seed {NEWCOMER} is this"),
+        (None, {"cluster": "shop"}, f"{SEED}: the node there has another cluster label than 'sho"),
+        (None, {"secret": KEY}, f"{SEED}: the node there has no cluster secret, or it is n"),
+        (KEY, {"secret": None}, f"{SEED}: the node there requires the cluster secret; set MICROO"),
+        (KEY, {"secret": OTHER}, f"{SEED}: the node there has another secret, or another cluster"),
+        (KEY, {"cluster": "shop"}, f"{SEED}: the node there has another secret, or another clust"),
+    ],
+)
+def test_the_reason_that_prevents_joining_is_reported_within_two_seconds(
+    preset: Any, secret: str | None, changes: dict[str, Any], problem: str
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready(60.0)
+        cluster.start(1, **changes)
+        await cluster.machines[1].opened.wait()
+
+        with pytest.raises(NoQuorumError) as caught:
+            await cluster[1].wait_ready(2.0)
+
+        assert problem in str(caught.value)
+        assert problem in cluster[1].statistics().reason
+        logged = [each.what for each in cluster.notes if isinstance(each.what, NotReady)]
+        assert [problem in each.why for each in logged] == [True]
+        for key in (KEY, OTHER):
+            assert key not in str(caught.value) + str(logged)
+
+    run_cluster(scenario, 3, seed=1, seeds=1, first=1, settings=preset(secret=secret))
+
+
+def test_different_seeds_are_reported_by_both_nodes() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        a, b, c = (f"10.0.0.{number}:{PORT}" for number in (1, 2, 3))
+        cluster.start(0, seeds=(a, b))
+        cluster.start(1, seeds=(a, b, c))
+        await cluster.sleep(20.0)
+
+        said = [node.statistics().reason for node in cluster.nodes]
+        assert f"{b} has other seeds ({a}, {b}, {c}); configure the same seeds" in said[0]
+        assert f"{a} has other seeds ({a}, {b}); configure the same seeds" in said[1]
+
+    run_cluster(scenario, 3, seed=2, first=0)
+
+
+def test_nodes_that_have_only_each_other_as_seeds_report_it() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        for number in range(3):
+            cluster.start(number, seeds=cluster.seeds[:number] + cluster.seeds[number + 1 :])
+        await cluster.sleep(20.0)
+
+        logged = [each.what.why for each in cluster.notes if isinstance(each.what, NotReady)]
+        assert len(logged) == 3
+        assert all("this node is not one of them, and all nodes need the same" in w for w in logged)
+
+    run_cluster(scenario, 3, seed=3, first=0)
+
+
+def test_a_node_that_is_its_own_only_seed_founds_a_cluster_and_reports_it() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+
+        [alone] = [each.what for each in cluster.notes if isinstance(each.what, FoundedAlone)]
+        assert str(alone.seed) == SEED
+
+    run_cluster(scenario, 1, seed=5, seeds=1)
+
+
+def test_a_cluster_without_problems_logs_none() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+
+        assert not [each for each in cluster.notes if isinstance(each.what, NotReady)]
+
+    run_cluster(scenario, 3, seed=4, settings=Settings.lan())
+
+
+def test_a_node_that_returns_without_its_disk_is_listed_once() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for _ in range(3):
+            cluster.crash(2)
+            await cluster.sleep(1.0)
+            cluster.restart(2, disk=False)
+            await cluster.ready()
+
+        members = cluster[0].members()
+        assert sorted(member.name for member in members) == ["n0", "n1", "n2", "n2", "n2", "n2"]
+        assert [m.state.name for m in listed_members(members)] == ["ALIVE"] * 3
+        assert cluster[0].statistics().members_dead == 0
+
+        # No process of that name is alive, so the last one is still listed.
+        last = cluster[2].id
+        cluster.crash(2)
+        await cluster.wait_until(lambda: cluster[0].statistics().members_dead == 1, 30.0)
+        [dead] = [m for m in listed_members(cluster[0].members()) if m.state is State.DEAD]
+        assert dead.node == last
+
+    run_cluster(scenario, 3, seed=6)
+
+
+def test_a_node_whose_seed_has_accepted_its_connection_does_not_think_it_is_alone() -> None:
+    """Otherwise `open` would return before the node has the members and the config."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.weather(latency=0.02)
+        cluster.start(1)
+        await cluster.machines[1].opened.wait()
+        lifecycle = cluster[1]._lifecycle
+        while not lifecycle.is_ready:
+            assert not lifecycle.finds_nobody
+            await cluster.sleep(0.005)
+
+    run_cluster(scenario, 2, seed=1, seeds=1, first=1)

@@ -1,0 +1,217 @@
+"""Clusters that have lost the majority of their voters for good."""
+
+from __future__ import annotations
+
+import errno
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+
+from microos._base.limits import KIB
+from microos._base.types import SessionId
+from microos._cluster.consensus.files import Files
+from microos._cluster.formation import recovery
+from microos._cluster.formation.recovery import Recovery
+from microos._cluster.membership.driver import MEMBER_FILE_INTERVAL
+from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._node.recover import recover_in_runtime
+from microos._storage.memory import MemoryDisk
+from microos._storage.wal import Wal
+from microos.auth._machine import AuthMachine
+from microos.config._machine import ConfigMachine
+from microos.errors import MicroosError, StorageError
+from microos.event._group_machine import GroupMachine
+from microos.event._machine import EventMachine
+from microos.kv._durable_machine import DurableMachine, DurableNames
+from microos.kv._losses import LossMachine
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome
+from microos.sync._machine import LockMachine
+from microos.testing._sim.process import Process
+from tests.cluster.load import disturb
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+
+async def recover(cluster: Cluster, number: int) -> Recovery:
+    """Run `microos-node recover --yes` on a machine whose node has ended."""
+    machine = cluster.machines[number]
+    found: list[Recovery] = []
+
+    async def run(process: Process) -> None:
+        runtime = machine.runtime(process, lambda source, note: None)
+        found.append(await recover_in_runtime(runtime, Path("data"), confirmed=True))
+        await runtime.disk.close()
+
+    await machine.begin(cluster.hub).run(run)
+    return found[0]
+
+
+async def recover_files(cluster: Cluster, *, confirmed: bool) -> Recovery:
+    """Do the same with the files of the first machine, but without a node."""
+    machine = cluster.machines[0]
+    process = machine.begin(cluster.hub)
+    runtime = machine.runtime(process, lambda source, note: None)
+    machines = (
+        *(LockMachine(), ConfigMachine(), EventMachine()),
+        *(GroupMachine(), OwnershipMachine(), AuthMachine()),
+        *(DurableMachine(), DurableNames(), LossMachine()),
+    )
+    try:
+        files = await Files.load(runtime, cluster.settings.cluster)
+        log = await files.recover()
+        found = await recovery.recover(files, log, machines, nothing, confirmed=confirmed)
+        assert found.epoch == files.identity.epoch - confirmed
+        return found
+    finally:
+        await runtime.disk.close()
+        process.ended = True
+        process.crash()
+
+
+async def nothing() -> None:
+    """There are no events to save."""
+
+
+async def token_of(cluster: Cluster, number: int) -> int:
+    async with cluster[number].sync.lock("ledger", wait=60.0) as lease:
+        return int(lease.token)
+
+
+@pytest.mark.operations
+@pytest.mark.seeds(1)
+def test_survivors_of_a_lost_majority_continue_in_a_new_epoch(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].wait_ready()
+        disturb(cluster)
+        await cluster.sleep(MEMBER_FILE_INTERVAL)
+        await cluster[4].config.set("orders", 1)
+        before = await token_of(cluster, 3)
+        # Changes that only the lost majority has are lost with it.
+        await cluster.wait_until(
+            lambda: all(cluster[n].config.get("orders") == 1 for n in (0, 1)), 5.0
+        )
+        survivor = cluster[1].id
+        for number in (2, 3, 4):
+            cluster.crash(number)
+            cluster.machines[number].platter = MemoryDisk()
+        with pytest.raises(MicroosError):
+            await cluster[1].config.set("doubt", 1, timeout=5.0)  # It may be kept.
+        cluster.crash(0)
+
+        found = await recover(cluster, 0)
+        cluster.start(0)
+        await cluster.machines[0].opened.wait()
+
+        assert (found.epoch, found.left_out, len(found.voters)) == (1, (), 5)
+        assert sorted(name for _, name in found.others) == ["n1", "n2", "n3", "n4"]
+        await cluster.wait_until(
+            lambda: cluster[1].statistics().leader == "n0", 30.0, "the other survivor joined"
+        )
+        assert cluster[1].id == survivor
+        assert (await cluster[1].config.read_latest("orders")).value == 1
+        assert await cluster[1].config.set("orders", 2) == 2
+        assert await token_of(cluster, 1) > before
+        for number in (2, 3, 4):
+            await cluster[0].kv.declare_gone(f"n{number}")
+        await cluster.wait_until(
+            lambda: not cluster[1].kv.statistics().under_replicated, 30.0, "all keys had two owners"
+        )
+        await cluster[1].kv.bucket("carts").put("ann", 1)
+
+    run_cluster(scenario, 5, seed=seed)
+
+
+def test_who_waits_for_a_node_without_a_majority_notices_when_it_is_ready_in_a_new_epoch() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(MEMBER_FILE_INTERVAL)
+        for number in range(3):
+            cluster.crash(number)
+        cluster.start(0)
+        await cluster.machines[0].opened.wait()
+        with trio.fail_after(60.0):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cluster[0]._lifecycle.wait_ready)
+                await recover(cluster, 1)
+                cluster.start(1)
+
+    run_cluster(scenario, 3, seed=1)
+
+
+def test_recovery_leaves_out_an_entry_that_cannot_be_applied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    apply = ConfigMachine.apply
+
+    def fail(self: ConfigMachine, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        outcome = apply(self, session, command, stamp)
+        if b"poison" in command:
+            raise KeyError("poison")
+        return outcome
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for name in ("before", "poison", "after"):
+            await cluster[0].config.set(name, 1)
+        cluster.crash(0)
+        monkeypatch.setattr(ConfigMachine, "apply", fail)
+
+        (left_out,) = (await recover(cluster, 0)).left_out
+        cluster.start(0)
+        await cluster.machines[0].opened.wait()
+
+        assert (left_out.machine, left_out.why) == ("config", "KeyError: 'poison'")
+        await cluster[0].wait_ready()
+        assert cluster[0].config.paths() == ("after", "before")
+
+    run_cluster(scenario, 1)
+
+
+def test_a_crash_during_recovery_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The simulated disk copies whole segments.
+    defaults = Wal.open.__kwdefaults__ or {}
+    monkeypatch.setitem(defaults, "segment_bytes", 64 * KIB)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].config.set("orders", 1)
+        cluster.crash(0)
+        machine = cluster.machines[0]
+        files = machine.platter.durable()
+        before = await recover_files(cluster, confirmed=False)
+        changes = 0
+
+        async def fail_after(count: int, operation: str, name: str) -> None:
+            nonlocal changes
+            changes += operation in ("rename", "remove", "syncdir")
+            if changes > count:
+                raise OSError(errno.EIO, "input/output error")
+
+        for count in range(100):
+            for draw in range(5):
+                machine.platter = MemoryDisk()
+                machine.platter.restore(files)
+                changes = 0
+                machine._before = partial(fail_after, count)  # type: ignore[method-assign]
+                with suppress(StorageError, OSError):
+                    await recover_files(cluster, confirmed=True)
+                del machine._before
+                machine.platter.crash(cluster.world.random(f"crash {count} {draw}"))
+
+                found = await recover_files(cluster, confirmed=False)
+                assert (found.epoch in (1, 2), found.index) == (True, before.index)
+            if changes <= count:
+                break
+        assert found.epoch == 2
+        cluster.start(0)
+        await cluster.machines[0].opened.wait()
+        await cluster[0].wait_ready()
+        assert cluster[0].config.get("orders") == 1
+
+    run_cluster(scenario, 1)

@@ -1,0 +1,31 @@
+"""Disturbances around a situation that operators meet."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from microos import Node
+from microos.errors import MicroosError
+from tests.sim.scenario import Cluster
+
+
+def disturb(cluster: Cluster, *, loss: float = 0.02) -> None:
+    """Lose messages from now on, and let clients use the store and events on all nodes."""
+    cluster.weather(loss=loss)
+    cluster.start_soon(partial(_use_often, cluster))
+
+
+async def _use_often(cluster: Cluster) -> None:
+    chance = cluster.world.random("load")
+    for value in range(10_000):
+        if cluster.nodes:
+            cluster.start_soon(partial(_use, chance.choice(cluster.nodes), value))
+        await cluster.sleep(0.2)
+
+
+async def _use(node: Node, value: int) -> None:
+    """Write once. The task ends with the process of its node."""
+    with suppress(MicroosError):
+        await node.kv.bucket("load", int).put(str(value % 10), value, timeout=2.0)
+        await node.event.topic("load", int).publish(value, timeout=2.0)

@@ -1,0 +1,273 @@
+"""The status and the log give the true cause if a node cannot take part, or cannot write.
+
+Also: clusters and processes that could be mistaken for each other.
+"""
+
+from __future__ import annotations
+
+import copy
+from functools import partial
+
+import pytest
+import trio
+
+from microos._base.types import Address
+from microos._cluster.notes import DiskFull, DiskWritable, NotReady, OtherCluster, Ready
+from microos._net.notes import SameIdentity
+from microos._node.open import open_in_runtime
+from microos._telemetry.log_record import record_of
+from microos.errors import NoQuorumError, StorageError
+from microos.ring.notes import CopiesLost
+from microos.testing._sim.machine import PORT
+from microos.testing._sim.process import Process
+from tests.cluster.load import disturb
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+
+def logged(cluster: Cluster, number: int, since: float = 0.0) -> list[str]:
+    """Return why a node has logged that it is not ready."""
+    return [
+        note.what.why
+        for note in cluster.notes
+        if note.node == number and note.at >= since and isinstance(note.what, NotReady)
+    ]
+
+
+async def opened(cluster: Cluster, *numbers: int) -> None:
+    for number in numbers:
+        await cluster.machines[number].opened.wait()
+
+
+# Without a majority.
+
+
+@pytest.mark.seeds(1)
+def test_the_missing_voters_are_named_until_they_return(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        chance = cluster.world.random("victims")
+        gone = chance.sample(range(3), 2)
+        (last,) = {0, 1, 2} - {*gone}
+        missing = [f"n{number} (10.0.0.{number + 1}:{PORT})" for number in gone]
+        for number in gone:
+            cluster.crash(number, silent=chance.random() < 0.5)
+            await cluster.sleep(chance.random())
+        begun = cluster.now
+        await cluster.sleep(30.0)
+
+        reason = cluster[last].statistics().reason
+        assert "no majority: 2 of 3 voters are missing" in reason
+        assert all(each in reason for each in missing)
+        assert logged(cluster, last, begun) == [reason]
+        with pytest.raises(NoQuorumError, match="2 of 3 voters are missing"):
+            await cluster[last].config.set("orders", 1, timeout=1.0)
+
+        # After a restart, only the files of the survivor name them.
+        cluster.crash(last)
+        cluster.start(last)
+        await opened(cluster, last)
+        await cluster.sleep(15.0)
+        assert all(each in cluster[last].statistics().reason for each in missing)
+        assert set(cluster[last].statistics().voters) == {"n0", "n1", "n2"}
+
+        has_disks = seed % 2 == 0
+        for number in gone:
+            cluster.restart(number, disk=has_disks)
+        await opened(cluster, *gone)
+        if has_disks:
+            await cluster.ready()
+            assert [node.statistics().reason for node in cluster.nodes] == [""] * 3
+        else:
+            await cluster.sleep(30.0)
+            reason = cluster[last].statistics().reason
+            assert "the majority is lost: 2 of 3 voters have returned without their data" in reason
+            assert "run `microos-node recover`" in reason
+            assert logged(cluster, last)[-1] == reason
+            # The others do not create another cluster.
+            assert len({node.statistics().cluster for node in cluster.nodes}) == 1
+
+    run_cluster(scenario, 3, seed=seed)
+
+
+def test_nodes_that_all_have_new_addresses_name_the_old_seeds() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for number in range(3):
+            cluster.crash(number)
+        for number, machine in enumerate(cluster.machines):
+            cluster.start(number, bind=f"{machine.ip}:{PORT + 1}")
+        await opened(cluster, 0, 1, 2)
+        begun = cluster.now
+        await cluster.sleep(30.0)
+        for number in range(3):
+            reason = cluster[number].statistics().reason
+            assert f"{', '.join(cluster.seeds)}: nothing listens there" in reason
+            assert "2 of 3 voters are missing" in reason
+            assert logged(cluster, number, begun)[-1] == reason
+
+    run_cluster(scenario, 3, seed=4)
+
+
+def test_a_node_that_starts_does_not_log_old_changes_as_news() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.crash(1)
+        cluster.start(3)
+        await opened(cluster, 3)
+        await cluster.ready()
+        await cluster.sleep(15.0)
+        begun = cluster.now
+        cluster.start(1)  # It has missed some changes,
+        cluster.start(4)  # and this one all of them.
+        await opened(cluster, 1, 4)
+        await cluster.ready()
+
+        for number in (1, 4):
+            notes = [note for note in cluster.notes if note.node == number and note.at >= begun]
+            kinds = [type(note.what) for note in notes]
+            early = notes[: kinds.index(Ready)]
+            records = [record_of(note.source, note.what) for note in early]
+            assert {record.event for record in records if record is not None} <= {
+                "node.opened",
+                "node.founded",
+                "gossip.joined",
+                "gossip.restarted",
+                "raft.leader_changed",
+                "raft.snapshot_restored",
+            }
+
+    run_cluster(scenario, 5, seed=5, first=3)
+
+
+# Disks.
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_lost_copies_are_an_error_unless_the_node_has_always_been_alone(nodes: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].kv.wait_ready()
+        await cluster.sleep(11.0)  # By then, each node has saved the names of the others.
+        for number in range(nodes):
+            cluster.crash(number)
+        for number in range(nodes):
+            cluster.restart(number)
+            await opened(cluster, number)
+        await cluster.ready()
+        for node in cluster.nodes:
+            await node.kv.wait_ready()
+
+        assert any(isinstance(n.what, CopiesLost) for n in cluster.notes) == (nodes > 1)
+
+    run_cluster(scenario, nodes, seeds=1)
+
+
+def test_a_disk_that_is_full_before_there_is_a_cluster_is_reported() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await opened(cluster, 0)
+        victim = cluster.machines[0]
+        victim.platter.full = True
+        for number in (1, 2):
+            cluster.start(number)
+        await cluster.sleep(20.0)
+        status = cluster[0].statistics()
+        assert not status.ready
+        assert "the disk is full" in status.reason
+        assert status.storage == "full"
+
+        victim.platter.full = False
+        await cluster.ready()
+
+        disk = [n.what for n in cluster.notes if isinstance(n.what, DiskFull | DiskWritable)]
+        assert [type(each) for each in disk] == [DiskFull, DiskWritable]
+        assert cluster[0].statistics().storage == "ok"
+
+    run_cluster(scenario, 3, seed=6, first=1)
+
+
+# Clusters and processes that could be mistaken for each other.
+
+
+@pytest.mark.operations
+@pytest.mark.seeds(1)
+def test_a_second_cluster_is_reported_by_both_or_not_created(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].config.set("orders", "old")
+        disturb(cluster)
+        old = cluster[0].statistics().cluster
+        await cluster.sleep(11.0)  # By then, each node has saved the names of the others.
+        for number in range(3):
+            cluster.crash(number)
+        # Two of three disks are replaced, and the machine with the third one boots first or last.
+        boots_last = seed % 2 == 1
+        for number in (1, 2, 0) if boots_last else (0, 1, 2):
+            await cluster.sleep(5.0 * boots_last * cluster.world.random(f"{number}").random())
+            if number == 0 and boots_last:
+                await cluster.wait_until(lambda: cluster[1].statistics().ready, 30.0)
+            cluster.restart(number, disk=number == 0)
+        await opened(cluster, 0, 1, 2)
+        await cluster.sleep(12.0)
+
+        clusters = [node.statistics().cluster for node in cluster.nodes]
+        assert clusters[0] == old
+        assert clusters[1] == clusters[2]
+        named = [
+            (note.node, {note.what.ours, note.what.theirs})
+            for note in cluster.notes
+            if isinstance(note.what, OtherCluster)
+        ]
+        if not boots_last:
+            assert clusters[1] == old
+            assert not named
+            assert "run `microos-node recover`" in cluster[0].statistics().reason
+            return
+        assert sorted(named) == [(number, {old, clusters[1]}) for number in range(3)]
+        assert "belongs to another cluster" in cluster[0].statistics().reason
+        assert cluster[1].statistics().reason == ""
+        assert "n0 (" in cluster[1].statistics().other_clusters[0]
+        assert [m.name for m in cluster[0].members()] == ["n0"]
+        assert cluster[1].config.paths() == ()
+
+    run_cluster(scenario, 3, seed=seed)
+
+
+@pytest.mark.operations
+@pytest.mark.seeds(1)
+def test_of_two_processes_with_one_id_the_later_one_ends(seed: int) -> None:
+    said: list[str] = []
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        disturb(cluster, loss=0.0)  # The copy lives so briefly that a lost message hides it.
+        chance = cluster.world.random("copy")
+        number = chance.randrange(4)
+        original, copied = cluster.machines[number], cluster.machines[4]
+        copied.platter._names = copy.deepcopy(original.platter._names)
+        copied.platter._durable = dict(copied.platter._names)
+        copied.line.wall_offset -= chance.choice([0, 10**12])
+
+        async def live(process: Process) -> None:
+            runtime = copied.runtime(process, partial(copied.observe, process.boot))
+            try:
+                async with open_in_runtime(runtime, copied.settings(), stop=True):
+                    await trio.sleep_forever()
+            except StorageError as error:
+                said.append(str(error))
+
+        await cluster.sleep(chance.random())
+        cluster.start_soon(partial(copied.begin(cluster.hub).run, live))
+        await cluster.wait_until(lambda: bool(said), 10.0, "the copy has ended")
+
+        assert f"the process at {original.ip}:{PORT} has the identity of this node" in said[0]
+        await cluster.ready()
+        await cluster[number].config.set("orders", 1)
+        conflicts = {n.node: n.what for n in cluster.notes if isinstance(n.what, SameIdentity)}
+        assert conflicts == {
+            number: SameIdentity(Address(copied.ip, PORT), is_older=False),
+            4: SameIdentity(Address(original.ip, PORT), is_older=True),
+        }
+
+    run_cluster(scenario, 5, seed=seed, first=4)

@@ -1,0 +1,35 @@
+"""A process that crashes again and again, beside sound nodes."""
+
+from __future__ import annotations
+
+import pytest
+
+from microos._storage.memory import MemoryDisk
+from microos.settings import Settings
+from tests.cluster.load import disturb
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+
+@pytest.mark.operations
+@pytest.mark.seeds(1)
+def test_a_crash_loop_blocks_no_key(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        disturb(cluster)
+        await cluster[0].wait_ready()
+        bucket, pod = cluster[0].kv.bucket("carts"), cluster.machines[4]
+        for crash in range(6):
+            # Without a data directory, each start is a new node. This one has a new address, too.
+            pod.platter = MemoryDisk()
+            cluster.start(4, data_dir=None, bind=f"{pod.ip}:{8000 + crash}")
+            await pod.opened.wait()
+            await cluster[4]._lifecycle.wait_ready(20.0)
+            await cluster.sleep(3.0)
+            cluster.crash(4, silent=True)
+
+            for key in range(20):
+                await bucket.put(str(key), crash, timeout=3.0)
+
+    run_cluster(scenario, 5, seed=seed, first=4, settings=Settings.lan())

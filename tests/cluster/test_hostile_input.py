@@ -1,0 +1,290 @@
+"""A whole node answers well-formed nonsense on every channel and endpoint, and continues."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.hashing import xxh3
+from microos._base.types import Address, BootId, Incarnation, Index, NodeId, Revision, Term, packed
+from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.streams import ItemsWanted
+from microos._cluster.consensus.driver import SnapshotRefused
+from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.sessions import SUBMIT, KeepAlive, KeepAliveAnswer
+from microos._cluster.consensus.snapshots import Got, Offer, Piece
+from microos._cluster.formation.epochs import CONFIRM
+from microos._cluster.formation.join import STATE_CLUSTER
+from microos._cluster.membership.driver import CHANGE_INTERVAL, MANY_MEMBERS
+from microos._cluster.notes import InternalError
+from microos._net.wire import Channel
+from microos._storage.snapshot import encode_snapshot
+from microos._telemetry.span import Span
+from microos.config._machine import ConfigMachine
+from microos.errors import MicroosError, RejectedError, RemoteProtocolError
+from microos.event._messages import ENDPOINT as MESSAGES
+from microos.event._messages import Sent
+from microos.event._store import Request as EventRequest
+from microos.gossip.messages import Alive, LinkMessage, Sender
+from microos.metrics._history import Query as LogQuery
+from microos.raft import bootstrap
+from microos.raft.entry import Command, Configuration, SnapshotMark
+from microos.raft.messages import Message, Propose, Snapshot
+from microos.raft.sessions import Expire
+from microos.ring.core import RingChanged
+from microos.ring.messages import AnyRequest, Many
+from microos.ring.planner import Report
+from microos.rpc.messages import Call
+from microos.trace._traces import KEEP
+from microos.trace._traces import Query as TraceQuery
+from tests.sim.nonsense import Nonsense
+from tests.sim.scenario import Cluster, run_cluster
+
+CHANNELS: dict[Channel, Any] = {
+    Channel.GOSSIP: LinkMessage,
+    Channel.RAFT: Message,
+    Channel.SESSION: KeepAlive | KeepAliveAnswer,
+    Channel.SNAPSHOT: Offer | Piece | Got,
+}
+BODIES: list[Any] = [
+    AnyRequest,
+    Many,
+    Report,
+    Command,
+    ItemsWanted,
+    EventRequest,
+    LogQuery,
+    TraceQuery,
+    list[Sent],
+    list[str],
+    dict[str, list[int]],
+    str,
+    int,
+]
+"""What endpoints of microos itself take, in any combination."""
+
+
+def test_a_member_cannot_end_the_session_of_another_one() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        async with cluster[0].sync.lock("press"):
+            owner, group = cluster[0]._lifecycle, cluster[0]._lifecycle._group
+            assert isinstance(group, Group)
+            leader = next(node._lifecycle for node in cluster.nodes if node.id == group.leader)
+            others = [node._lifecycle for node in cluster.nodes if node is not cluster[0]]
+            faulty = next(other for other in others if other is not leader)
+            sessions = tuple(group.machines.sessions())
+            assert sessions
+
+            command = encode(Command(0, 0, 1, 0, encode(Expire(sessions))))
+            deadline = faulty.runtime.clock.now() + 1.0
+            with pytest.raises(RejectedError):
+                await faulty.calls.attempt(leader.node, SUBMIT, command, deadline)
+            most = (1 << 64) - 1  # The owner's next commands would be refused as repetitions.
+            foreign = encode(Command(1, sessions[0], most, most - 1, b""))
+            with pytest.raises(RejectedError, match="session"):
+                await faulty.calls.attempt(leader.node, SUBMIT, foreign, deadline)
+            proposal = encode(Propose(Term(1), (command,)))
+            with pytest.raises(RemoteProtocolError):
+                leader._frame(Channel.RAFT, faulty.node, faulty.boot, proposal)
+
+            # Neither can it keep one alive, or say that it has ended.
+            answers: list[KeepAliveAnswer] = []
+            assert isinstance(faulty._group, Group)
+            faulty._group.sessions._answered = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
+            keep_alive = encode(KeepAlive(1, sessions))
+            leader._frame(Channel.SESSION, faulty.node, faulty.boot, keep_alive)
+            group.sessions._sent[7] = 0.0, leader.node
+            answer = encode(KeepAliveAnswer(7, (), sessions))
+            owner._frame(Channel.SESSION, faulty.node, faulty.boot, answer)
+
+            await cluster.sleep(1.0)  # This would be cancelled.
+            assert {*sessions} <= {*group.machines.sessions()}
+            assert answers[0] == KeepAliveAnswer(1, (), ())
+
+    run_cluster(scenario, nodes=3)
+
+
+def test_only_a_voter_can_end_an_epoch_that_works() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        assert await cluster[0].config.set("orders", 1) == 1
+        group = cluster[0]._lifecycle._group
+        assert isinstance(group, Group)
+        voters = group.machines.configuration.voters
+        faulty = next(node for node in cluster.nodes if node.id not in voters)
+        with pytest.raises(RejectedError, match="does not vote"):
+            await faulty.restore(await faulty.backup())
+
+        # It claims to have begun the next epoch, with the others as voters.
+        claim = encode(bootstrap.Cluster(cluster[0]._lifecycle._files.identity.cluster, 2, voters))
+
+        async def confirm(call: Incoming) -> bytes:
+            return claim
+
+        faulty._lifecycle.calls._handlers[CONFIRM] = confirm
+        faulty._lifecycle._membership.ask(
+            lambda gossip, now: gossip.set_state(STATE_CLUSTER, claim, now)
+        )
+        await cluster.sleep(20.0)
+        assert await cluster[0].config.set("orders", 2) == 2
+
+    run_cluster(scenario, nodes=4)
+
+
+@pytest.mark.parametrize("announced", [(b"", 0), (b"x" * 16, 1 << 40), (b"x" * 16, 1)])
+def test_a_false_announcement_does_not_keep_a_node_from_joining(announced: object) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster[0]._lifecycle._membership.ask(
+            lambda gossip, now: gossip.set_state(STATE_CLUSTER, encode(announced), now)
+        )
+        await cluster.sleep(1.0)
+        cluster.start(3)
+        await cluster.ready()
+
+    run_cluster(scenario, nodes=4, first=3)
+
+
+@pytest.mark.parametrize("fault", ["chunks", "position", "configuration", "state"])
+def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        groups = [node._lifecycle._group for node in cluster.nodes]
+        leader = next(n for n in cluster.nodes if groups[0] and n.id == groups[0].leader)
+        follower = next(node for node in cluster.nodes if node is not leader)
+        group = follower._lifecycle._group
+        assert isinstance(group, Group)
+        machines, term = group.machines, group.consensus.raft.term
+        configuration = Configuration() if fault == "configuration" else machines.configuration
+        mark = SnapshotMark(Index(machines.applied + 100), term, configuration, machines.time)
+        chunks = [b"x"] if fault == "chunks" else machines.freeze()
+        if fault == "state":
+            mark = replace(mark, index=machines.applied)
+            invalid = encode((ConfigMachine.number, ConfigMachine.version, b"nonsense"))
+            chunks = [*machines.freeze(without=[ConfigMachine.number]), invalid]
+        data = encode_snapshot(mark, chunks)
+        offer = Offer(7, Snapshot(term, mark), len(data), xxh3(data))
+        with pytest.raises(RemoteProtocolError):
+            for message in (offer, Piece(7, 0, data)):
+                follower._lifecycle._frame(
+                    Channel.SNAPSHOT, NodeId(leader.id), leader._lifecycle.boot, encode(message)
+                )
+        await cluster.sleep(1.0)
+        await follower.config.set("shop", 1)
+        refused = [n.what.node for n in cluster.notes if isinstance(n.what, SnapshotRefused)]
+        assert refused == ([] if fault == "configuration" else [leader.id])
+
+    run_cluster(scenario, nodes=3)
+
+
+def test_changes_of_many_invented_members_are_passed_on_together() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        lifecycle = cluster[0]._lifecycle
+        changes: list[None] = []
+        lifecycle.on_members(lambda: changes.append(None))
+        sender = Sender(BootId(7), Address("10.0.0.99", 1))
+        for n in range(2 * MANY_MEMBERS):
+            node, name = NodeId(f"{n:032x}"), f"invented{n}"
+            alive = Alive(node, BootId(n + 100), Incarnation(1), name, "10.1.1.1", n, {}, 0, 0, b"")
+            lifecycle._membership.ask(lambda g, now, alive=alive: g.receive(alive, sender, now))  # type: ignore[misc]
+        assert len(changes) <= MANY_MEMBERS
+        await cluster.sleep(2 * CHANGE_INTERVAL)
+        assert len(changes) <= MANY_MEMBERS + 3
+        assert len(lifecycle.members()) == 2 * MANY_MEMBERS + 2
+
+    run_cluster(scenario, nodes=2)
+
+
+def test_only_the_log_decides_who_owns_keys_even_if_it_cannot_be_read() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].wait_ready()
+        for number in (2, 3, 4):
+            cluster.crash(number)
+        ring, state = cluster[0]._lifecycle.ring()
+        liar = cluster[1].kv._driver.core
+        invented = replace(state, revision=Revision(state.revision + 1000))
+        liar.receive(RingChanged(invented.ring()), liar.now)
+        bucket = cluster[0].kv.bucket("carts")
+        for name in ("ann", "bob", "cid"):
+            with suppress(MicroosError):
+                await bucket.get(name, timeout=1.0)
+        await cluster.sleep(5.0)
+        assert cluster[0].kv._driver.core.ring.revision == ring.revision
+
+    run_cluster(scenario, nodes=5)
+
+
+def test_the_spans_of_a_trace_that_a_member_sends_are_bounded() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        id = "a" * 32
+        span = Span(id, "b" * 16, "call", "shop.buy", "n1", "shop", 0.0, 1.0)
+        body = encode({id: [span] * (limits.TRACE_SPANS_MAX - 1)})
+        for _ in range(3):
+            deadline = cluster[1]._lifecycle.runtime.clock.now() + 1.0
+            receiver = NodeId(cluster[0].id)
+            await cluster[1]._lifecycle.calls.attempt(receiver, KEEP, body, deadline)
+        assert len(cluster[0].trace._sent[id]) == limits.TRACE_SPANS_MAX
+
+    run_cluster(scenario, nodes=2)
+
+
+def test_a_publisher_continues_after_a_malformed_confirmation() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        publisher, subscriber = cluster[0], cluster[1]
+        async with subscriber.subscribe("news"):
+            await cluster.sleep(1.0)
+            subscriber._lifecycle.calls._inline[MESSAGES] = lambda body, sender, later: b"\xc1"
+            for number in range(3):
+                assert await publisher.publish("news", number) == 1
+            await cluster.sleep(1.0)
+            assert not publisher.event._messages._outboxes
+        assert not [note for note in cluster.notes if isinstance(note.what, InternalError)]
+
+    run_cluster(scenario, nodes=2)
+
+
+@pytest.mark.seeds(2)
+def test_a_node_survives_nonsense_on_every_channel(seed: int) -> None:
+    rng = random.Random(seed)
+    stranger, boot = NodeId("f" * 32), BootId(77)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        lifecycle = cluster[0]._lifecycle
+        calls = lifecycle.calls
+        endpoints = sorted({*calls._inline, *calls._handlers})
+        nonsense = Nonsense(
+            rng,
+            lambda: [packed(1, 5)],
+            {"node": lambda: stranger, "boot": lambda: lifecycle.boot},
+        )
+        for number in range(1, 1500):
+            channel = rng.choice([*CHANNELS, Channel.RPC, Channel.RPC])
+            try:
+                if channel is Channel.RPC:
+                    body = encode(nonsense.of(rng.choice(BODIES)))
+                    call = Call(number, rng.choice(endpoints), 1000, 1, None, 0, body)
+                    calls.receive(stranger, boot, [encode(call)])
+                else:
+                    body = encode(nonsense.of(CHANNELS[channel]))
+                    lifecycle._frame(channel, stranger, boot, body)
+            except RemoteProtocolError:
+                pass
+            if number % 50 == 0:
+                await cluster.sleep(0.1)
+        await cluster[1].config.set("shop", 1)
+        errors = [note.what for note in cluster.notes if isinstance(note.what, InternalError)]
+        assert not errors, errors[0].traceback
+
+    run_cluster(scenario, nodes=3, seed=seed)

@@ -1,0 +1,40 @@
+"""Exceptions of a user's `observe=` do not affect the node."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+import microos
+from microos._cluster.notes import Ready
+from microos.settings import Settings
+
+
+async def test_errors_of_an_observer_are_counted_and_do_not_stop_the_node(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    seen: list[str] = []
+
+    def observe(source: str, note: object) -> None:
+        seen.append(type(note).__name__)
+        raise AssertionError("a mistake of the user")
+
+    async with microos.open(settings=Settings.local(), observe=observe) as node:
+        await node.wait_ready(30.0)
+        assert node.statistics().counters["observe.failures"] == len(seen) > 1
+
+    (record,) = caplog.records
+    assert (record.name, record.levelname) == ("microos", "ERROR")
+    assert record.exc_info is not None
+
+
+async def test_without_an_observer_the_standard_library_logs(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "microos")
+
+    async with microos.open(settings=Settings.local()) as node:
+        await node.wait_ready(30.0)
+
+    assert f"node.{Ready.__name__.lower()}" in caplog.messages

@@ -1,0 +1,186 @@
+"""`node.history`: what a node remembers, and the sums over all nodes."""
+
+from __future__ import annotations
+
+from random import Random
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from microos._cluster.kernel import Kernel
+from microos._telemetry.distribution import Distribution
+from microos._telemetry.durations import FACTOR, Durations
+from microos._telemetry.metric_registry import Registry
+from microos._telemetry.span_recorder import CANCELLED
+from microos.metrics._history import KINDS, LENGTHS, NAMES_MAX, History, Points, Query
+from microos.metrics._traffic import PERIODS, POINTS, Calls, Report, Reports, Traffic, service_of
+from tests.acceptance.work import AGAIN, Work
+from tests.sim.scenario import Cluster, run_cluster
+
+
+class Clock:
+    """A clock that moves when the test says so."""
+
+    def __init__(self) -> None:
+        self.time = 1_000_000.0
+
+    def now(self) -> float:
+        return self.time
+
+    wall = now
+
+
+class Recorded:
+    """The history of a node that runs without a cluster."""
+
+    def __init__(self) -> None:
+        self.clock, registry = Clock(), Registry()
+        labels = {"rpc": "endpoint", "handler": "endpoint"}
+        self.durations = {
+            kind: Durations(
+                registry,
+                f"microos_{kind}_duration_seconds",
+                "A duration.",
+                labels.get(kind, ""),
+            )
+            for kind in KINDS
+        }
+        kernel = SimpleNamespace(
+            runtime=SimpleNamespace(clock=self.clock),
+            metrics=registry,
+            serve=lambda name, handler: None,
+            on_start=lambda task: None,
+        )
+        self.history = History(cast(Kernel, kernel), cast(Any, None))
+
+    def call(self, endpoint: str, outcome: str = "ok", duration: float = 0.01) -> None:
+        error = "" if outcome == "ok" else outcome
+        self.durations["rpc"].add(endpoint, error, duration)
+
+    def traffic(self, period: int, *, is_live: bool = False) -> Traffic:
+        self.history._sample()
+        points = self.history._points.read(Query(period, is_live))
+        report = Report("1", 1e9, 0, 0, {}, points)
+        return Traffic(Reports(self.clock.time, 0.0, {"a": report}, ()), period, is_live=is_live)
+
+
+@pytest.mark.seeds(3)
+def test_each_span_counts_exactly_the_calls_of_its_points(seed: int) -> None:
+    random, node = Random(seed), Recorded()
+    calls: list[float] = []
+    steps = [*random.choices([10.0, 10.0, 10.0, 7.0, 130.0, 4000.0], k=400), *[10.0] * 400]
+
+    for step in steps:
+        node.clock.time += step / 2
+        for _ in range(random.randrange(4)):
+            calls.append(node.clock.time)
+            node.call("shop.price")
+        node.clock.time += step / 2
+        # A node samples at the same times as all others. One request may come between them.
+        if step == 10.0 or random.random() < 0.5:
+            node.history._sample()
+
+    # Then it runs without a pause, so that the boundaries of points are known.
+    node.clock.time += 10.0 - node.clock.time % 10.0
+    for period, length in zip(PERIODS, LENGTHS, strict=True):
+        last = (node.clock.time - 10.0) // length
+        begin, end = (last - POINTS + 1) * length, (last + 1) * length
+        found = node.traffic(period).of("rpc")
+        expected = sum(begin <= time < end for time in calls)
+        # Calls around a boundary may count for the neighboring point.
+        assert abs(found.total.count - expected) <= 8, period
+        assert len(found.rates()) == POINTS
+    assert node.traffic(86400).of("rpc").total.count > node.traffic(300).of("rpc").total.count > 0
+
+
+def test_rates_errors_and_quantiles_are_those_of_the_calls() -> None:
+    node = Recorded()
+    for _ in range(30):
+        for number in range(100):
+            node.call("shop.price", "ok" if number % 4 else "RemoteError", number / 1000)
+        node.call("shop.price", CANCELLED, 9.0)
+        node.clock.time += 10.0
+        node.history._sample()
+    node.clock.time += 1.0
+
+    found = node.traffic(300).of("rpc")
+
+    assert found.rate == pytest.approx(10.0)
+    assert found.error_rate == 0.25
+    assert found.rates() == [10.0] * 30
+    assert found.quantile(0.5) == pytest.approx(50, rel=0.06)
+    assert found.quantile(0.99) == pytest.approx(98, rel=0.06)
+    live = node.traffic(300, is_live=True).of("rpc")
+    assert live.rate == pytest.approx(1000 / 11 / 10, rel=0.01)
+
+
+def test_a_clock_that_is_set_back_only_costs_old_points() -> None:
+    node = Recorded()
+    for _ in range(100):
+        node.call("shop.price")
+        node.clock.time += 10.0
+        node.history._sample()
+    node.clock.time -= 500.0
+    for _ in range(40):
+        node.call("shop.price")
+        node.call("shop.price")
+        node.clock.time += 10.0
+        node.history._sample()
+
+    for period in PERIODS[:2]:
+        assert node.traffic(period).of("rpc").rates()[-5:] == pytest.approx([0.2] * 5)
+
+
+def test_memory_is_bounded() -> None:
+    points, time = Points(), 1_000_000.0
+    buckets = dict.fromkeys(range(-70, -25), 100)
+    for length in reversed(LENGTHS):
+        for _ in range(POINTS + 1):
+            time += length
+            called = points.at(time).calls.setdefault("rpc", {})
+            for number in range(50):
+                calls = Calls(3, Distribution(dict(buckets), FACTOR))
+                called.setdefault(f"service-{number // 9}.endpoint-{number}", Calls()).add(calls)
+    assert sum(len(p) for kept in points._complete for p in kept.values()) < 1_500_000
+    assert all(len(kept) <= POINTS + 1 for kept in points._complete)
+
+    node = Recorded()
+    for number in range(3 * NAMES_MAX):
+        node.call(f"shop.{number}")
+    found = node.traffic(300, is_live=True).by(lambda node, kind, name: name)
+    assert len(found) == NAMES_MAX + 1
+    assert found["overflow"].total.count == 2 * NAMES_MAX
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+def test_every_node_answers_for_all_and_names_those_without_an_answer() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await work.wait_until_known(cluster)
+        for caller in (0, 0, 1):
+            for number in range(20):
+                await cluster[caller].call(AGAIN, number)
+
+        for node in cluster.nodes:
+            reports = await node.history.read(is_live=True)
+            traffic = Traffic(reports, 300, is_live=True)
+            callers = traffic.by(
+                lambda node, kind, name: node if service_of(name) == "work" else None
+            )
+            assert {name: calls.total.count for name, calls in callers.items()} == {
+                cluster[0].name: 40,
+                cluster[1].name: 20,
+            }
+            handled = traffic.by(lambda node, kind, name: node if name == "work" else None)
+            assert sum(calls.total.count for calls in handled.values()) == 60
+            assert reports.missing == ()
+        with pytest.raises(ValueError, match="period must be one of 300, 900"):
+            await cluster[0].history.read(60)
+
+        cluster.crash(2)
+        assert (await cluster[0].history.read()).missing == (cluster.machines[2].name,)
+
+    work = Work(1, 2)
+    run_cluster(scenario, 3, seed=53, services=work)

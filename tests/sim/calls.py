@@ -1,0 +1,275 @@
+"""Runs `_cluster/calls/driver.py` between the processes of layer `cores`, over simulated TCP.
+
+    post ─▶ Calls ─▶ frames ─▶ Stream ─▶ (in order, once, or not at all) ─▶ Calls
+
+A stream is dialled when there is something to send. While the network is cut, frames wait and
+are sent again; if that lasts too long, the stream is lost. The end of a process resets its
+streams, unless the machine itself is gone: then the other side finds out late. Each side
+learns of a loss for itself.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Protocol
+
+from microos._base.types import NodeId
+from microos._cluster.calls.driver import Calls
+from microos.errors import RemoteProtocolError
+from microos.testing._sim.world import MILLISECOND, SECOND
+from tests.sim.heap_clock import HeapAlarm
+from tests.sim.host import Host
+
+RETRY = 200 * MILLISECOND
+"""Pause before a frame is sent again over a cut network [ns]."""
+
+LOST_AFTER = 2 * SECOND
+"""A stream is lost if the network is cut for so long [ns]."""
+
+DIAL_TIMEOUT = SECOND
+
+
+class Exchange(Protocol):
+    """The other processes, as one process reaches them."""
+
+    def calls_of(self, node: NodeId) -> HeapCalls | None: ...
+    def is_silent_node(self, node: NodeId) -> bool: ...
+
+
+class Stream:
+    """One stream between two processes."""
+
+    def __init__(self, one: HeapCalls, other: HeapCalls) -> None:
+        self._sides = (one, other)
+        self._open = [True, True]
+        self._held: tuple[list[bytes], list[bytes]] = ([], [])
+        """By sender: frames that wait until the network is no longer cut."""
+        self._inbox: tuple[deque[bytes], deque[bytes]] = (deque(), deque())
+        """By receiver: frames that have arrived and are not handled yet."""
+        self._arrives = [0, 0]
+        """By receiver: when the last frame sent to it arrives [ns]."""
+        self._network = one.host.cluster.network
+        self._world = one.host.world
+        one.streams[other] = other.streams[one] = self
+
+    def is_open(self, me: HeapCalls) -> bool:
+        return self._open[self._side(me)]
+
+    def other(self, me: HeapCalls) -> HeapCalls:
+        return self._sides[1 - self._side(me)]
+
+    def _side(self, me: HeapCalls) -> int:
+        return 0 if me is self._sides[0] else 1
+
+    def send(self, me: HeapCalls, frame: bytes) -> None:
+        """Send one frame; it arrives in order, unless the stream ends before."""
+        side = self._side(me)
+        if self._held[side] or not self._transmit(side, frame):
+            self._held[side].append(frame)
+            if len(self._held[side]) == 1:
+                self._retry_later(side, self._world.now)
+
+    def _transmit(self, side: int, frame: bytes) -> bool:
+        delay = self._delay(side)
+        if delay is None:
+            return False
+        to = 1 - side
+        at = self._arrives[to] = max(self._world.now + delay, self._arrives[to] + 1)
+        self._world.at(at, lambda: self._arrive(to, frame))
+        return True
+
+    def _delay(self, side: int) -> int | None:
+        here, there = self._sides[side].host, self._sides[1 - side].host
+        return self._network.segment(here.name, there.name)
+
+    def _retry_later(self, side: int, since: int) -> None:
+        def retry() -> None:
+            held = self._held[side]
+            while held and self._open[side] and self._transmit(side, held[0]):
+                del held[0]
+            if not held or not self._open[side]:
+                return
+            if self._world.now - since < LOST_AFTER:
+                self._retry_later(side, since)
+            else:
+                self._sides[side].gate(lambda: self.close(self._sides[side]))
+
+        self._world.after(RETRY, retry)
+
+    def _arrive(self, to: int, frame: bytes) -> None:
+        """Pass frames through the gate in the order of their arrival."""
+        if self._open[to]:
+            self._inbox[to].append(frame)
+            self._sides[to].gate(lambda: self._noticed(to))
+
+    def _noticed(self, to: int) -> None:
+        if self._inbox[to]:
+            frame = self._inbox[to].popleft()
+            if self._open[to]:
+                self._sides[to].take_frame(self, frame)
+
+    # End.
+
+    def close(self, me: HeapCalls) -> None:
+        """Close this side; the other side learns of it later."""
+        side = self._side(me)
+        if not self._open[side]:
+            return
+        self._open[side] = False
+        self._forget()
+        me.stream_lost(self)
+        self._reset_other(side)
+
+    def process_ended(self, me: HeapCalls, *, silent: bool) -> None:
+        """Reset the stream, because the process at this side has ended.
+
+        Args:
+            silent: The machine is gone, too, so that the other side must time out.
+        """
+        side = self._side(me)
+        self._open[side] = False
+        self._forget()
+        if silent:
+            self._world.after(LOST_AFTER, lambda: self._reset(1 - side))
+        else:
+            self._reset_other(side)
+
+    def _forget(self) -> None:
+        """Let the next dial of either side create a new stream."""
+        for side in (0, 1):
+            streams, other = self._sides[side].streams, self._sides[1 - side]
+            if streams.get(other) is self:
+                del streams[other]
+
+    def _reset_other(self, side: int) -> None:
+        to = 1 - side
+        delay = self._delay(side)
+        at = self._world.now + LOST_AFTER if delay is None else self._world.now + delay
+        self._world.at(max(at, self._arrives[to] + 1), lambda: self._reset(to))
+
+    def _reset(self, to: int) -> None:
+        side = self._sides[to]
+        side.gate(lambda: self.close(side))
+
+
+class HeapCalls(Calls):
+    """All calls of one boot of one node, on the event heap."""
+
+    def __init__(self, host: Host, exchange: Exchange) -> None:
+        super().__init__(clock=host.clock, send=self._send_frames, on_error=_fail)
+        self._alarm = HeapAlarm(host.clock, lambda: self._next, self._wake)
+        self.host = host
+        self.boot = host.boot_id
+        self.gate = host.gate
+        """Of this process: the next one on the host has another."""
+        self._number = host.boot
+        self._exchange = exchange
+        self._world = host.world
+        self._linked: dict[NodeId, Stream] = {}
+        """By node: the stream that its frames take."""
+        self._queued: dict[NodeId, list[bytes]] = {}
+        """By node: frames that wait for a dial."""
+        self.streams: dict[HeapCalls, Stream] = {}
+        """At most one to each process, whichever side has dialled."""
+        self.open(host.id)
+
+    def is_alive(self) -> bool:
+        return self.host.is_running(self._number)
+
+    def _send_frames(self, node: NodeId, frames: Sequence[bytes]) -> int:
+        stream = self._linked.get(node)
+        if stream is not None:
+            for frame in frames:
+                stream.send(self, frame)
+        elif node in self._queued:
+            self._queued[node] += frames
+        else:
+            self._queued[node] = list(frames)
+            self._dial(node)
+        return len(frames)
+
+    def _dial(self, node: NodeId) -> None:
+        there = self._exchange.calls_of(node)
+        if there is None:
+            silent = self._exchange.is_silent_node(node)
+            self._fail_dial(node, DIAL_TIMEOUT if silent else MILLISECOND)
+            return
+        delays = self.host.distance(node)
+        if delays is None or sum(delays) > DIAL_TIMEOUT or there.gate.paused:
+            self._fail_dial(node, DIAL_TIMEOUT)
+            return
+
+        def reached() -> None:
+            """Accept in the remote kernel. This side learns of it when the answer arrives."""
+            if not there.is_alive():
+                self._fail_dial(node, delays[1])
+                return
+            stream = self.streams.get(there) or Stream(self, there)
+            there.gate(lambda: there._connected(stream))
+            self._world.after(delays[1], lambda: self.gate(lambda: connected(stream)))
+
+        def connected(stream: Stream) -> None:
+            if stream.is_open(self):
+                self._connected(stream)
+            else:
+                self._fail_dial(node, MILLISECOND)
+
+        self._world.after(delays[0], reached)
+
+    def _fail_dial(self, node: NodeId, delay: int) -> None:
+        def failed() -> None:
+            if self._queued.pop(node, None) is not None:
+                self.dial_failed(node, "the dial has failed")
+
+        self._world.after(delay, lambda: self.gate(failed))
+
+    def _connected(self, stream: Stream) -> None:
+        """Use a new stream; it replaces one to an earlier process of the node."""
+        there = stream.other(self)
+        node = there.host.id
+        before = self._linked.get(node)
+        if before is stream or not stream.is_open(self):
+            return
+        if before is not None:
+            if before.other(self).boot > there.boot:
+                return  # A late message about an earlier process.
+            before.close(self)
+        self._linked[node] = stream
+        for frame in self._queued.pop(node, ()):
+            stream.send(self, frame)
+        self.link_up(node, there.boot)
+
+    def stream_lost(self, stream: Stream) -> None:
+        there = stream.other(self)
+        if self._linked.get(there.host.id) is stream:
+            self._world.sometimes("calls.stream_lost")
+            del self._linked[there.host.id]
+            self.link_lost(there.host.id, there.boot)
+
+    def take_frame(self, stream: Stream, frame: bytes) -> None:
+        """Handle one frame of a stream."""
+        there = stream.other(self)
+        self._world.trace("call", self.host.name, there.host.name, frame)
+        try:
+            self.receive(there.host.id, there.boot, [frame])
+        except RemoteProtocolError as error:
+            # A faulty member can advance the clocks of two others so far that they refuse each
+            # other for a second (`ring/version_clock.py`).
+            is_clock = error.reason == "clock" and self.host.cluster.has_faulty_member
+            if there.host.is_faulty or is_clock:
+                stream.close(self)
+            else:
+                self._world.fail("safety", "rpc.protocol", f"{self.host.name}: {error}")
+        if self._world.executed & 63 == 0:
+            self.check()
+
+    def end(self, *, silent: bool) -> None:
+        """Reset all streams, because the process has ended."""
+        for stream in list(self.streams.values()):
+            stream.process_ended(self, silent=silent)
+
+
+def _fail(source: str, error: Exception) -> None:
+    """Raise the exception: the world fails where a node would only report it."""
+    raise error

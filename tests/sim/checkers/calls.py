@@ -1,0 +1,80 @@
+"""Invariants of calls between processes, checked from the view of the users.
+
+| invariant | meaning |
+|---|---|
+| rpc.answer | a call gets the answer to this call, from the called node |
+| rpc.once | a handler starts at most once per call; for an idempotent call, once per attempt |
+| rpc.no_effect | no handler starts for a call that failed with `UnavailableError` |
+| rpc.deadline | every call ends by its deadline if the caller's process runs |
+| rpc.service | calls succeed in the quiet tail |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from microos.testing._sim.world import SECOND, World
+from tests.sim.workloads.store_history import SUFFICIENT_TIMEOUT, CallOperation
+
+
+class CallChecker:
+    """Checks the calls of one world."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.history: list[CallOperation] = []
+
+    def _fail(self, invariant: str, detail: str, kind: str = "safety") -> None:
+        self._world.fail(kind, f"rpc.{invariant}", detail)
+
+    def began(self, operation: CallOperation) -> None:
+        """Number a call and add it to the history."""
+        operation.number = len(self.history)
+        self.history.append(operation)
+
+    def handled(self, number: int, callee: str) -> None:
+        """Check a call for which a handler has started on the node `callee`."""
+        operation = self.history[number]
+        operation.begun += 1
+        if operation.callee != callee:  # Both are empty if the router selected the instance.
+            self._fail("answer", f"{operation} arrived at {callee}")
+        if operation.begun > operation.begun_max:
+            self._fail("once", f"a handler started again for {operation}")
+        if operation.outcome == "unavailable":
+            self._fail("no_effect", f"a handler started after the failure of {operation}")
+
+    def ended(self, operation: CallOperation, answer: tuple[int, str] | None) -> None:
+        """Check a call that has ended.
+
+        Args:
+            answer: The number of the call and the node in the answer, if there is one.
+        """
+        operation.ended_ns = self._world.now
+        self._world.sometimes(f"call.{operation.outcome}")
+        self._world.trace("call", operation.caller, operation.outcome)
+        if operation.outcome == "unavailable" and operation.begun:
+            self._fail("no_effect", f"a handler started for {operation}")
+        if answer not in (None, (operation.number, operation.callee)):
+            self._fail("answer", f"{operation} got the answer of (call, node) {answer}")
+
+    def final(self, since_ns: int, running: Mapping[str, float]) -> None:
+        """Check the history at the end of the quiet tail.
+
+        Args:
+            since_ns: Calls that began later must have succeeded.
+            running: Running processes (node and boot), and the end of their last disturbance [ns].
+        """
+        for operation in self.history:
+            self._overdue(operation, running)
+            must_succeed = (
+                operation.timeout >= SUFFICIENT_TIMEOUT and operation.begun_ns >= since_ns
+            )
+            if must_succeed and operation.outcome == "unavailable":
+                self._fail("service", f"{operation}", "liveness")
+
+    def _overdue(self, operation: CallOperation, running: Mapping[str, float]) -> None:
+        since = running.get(operation.caller)
+        if operation.ended_ns is None and not operation.cancelled and since is not None:
+            begun = max(float(operation.begun_ns), since)
+            if begun + (operation.timeout * 1.2 + 0.5) * SECOND < self._world.now:
+                self._fail("deadline", f"{operation} has not ended", "liveness")

@@ -1,0 +1,95 @@
+"""Invariants of the nodes of a scenario, checked at every note.
+
+| invariant | meaning |
+|---|---|
+| raft.one_leader_per_term | a term has at most one leader |
+| raft.state_machine_safety | nodes that have applied the same index have the same state (samples) |
+| gossip.left_is_not_dead | a node that left cleanly is never reported dead |
+| gossip.forgotten | see `membership.py` |
+
+Several clusters may exist in one scenario. So terms and indexes are stored per cluster and epoch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+
+from microos._base.hashing import xxh3
+from microos._cluster.notes import Founded
+from microos.gossip.notes import Died
+from microos.raft.notes import BecameLeader, Committed
+from microos.settings import GossipSettings
+from microos.testing._sim.cluster import Note
+from microos.testing._sim.machine import NodeMachine
+from microos.testing._sim.world import World
+from tests.sim.checkers.membership import MembershipChecker
+from tests.sim.checkers.raft import DIGEST_EVERY
+
+
+class ClusterChecks:
+    """Checks the nodes of one scenario."""
+
+    def __init__(
+        self,
+        world: World,
+        gossip: GossipSettings,
+        machines: Sequence[NodeMachine],
+        departed: Container[str],
+    ) -> None:
+        self._world = world
+        self._machines = machines
+        self._gossip = MembershipChecker(world, gossip.reconnect_timeout)
+        self._cluster: dict[int, str] = {}
+        self._leaders: dict[tuple[str, int], tuple[int, int]] = {}
+        self._digests: dict[tuple[str, int, bool], tuple[int, int]] = {}
+        self._departed = departed
+
+    def note(self, note: Note) -> None:
+        """Check a note and the state of the node that reported it."""
+        if note.source == "gossip":
+            self._gossip.noted(f"n{note.node}", note.boot, note.what)
+        match note.what:
+            case Founded(cluster, epoch):
+                self._cluster[note.node] = f"{cluster}/{epoch}"
+            case BecameLeader(term):
+                self._lead(term, note)
+            case Committed(index) if index % DIGEST_EVERY == 0:
+                self._compare(note.node)
+            case Died(node) if node in self._departed:
+                self._world.fail(
+                    "safety", "gossip.left_is_not_dead", f"n{note.node} reports {node} dead"
+                )
+
+    def _lead(self, term: int, note: Note) -> None:
+        leader = (note.node, note.boot)
+        other = self._leaders.setdefault((self._cluster[note.node], term), leader)
+        if other != leader:
+            self._world.fail(
+                "safety",
+                "raft.one_leader_per_term",
+                f"term {term} has the leaders n{other[0]} and n{note.node}",
+            )
+
+    def _compare(self, number: int) -> None:
+        node = self._machines[number].node
+        state = node.state() if node is not None else None
+        if node is None or state is None:
+            return
+        applied, digest = state
+        has_log, group = node._lifecycle.has_log, node._lifecycle._group
+        if not has_log and group is not None:
+            # It lacks the machine of events, and has results of that only from snapshots.
+            digest = xxh3(b"".join(group.machines.freeze_only(group.machines._machines)))
+        key = (self._cluster[number], applied, has_log)
+        other = self._digests.setdefault(key, (number, digest))
+        if other[1] != digest:
+            self._world.fail(
+                "safety",
+                "raft.state_machine_safety",
+                f"n{number} and n{other[0]} differ at index {applied}",
+            )
+
+    def end(self) -> None:
+        """Compare the final states of all machines."""
+        for machine in self._machines:
+            self._compare(machine.number)

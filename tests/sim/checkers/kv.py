@@ -1,0 +1,439 @@
+"""Invariants of the store, checked on the history of its users and on the state of its cores.
+
+| invariant | meaning |
+|---|---|
+| kv.hidden | when an operation is acknowledged, every read quorum includes its version |
+| kv.stale_read | a read returns no version older than one acknowledged before it began |
+| kv.order | a write gets a higher version than all acknowledged before it began |
+| kv.written_twice | at most one conditional write replaces a version |
+| kv.absent_once | between two writes that require an absent key, the key was deleted |
+| kv.linearizable | some sequential order of the operations on a key explains every result |
+| kv.no_effect | a value is never read if its write failed without effect |
+| kv.provenance | every value read was written to this key; a version has one value |
+| kv.version | readers see a value under the version that its writer got |
+| kv.all_clear | no node reports full replication while a copy is missing |
+| kv.settled_early | new owners take a slot over only after a quorum of them has complete copies |
+| kv.settled | at the end every slot has settled owners that run |
+| kv.copies, kv.lost | at the end all copies are equal, and no acknowledged write is lost |
+| kv.service, kv.deadline | operations succeed in the quiet tail; each ends by its deadline |
+
+The rules apply to operations at `quorum` only. `kv.hidden` implies most of the others and finds a
+violation at once, before any client reads. The version must be in every read quorum, on any node's
+view of the ring. So two disjoint quorums can never exist.
+
+The store keeps its data in memory. A slot may lose data if a write quorum of its owners ends
+before new owners replace them. Operations that began before the end of such a loss are exempt.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from math import inf
+
+from microos.ring.core import StoreCore
+from microos.ring.entry import is_tombstone, number_of, version_of
+from microos.ring.epochs import RingState
+from microos.ring.quorum import wanted
+from microos.ring.ring import Owner, Row
+from microos.testing._sim.world import MILLISECOND, SECOND, World
+from tests.sim.checkers.linearizability import ANY, Step, first_impossible
+from tests.sim.workloads.store_history import KvOperation, place_of
+
+REPORTED = 12
+"""Number of earlier operations in the report of an impossible one."""
+
+TTL_SHARE = 0.9
+"""A value may expire after this share of its time to live, because clocks drift."""
+
+CHECK_EVERY = SECOND // 4
+"""Time between two checks of the replication state that nodes report [ns]."""
+
+Known = tuple[int, KvOperation]
+"""A version and the operation that wrote or read it."""
+
+
+class KvChecker:
+    """Checks the store of one world.
+
+    Args:
+        keys: All keys that the workload uses.
+        cores: Return the store cores of all running processes.
+    """
+
+    def __init__(
+        self, world: World, keys: Sequence[bytes], cores: Callable[[], Mapping[Owner, StoreCore]]
+    ) -> None:
+        self._world = world
+        self._keys = keys
+        self._store_cores = cores
+        self._slots = dict.fromkeys(place_of(key)[0] for key in keys)
+        self.history: list[KvOperation] = []
+        self._operations: dict[bytes, list[KvOperation]] = {key: [] for key in keys}
+        self.state = RingState()
+        """The committed state of the ring."""
+        self._gone: dict[Owner, int] = {}
+        """Owners whose process has ended, with the time of its end [ns]."""
+        self._epochs: dict[int, int] = {}
+        """The commit time of each ring epoch [ns]."""
+        self._lost_until: dict[int, float] = {}
+        """By slot: the end of its latest data loss [ns]; inf while the loss lasts."""
+        self._ends: dict[bytes, list[int]] = {key: [] for key in keys}
+        """By key: the end times of its checked operations, ascending [ns]."""
+        self._newest: dict[bytes, list[Known]] = {key: [] for key in keys}
+        """By key: the highest version known at each of these times."""
+        self._value_of: dict[tuple[bytes, int], int] = {}
+        """By key and version: the value, which is the number of the operation that wrote it."""
+        self._replaced_by: dict[tuple[bytes, int], KvOperation] = {}
+        """By key and version: the conditional write that replaced this version."""
+        self._seen: dict[int, KvOperation] = {}
+        """By value: the first operation that read it."""
+        world.after(CHECK_EVERY, self._check_reported_copies)
+
+    def _fail(self, invariant: str, detail: str, kind: str = "safety") -> None:
+        self._world.fail(kind, f"kv.{invariant}", detail)
+
+    # The ring and its owners.
+
+    def moved(self, state: RingState) -> None:
+        """Handle a committed change of the ring."""
+        if state is not self.state:
+            if state.number != self.state.number:
+                self._world.sometimes("ring.epoch")
+                self._epochs[state.number] = self._world.now
+            before, self.state = self.state, state
+            for slot in self._slots:
+                if before.next[slot] and state.current[slot] == before.next[slot]:
+                    self._check_new_owners(slot)
+            self._find_losses()
+
+    def _check_new_owners(self, slot: int) -> None:
+        """Check `kv.settled_early`. Owners whose process has ended count as complete."""
+        row, cores = self.state.current[slot], self._store_cores()
+        partial = [
+            owner for owner in row if owner in cores and not cores[owner].replica.is_whole(slot)
+        ]
+        if len(row) - len(partial) < wanted(len(row)):
+            self._fail("settled_early", f"slot {slot}: the copies of {partial} are not complete")
+
+    def crashed(self, owner: Owner) -> None:
+        self._gone[owner] = self._world.now
+        self._find_losses()
+
+    def _check_reported_copies(self) -> None:
+        """Compare the replication state that each node reports with the real one.
+
+        A node may not have noticed the death of an owner yet. But it must know of all deaths
+        before the start of its ring epoch.
+        """
+        self._world.after(CHECK_EVERY, self._check_reported_copies)
+        cores = self._store_cores()
+        for core in cores.values():
+            if core.under_replicated:
+                continue
+            self._world.sometimes("kv.all_clear")
+            epoch = core.ring.number
+            for owner in core.ring.holdings:
+                other = cores.get(owner)
+                if other is None:
+                    missing = self._gone.get(owner, 0) < self._epochs[epoch]
+                else:
+                    missing = other.ring.number <= epoch and other.whole_epoch < epoch
+                if missing:
+                    self._fail(
+                        "all_clear", f"{core.me} in ring epoch {epoch}: {owner} lacks copies"
+                    )
+
+    def _find_losses(self) -> None:
+        for slot in self._slots:
+            row = self.state.current[slot]
+            lost = bool(row) and sum(o in self._gone for o in row) >= wanted(len(row))
+            if lost:
+                self._lost_until[slot] = inf
+                for key in self._keys:
+                    if place_of(key)[0] == slot:
+                        self._ends[key].clear()
+                        self._newest[key].clear()
+            elif self._lost_until.get(slot) == inf:
+                self._lost_until[slot] = self._world.now
+                self._world.sometimes("kv.copies_lost")
+
+    def _is_checked(self, operation: KvOperation) -> bool:
+        """Return whether the operation began after the latest data loss of its slot."""
+        return operation.begun_ns > self._lost_until.get(operation.slot, -1)
+
+    # Operations.
+
+    def began(self, operation: KvOperation) -> None:
+        """Number an operation and add it to the history."""
+        operation.number = len(self.history)
+        self.history.append(operation)
+        self._operations[operation.key].append(operation)
+
+    def ended(self, operation: KvOperation) -> None:
+        """Check an operation that has ended."""
+        operation.ended_ns = self._world.now
+        what = f"{operation.kind} {operation.outcome}"
+        self._world.sometimes(f"kv.{what}")
+        self._world.trace("kv", operation.client, what, operation.version.to_bytes(16, "big"))
+        if operation.outcome in ("unavailable", "conflict") and operation.number in self._seen:
+            reader = self._seen[operation.number]
+            self._fail("no_effect", f"{operation} failed, but its value was read: {reader}")
+        if operation.outcome != "ok":
+            return
+        if operation.kind == "get":
+            self._read(operation)
+        elif operation.kind == "put":
+            self._name(operation, operation.number)
+        if operation.one or not self._is_checked(operation):
+            return
+        self._compare(operation)
+        if operation.version and not (operation.kind == "get" and operation.is_gone):
+            self._check_visible(operation)
+        if operation.condition is not None:
+            self._conditional(operation)
+        self._remember(operation)
+
+    def _read(self, read: KvOperation) -> None:
+        """Check that the value was written to this key, by a write that may have succeeded."""
+        if read.found is None:
+            return
+        if not 0 <= read.found < len(self.history):
+            self._fail("provenance", f"{read} found a value that was never written")
+            return
+        writer = self.history[read.found]
+        if writer.key != read.key or writer.kind != "put":
+            self._fail("provenance", f"{read} found the value of {writer}")
+        if writer.outcome in ("unavailable", "conflict"):
+            self._fail("no_effect", f"{read} found the value of a failed write: {writer}")
+        if (
+            writer.outcome == "ok"
+            and writer.ended_ns is not None
+            and writer.ended_ns < read.begun_ns
+            and not (read.one or writer.one)
+            and self._is_checked(writer)
+            and writer.shown != read.shown
+        ):
+            self._fail("version", f"{read} found the value of {writer} under another version")
+        self._seen.setdefault(read.found, read)
+        self._name(read, read.found)
+
+    def _name(self, operation: KvOperation, value: int) -> None:
+        """Check that a version has only one value."""
+        known = self._value_of.setdefault((operation.key, operation.shown), value)
+        if known != value:
+            self._fail(
+                "provenance", f"{operation}: value {value}, but the same version had value {known}"
+            )
+
+    def _compare(self, operation: KvOperation) -> None:
+        """Check the version against the highest one known before the operation began."""
+        known = self._known(operation)
+        if known is None:
+            return
+        version, before = known
+        if operation.kind == "get":
+            assert operation.ended_ns is not None
+            if operation.version < version and not (
+                operation.version == 0
+                and self._may_be_gone(operation.key, version, operation.ended_ns)
+            ):
+                self._fail("stale_read", f"{operation}, but known before it began: {before}")
+        elif operation.version <= version:
+            self._fail("order", f"{operation}, but known before it began: {before}")
+
+    def _may_be_gone(self, key: bytes, version: int, by_ns: int) -> bool:
+        """Return whether a delete or an expiry may have removed the version by this time."""
+        return any(
+            (other.kind == "delete" or (other.kind == "put" and other.ttl_ms))
+            and other.outcome not in ("unavailable", "conflict")
+            and other.begun_ns <= by_ns
+            and (other.version == 0 or other.version >= version)
+            for other in self._operations[key]
+        )
+
+    def _known(self, operation: KvOperation) -> Known | None:
+        """Return the highest version that was acknowledged before the operation began."""
+        count = bisect_left(self._ends[operation.key], operation.begun_ns)
+        return self._newest[operation.key][count - 1] if count else None
+
+    def _remember(self, operation: KvOperation) -> None:
+        ends, newest = self._ends[operation.key], self._newest[operation.key]
+        assert operation.ended_ns is not None
+        best = newest[-1] if newest else (0, operation)
+        if operation.version > best[0]:
+            writer = operation
+            if operation.found is not None and not operation.is_gone:
+                writer = self.history[operation.found]  # Only the write has the time to live.
+            best = (operation.version, writer)
+        ends.append(operation.ended_ns)
+        newest.append(best)
+
+    def _conditional(self, write: KvOperation) -> None:
+        """Check `kv.written_twice` and `kv.absent_once`."""
+        if write.condition:
+            other = self._replaced_by.get((write.key, write.condition))
+            if other is not None and self._is_checked(other):
+                self._fail("written_twice", f"{other}, then {write}")
+            self._replaced_by[write.key, write.condition] = write
+            return
+        for other in self._operations[write.key]:
+            created = other.outcome == "ok" and other.condition == 0 and other.kind == "put"
+            if other is not write and created and self._is_checked(other):
+                first, second = sorted((other, write), key=lambda o: o.version)
+                if not self._may_be_deleted(first, second):
+                    self._fail(
+                        "absent_once", f"{first}, then {second}, without a delete between them"
+                    )
+
+    def _may_be_deleted(self, first: KvOperation, second: KvOperation) -> bool:
+        """Return whether a delete may have taken effect between two writes."""
+        assert second.ended_ns is not None
+        return any(
+            delete.kind == "delete"
+            and delete.outcome not in ("unavailable", "conflict")
+            and delete.begun_ns <= second.ended_ns
+            and (delete.ended_ns is None or delete.ended_ns >= first.begun_ns)
+            for delete in self._operations[first.key]
+        )
+
+    def _check_visible(self, operation: KvOperation) -> None:
+        """Check `kv.hidden`: on any node's view of the ring, no quorum lacks the version."""
+        slot, name = place_of(operation.key)
+        cores = self._store_cores()
+        checked: dict[int, None] = {}
+        for reader in cores.values():
+            ring = reader.ring
+            chain = ring.chains[slot]
+            if not chain or ring.revision in checked:
+                continue
+            checked[ring.revision] = None
+
+            def lacks(owner: Owner, votes: bool, revision: int = ring.revision) -> bool:
+                core = cores.get(owner)
+                if core is None:
+                    return False
+                replica = core.replica
+                if replica.ring.positions[slot] > revision:
+                    return False  # It refuses the request, and the reader uses the newer ring.
+                if votes and (slot not in replica.synced or replica.ring.revision < revision):
+                    return False
+                kept = replica.store.get(slot, name, 0)
+                if kept is None and number_of(replica.store.floor(slot)) >= operation.version:
+                    # The value was deleted before its write was acknowledged, and the tombstone
+                    # has been purged.
+                    return not self._may_be_gone(operation.key, operation.version, self._world.now)
+                return number_of(version_of(kept)) < operation.version
+
+            def quorum_lacks(row: Row, votes: bool) -> bool:
+                return sum(lacks(owner, votes) for owner in row) >= wanted(len(row))
+
+            if quorum_lacks(chain[0], True) and (len(chain) == 1 or quorum_lacks(chain[1], False)):
+                detail = f"{operation} is missing in a quorum of {reader.me}'s ring: {chain}"
+                self._fail("hidden", detail)
+                return
+
+    # At the end.
+
+    def _linearizable(self, key: bytes) -> None:
+        """Check that the history of a key is linearizable, independently of versions."""
+        since = self._lost_until.get(place_of(key)[0], -1)
+        if since == inf:
+            return
+        operations = self._operations[key]
+        impossible = first_impossible(steps_of(operations, since))
+        if impossible is not None:
+            before = [str(o) for o in operations if o.begun_ns <= impossible.ended]
+            recent = "\n  ".join(before[-REPORTED:])
+            self._fail("linearizable", f"{impossible.label}, after\n  {recent}", "linearizability")
+
+    def overdue(self, running: Mapping[str, float]) -> None:
+        """Check that every operation of a running process has ended by its deadline.
+
+        Args:
+            running: Running processes (node and boot), and the end of their last disturbance [ns].
+        """
+        for operation in self.history:
+            since = running.get(operation.client.rpartition(".")[0])
+            if operation.ended_ns is None and since is not None:
+                begun = max(float(operation.begun_ns), since)
+                if begun + (operation.timeout * 1.2 + 0.5) * SECOND < self._world.now:
+                    self._fail("deadline", f"{operation} has not ended", "liveness")
+
+    def final(self, since_ns: int, nodes: Sequence[str]) -> None:
+        """Check the history and all copies at the end of the quiet tail.
+
+        Args:
+            since_ns: Operations that began later must have succeeded.
+            nodes: Names of the nodes that have not left.
+        """
+        cores = self._store_cores()
+        for core in cores.values():
+            core.check()
+        for operation in self.history:
+            failed = operation.outcome not in ("ok", "conflict")
+            node = operation.client.partition(".")[0]
+            if operation.begun_ns >= since_ns and failed and node in nodes:
+                self._fail("service", f"{operation}; ring {self.state.number}", "liveness")
+        if not self.state.number:
+            self._fail("settled", "the cluster has no ring", "liveness")
+            return
+        for key in self._keys:
+            self._final(key, cores)
+            if not any(operation.one for operation in self._operations[key]):
+                self._linearizable(key)
+
+    def _final(self, key: bytes, cores: Mapping[Owner, StoreCore]) -> None:
+        slot, name = place_of(key)
+        row = self.state.current[slot]
+        if self.state.next[slot] or any(owner not in cores for owner in row):
+            detail = f"{key!r}: {row}, next {self.state.next[slot]}, ring {self.state.number}"
+            self._fail("settled", detail, "liveness")
+            return
+        entries = [cores[owner].replica.store.get(slot, name, 0) for owner in row]
+        found = [number_of(version_of(entry)) for entry in entries]
+        # Some owners may have purged a tombstone that others still have.
+        is_gone = all(entry is None or is_tombstone(entry) for entry in entries)
+        if len({*found}) != 1 and not is_gone:
+            self._fail("copies", f"{key!r}: {dict(zip(row, found, strict=True))}", "liveness")
+        newest = self._newest[key][-1] if self._newest[key] else None
+        if newest is None or max(found) >= newest[0]:
+            return
+        if any(found) or not self._may_be_gone(key, newest[0], self._world.now):
+            self._fail(
+                "lost", f"{key!r}: the owners have versions {found}, acknowledged was {newest}"
+            )
+
+
+def steps_of(operations: Sequence[KvOperation], since_ns: float = -1) -> Iterator[Step]:
+    """Convert the operations on one key into steps of the linearizability checker.
+
+    Args:
+        operations: All operations on the key. None may have consistency level `one`.
+        since_ns: End of the latest data loss. Of earlier operations only the writes count, and
+            they may take effect at any time.
+    """
+    value_of: dict[int, Hashable] = {0: None}
+    for o in operations:
+        if o.outcome == "ok" and not o.is_gone and o.kind != "delete":
+            value_of[o.shown] = o.number if o.kind == "put" else o.found
+    for o in operations:
+        complete = o.begun_ns > since_ns
+        begun, ended = float(o.begun_ns) if complete else -inf, inf
+        if complete and o.outcome in ("ok", "conflict"):
+            assert o.ended_ns is not None
+            ended = float(o.ended_ns)
+        if o.kind == "get" or o.outcome == "conflict":
+            if ended < inf:
+                found = o.found if o.kind == "get" else value_of.get(o.shown, ANY)
+                yield Step(begun=begun, ended=ended, requires=found, label=str(o))
+        elif o.outcome != "unavailable":
+            requires: Hashable = ANY
+            if complete and o.condition is not None:
+                requires = value_of.get(o.condition, ANY)
+            leaves = o.number if o.kind == "put" else None
+            yield Step(begun=begun, ended=ended, requires=requires, leaves=leaves, label=str(o))
+            if o.ttl_ms:
+                # Owners measure the time to live by clocks that drift.
+                end = begun + o.ttl_ms * TTL_SHARE * MILLISECOND
+                yield Step(begun=end, requires=o.number, leaves=None, repeats=True)

@@ -1,0 +1,44 @@
+"""Invariant `gossip.forgotten`: members remember dead members.
+
+When a dead member returns, the others report it as `Refuted` or `Restarted`. They may report
+`Joined` only after half of the time for which dead members are remembered. If a member is forgotten
+too early, old updates bring it back again and again. Also, no member tries to reconnect to it after
+a partition has healed.
+"""
+
+from __future__ import annotations
+
+from microos._base.types import NodeId
+from microos.gossip.notes import Died, Joined, Left, Refuted, Restarted
+from microos.testing._sim.world import SECOND, World
+
+
+class MembershipChecker:
+    """Checks the membership notes of one world.
+
+    Args:
+        lifetime: How long a dead member is remembered [s].
+    """
+
+    def __init__(self, world: World, lifetime: float) -> None:
+        self._world = world
+        self._lifetime = int(lifetime * SECOND)
+        self._dead: dict[tuple[str, int, NodeId], int] = {}
+        """(observer, its boot, dead member): the time of `Died` [ns]."""
+
+    def noted(self, name: str, boot: int, note: object) -> None:
+        """Check a note of the process `name`."""
+        match note:
+            case Died(node):
+                self._dead[name, boot, node] = self._world.now
+            case Refuted(node) | Restarted(node) | Left(node):
+                self._dead.pop((name, boot, node), None)
+            case Joined(node):
+                since = self._dead.pop((name, boot, node), None)
+                # Half, because clocks drift and the update about the death may have been delayed.
+                if since is not None and self._world.now - since < self._lifetime // 2:
+                    self._world.fail(
+                        "safety",
+                        "gossip.forgotten",
+                        f"{name} reported {node} dead, and now as a new member",
+                    )

@@ -1,0 +1,292 @@
+"""Invariants of complete nodes: one log, a linearizable history, one owner per lock.
+
+At each `Committed` note the checker reads the committed entries from the node. The first node to
+commit an index defines its entry. An oracle, a separate set of state machines, applies the entry
+at that instant. All other nodes must agree with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import msgspec
+
+from microos._base.types import FencingToken, Index, unpacked
+from microos._cluster.consensus.group import Group
+from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._node.node import Node
+from microos._storage.recovery import PREFIX, SUFFIX, recover
+from microos.auth._machine import AuthMachine
+from microos.config._machine import NUMBER as CONFIG
+from microos.config._machine import ConfigMachine
+from microos.config._messages import Changed
+from microos.errors import StorageError
+from microos.event._group_machine import GroupMachine
+from microos.event._machine import EventMachine
+from microos.kv._durable_machine import DurableMachine, DurableNames
+from microos.kv._losses import LossMachine
+from microos.raft.composite import Machines
+from microos.raft.core import Raft
+from microos.raft.entry import Entry
+from microos.raft.notes import BecameLeader, Committed
+from microos.ring.core import StoreCore
+from microos.settings import GossipSettings
+from microos.sync._machine import NUMBER as SYNC
+from microos.sync._machine import LockMachine
+from microos.sync._messages import Grant
+from microos.testing._sim.process import Process
+from microos.testing._sim.world import World
+from tests.sim.checkers.auth import AuthChecker
+from tests.sim.checkers.events import EventChecker
+from tests.sim.checkers.kv import KvChecker
+from tests.sim.checkers.linearizability import Placed, disorder
+from tests.sim.checkers.membership import MembershipChecker
+from tests.sim.checkers.raft import LogChecker
+from tests.sim.member import EPOCH
+from tests.sim.workloads.node_config import Holding, Operation
+from tests.sim.workloads.node_feature import PLAN, FeatureChecker
+
+
+def raft_of(node: Node) -> Raft | None:
+    """Return the Raft core of a node, or None if the node has not joined the group yet."""
+    group = node._lifecycle._group
+    return group.consensus.raft if isinstance(group, Group) else None
+
+
+def core_of(node: Node) -> StoreCore | None:
+    """Return the store core of a node, or None if it is not running yet."""
+    return node.kv._driver._core
+
+
+class NodesChecker(LogChecker):
+    """Checks one world of layer `node`."""
+
+    def __init__(
+        self,
+        world: World,
+        holdings: Callable[[], list[Holding]],
+        gossip: GossipSettings,
+        features: FeatureChecker,
+    ) -> None:
+        self.ring = OwnershipMachine()
+        self._locks = LockMachine()
+        groups = GroupMachine()
+        machines = (
+            self._locks,
+            ConfigMachine(),
+            EventMachine(),
+            groups,
+            self.ring,
+            AuthMachine(),
+            DurableMachine(),
+            DurableNames(),
+            LossMachine(),
+        )
+        super().__init__(world, Machines(EPOCH, machines))
+        self.events = EventChecker(world, groups)
+        self.auth = AuthChecker(world)
+        self.features = features
+        self._gossip = MembershipChecker(world, gossip.reconnect_timeout)
+        self._holdings = holdings
+        self.kv: KvChecker | None = None
+        self._seen: dict[tuple[str, int], Index] = {}
+        self._clusters: dict[str, None] = {}
+        self._digest = 0, 0
+        """The last index at which nodes were compared with the oracle, and its digest there."""
+        self._written: dict[str, tuple[Index, int]] = {}
+        """By value: the index of its write and the version of the document."""
+        self._documents: dict[tuple[str, int], tuple[str, int]] = {}
+        """By name and version: the value and the revision."""
+        self._last_token = 0
+        self._grants: dict[tuple[str, int], None] = {}
+
+    def _fail(self, kind: str, invariant: str, detail: str) -> None:
+        self._world.fail(kind, invariant, detail)
+
+    # During the run.
+
+    def noted(self, process: Process, node: Node, source: str, note: object) -> None:
+        if source == "node" and type(note).__name__ == "Founded":
+            self._clusters[getattr(note, "cluster", "")] = None
+            if len(self._clusters) > 1:
+                self._fail("safety", "bootstrap.two_clusters", ", ".join(self._clusters))
+        if source == "gossip":
+            self._gossip.noted(process.name, process.boot, note)
+        raft = raft_of(node)
+        if raft is None or source != "raft":
+            return
+        if isinstance(note, BecameLeader):
+            self._elected(process.name, raft, note.term)
+        elif isinstance(note, Committed):
+            self._follow(process, node, raft, note.index)
+
+    def _follow(self, process: Process, node: Node, raft: Raft, commit: Index) -> None:
+        key = (process.name, process.boot)
+        first = max(raft.log.first_index, self._seen.get(key, 0) + 1)
+        if not self.last_index:
+            self._begin(raft)
+        for entry in raft.log.slice(Index(first), commit) if first <= commit else ():
+            known = self.committed.get(entry.index)
+            if known is None:
+                self._first_committed(process.name, entry)
+            elif known != entry:
+                detail = f"{process.name}: {entry}, others: {known}"
+                self._fail("safety", "raft.state_machine_safety", detail)
+        self._seen[key] = commit
+
+    def _begin(self, raft: Raft) -> None:
+        """Start the oracle from the snapshot that bootstrapped the cluster."""
+        mark = raft.log.mark
+        assert mark is not None and mark.index == 1, (
+            "the first commit comes from a bootstrapping node"
+        )
+        self.oracle.begin(mark)
+        self.last_index = mark.index
+
+    def _first_committed(self, name: str, entry: Entry) -> None:
+        queues = {key: [*lock.waiters] for key, lock in self._locks._locks.items()}
+        done = self._commit(name, entry)
+        if done is None:
+            return
+        self.events.committed(entry, done)
+        if self.kv is not None:
+            self.kv.moved(self.ring.state)
+        for machine, event in done.events:
+            if machine == CONFIG and isinstance(event, Changed):
+                self._changed(entry.index, event)
+            elif machine == SYNC and isinstance(event, Grant):
+                self._granted(event)
+                self._in_order(event, queues.get((event.namespace, event.name), []))
+
+    def _changed(self, index: Index, event: Changed) -> None:
+        if event.name == PLAN:
+            self.features.changed(event)
+            return
+        value = "" if event.document is None else str(msgspec.msgpack.decode(event.document))
+        if value in self._written:
+            self._fail("safety", "exactly_once", f"{value} written again at {index}")
+        self._written[value] = (index, event.version)
+        self._documents[event.name, event.version] = (value, event.revision)
+
+    def _granted(self, grant: Grant) -> None:
+        """Check that tokens increase over all locks, and that no lock has too many owners."""
+        if grant.token <= self._last_token:
+            self._fail("safety", "sync.token", f"{grant} after {self._last_token}")
+        self._last_token = grant.token
+        self._grants[grant.name, grant.token] = None
+        earlier = []
+        for holding in self._holdings():
+            session = holding.lease._session
+            sure = session.deadline > holding.process.clock.now() and not session._ended
+            running = not holding.process.gate.dead and not holding.process.gate.paused
+            is_earlier = holding.name == grant.name and holding.lease.token < grant.token
+            if is_earlier and sure and running and not holding.lease._revoked:
+                earlier.append(holding)
+        if len(earlier) >= min([grant.limit, *(holding.limit for holding in earlier)]):
+            self._fail(
+                "safety", "sync.lost_after_grant", f"{earlier} are still in use after {grant}"
+            )
+
+    def _in_order(self, grant: Grant, queue: Sequence[tuple[int, int]]) -> None:
+        """Check that a new owner has overtaken no one in the queue of its lock."""
+        me, lock = (grant.session, grant.owner), self._locks._locks[grant.namespace, grant.name]
+        earlier = queue[: queue.index(me)] if me in queue else queue
+        overtaken = [waiter for waiter in earlier if waiter in lock.waiters]
+        if overtaken:
+            self._fail("safety", "sync.fifo", f"{grant} was made before {overtaken}")
+
+    def abandoned(self, nodes: Iterable[Node]) -> dict[FencingToken, str]:
+        """Return locks whose owner runs but has left its `async with` block.
+
+        Returns:
+            Names by fencing token. Every lock appears here shortly before its release.
+        """
+        running = {node._lifecycle.boot: node for node in nodes}
+        found = {}
+        for lock in self._locks.owners():
+            session = self.oracle.sessions().get(lock.session)
+            owner = running.get(session.boot) if session is not None else None
+            if owner is not None and (lock.session, lock.owner) not in owner.sync._locks:
+                found[lock.token] = f"{lock.name} of {owner.name}"
+        return found
+
+    def crashed(self, name: str, node: Node, files: Mapping[str, bytes]) -> None:
+        """Check that the disk of a crashed node has everything that was reported durable.
+
+        Args:
+            files: The files that a restart will read.
+        """
+        raft = raft_of(node)
+        if raft is None or raft.log.pending is not None:
+            return
+        segments = {f: b for f, b in files.items() if f.startswith(PREFIX) and f.endswith(SUFFIX)}
+        try:
+            found = recover(segments, node._lifecycle._files.identity)
+        except StorageError as error:
+            self._fail("safety", "storage.damaged", f"{name}: {error}")
+            return
+        covered = 0 if found.mark is None else found.mark.index
+        terms = {entry.index: entry.term for entry in found.entries}
+        for index in range(max(covered + 1, raft.log.first_index), raft.log.stable + 1):
+            promised = raft.log.term(Index(index))
+            if terms.get(Index(index)) != promised:
+                detail = f"{name} has {terms.get(Index(index))} at {index}, promised {promised}"
+                self._fail("safety", "storage.entry_lost", detail)
+                return
+        if covered < raft.log.first_index - 1:
+            detail = f"{name} has {covered}, promised {raft.log.first_index - 1}"
+            self._fail("safety", "storage.snapshot_lost", detail)
+        hard, wanted = found.hard_state, raft._writes.handed
+        if not raft._writes.batches and (hard.term, hard.vote) != (wanted.term, wanted.vote):
+            self._fail("safety", "storage.vote_lost", f"{name} has {hard}, promised {wanted}")
+
+    # At the end.
+
+    def agrees(self, name: str, node: Node) -> None:
+        """Check that a node's state equals the oracle's, if it has applied as many entries.
+
+        A digest of the oracle after every commit would take much of the time of a world. A
+        difference lasts, so a later call finds it as well.
+        """
+        group, applied = node._lifecycle._group, self.oracle.applied
+        if applied not in self.committed:
+            return  # The first snapshot has facts that the oracle lacks.
+        if not isinstance(group, Group) or group.machines.applied != applied:
+            return  # It lags behind, or is a client, which lacks the machine of events.
+        if self._digest[0] != applied:
+            self._digest = applied, self.oracle.digest()
+        if self._digest[1] != group.machines.digest():
+            self._fail("safety", "digest", f"{name} differs at {applied}")
+
+    def final(self, history: list[Operation]) -> None:
+        """Check the history of the users against the log."""
+        self.events.final()
+        placed: list[Placed] = []
+        for operation in history:
+            if operation.kind == "set":
+                self._set(operation, placed)
+            elif operation.outcome == "ok" and operation.kind == "read":
+                self._read(operation, placed)
+            elif operation.token:
+                if (operation.name, operation.token) not in self._grants:
+                    self._fail("linearizability", "lock.token", f"{operation} is not in the log")
+                placed.append(Placed(operation, operation.token, operation.name))
+        detail = disorder(placed)
+        if detail:
+            self._fail("linearizability", "real_time", detail)
+
+    def _set(self, operation: Operation, placed: list[Placed]) -> None:
+        written = self._written.get(operation.value)
+        if operation.outcome == "ok":
+            if written is None or written[1] != operation.version:
+                self._fail("linearizability", "set.result", f"{operation}, the log: {written}")
+                return
+            placed.append(Placed(operation, written[0], operation.name))
+        elif operation.outcome in ("refused", "unavailable") and written is not None:
+            self._fail("linearizability", "set.no_effect", f"{operation}, the log: {written}")
+
+    def _read(self, operation: Operation, placed: list[Placed]) -> None:
+        found = self._documents.get((operation.name, operation.version), ("", 0))
+        if found != (operation.value, operation.revision):
+            self._fail("linearizability", "read.value", f"{operation}, the log: {found}")
+        placed.append(Placed(operation, unpacked(operation.revision)[1], operation.name))

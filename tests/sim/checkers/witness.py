@@ -1,0 +1,247 @@
+"""Checks the histories of config and lock operations against the committed log.
+
+The log gives an order of all operations, so linearizability needs no search. Two conditions prove
+it, in O(n log n):
+
+- Every acknowledged result equals the result of a simple model that applies the log in order. The
+  model shares no code with the state machines.
+- No operation is in the log before an operation that had ended when it began.
+
+Locks are also checked in real time. At the instant a grant is first applied, no earlier owner may
+still use the lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from microos._base.codec import encode
+from microos._base.types import Index, Revision, Version
+from microos.config import _messages as config
+from microos.config._machine import NUMBER as CONFIG
+from microos.errors import MicroosError
+from microos.raft.composite import SYSTEM, Done
+from microos.raft.entry import Command, Entry, Kind, decode_command
+from microos.raft.machine import Refused
+from microos.raft.sessions import SessionEnded, SessionOpened
+from microos.sync._machine import NUMBER as SYNC
+from microos.sync._messages import Freed, Grant, Lost, Queued, decode_answer
+from microos.testing._sim.world import World
+from tests.sim.checkers.linearizability import Placed, disorder
+from tests.sim.workloads.cores_config import Agent, Operation
+from tests.sim.workloads.cores_config import Kind as OperationKind
+
+
+class Witness:
+    """Follows the committed log and checks histories against it.
+
+    Args:
+        agents: Return the agents of all running processes.
+    """
+
+    def __init__(self, world: World, agents: Callable[[], list[Agent]]) -> None:
+        self._world = world
+        self._agents = agents
+        self._sessions: dict[int, None] = {}
+        self._first: dict[tuple[int, int], tuple[Index, bytes | None]] = {}
+        """By session and sequence: the index where the command took effect, and its result."""
+        self._versions: dict[str, list[tuple[Index, int]]] = {}
+        """By document: all (index, version); version 0 means deleted."""
+        self._documents: dict[bytes, Index] = {}
+        self._present: dict[str, bool] = {}
+        self._counts: dict[str, int] = {}
+        self._last_token = 0
+        self._owners: dict[str, tuple[int, int]] = {}
+        self._queues: dict[str, list[tuple[int, int]]] = {}
+
+    def _fail(self, kind: str, invariant: str, detail: str) -> None:
+        self._world.fail(kind, invariant, detail)
+
+    # Committed entries, each at the instant of its commit.
+
+    def committed(self, entry: Entry, done: Done) -> None:
+        for machine, event in done.events:
+            if machine == SYSTEM:
+                self._session_event(event)
+        command = _command(entry)
+        if command is not None and command.session:
+            self._command(entry, command, done)
+        for machine, event in done.events:
+            if machine == SYNC:
+                self._lock_event(event)
+
+    def _session_event(self, event: object) -> None:
+        if isinstance(event, SessionOpened):
+            self._sessions[event.session] = None
+        elif isinstance(event, SessionEnded):
+            del self._sessions[event.session]
+            for agent in self._agents():
+                if agent.session.id == event.session and agent.is_sure():
+                    self._fail(
+                        "safety",
+                        "sync.expired_early",
+                        f"{agent.host.name} uses {event.session} until {agent.session.deadline}",
+                    )
+
+    def _command(self, entry: Entry, command: Command, done: Done) -> None:
+        """Check that a repeated command has no effect, and a new one the expected result."""
+        key = (command.session, command.sequence)
+        if key in self._first or command.session not in self._sessions:
+            if done.events:
+                self._fail("safety", "exactly_once", f"{key} again at {entry.index}: {done.events}")
+            return
+        if _reason(done.result) == "answered":
+            # The client has given the command up, and a later one has overtaken it.
+            self._first[key] = (entry.index, done.result)
+            return
+        expected: bytes | None = None
+        if command.machine == CONFIG:
+            expected = self._change(entry.index, command.body)
+        elif command.machine == SYNC and done.result is not None:
+            self._queue(command, done.result)
+        if expected is not None and not _agrees(expected, done.result):
+            self._fail(
+                "linearizability",
+                "config.result",
+                f"{key} at {entry.index}: expected {expected!r}, found {done.result!r}",
+            )
+        self._first[key] = (entry.index, done.result)
+
+    def _change(self, index: Index, body: bytes) -> bytes:
+        """Apply a config change to the model: a document is a version counter and a flag."""
+        change = config.decode_command(body)
+        count = self._counts.get(change.name, 0)
+        present = self._present.get(change.name, False)
+        wanted = change.if_version
+        if wanted is not None and wanted != count and (wanted != 0 or present):
+            return encode(Refused("ConflictError", "version", ""))
+        if isinstance(change, config.Put):
+            if change.document in self._documents:
+                self._fail("safety", "exactly_once", f"{change.document!r} written twice")
+            self._documents[change.document] = index
+        elif not present:
+            return encode(config.Written(Version(count), Revision(0)))
+        self._present[change.name] = present = isinstance(change, config.Put)
+        self._counts[change.name] = count + 1
+        self._versions.setdefault(change.name, []).append((index, count + 1 if present else 0))
+        return encode(config.Written(Version(count + 1), Revision(0)))
+
+    # Locks.
+
+    def _queue(self, command: Command, result: bytes) -> None:
+        body = msgspec.msgpack.decode(command.body)
+        name, owner = body[2], body[3]
+        queue = self._queues.setdefault(name, [])
+        waiter = (command.session, owner)
+        if isinstance(decode_answer(result), Queued):
+            if waiter not in queue:
+                queue.append(waiter)
+        elif waiter in queue:
+            queue.remove(waiter)
+
+    def _lock_event(self, event: object) -> None:
+        match event:
+            case Grant(_, name, session, owner, token):
+                self._granted(name, (session, owner), token)
+            case Freed(_, name, session, owner, _):
+                if self._owners.pop(name, None) != (session, owner):
+                    self._fail(
+                        "safety", "sync.freed", f"{name} was freed, but not by its owner: {event}"
+                    )
+            case Lost(_, name, session, owner, token):
+                queue = self._queues.get(name, [])
+                if token:
+                    self._owners.pop(name, None)
+                elif (session, owner) in queue:
+                    queue.remove((session, owner))
+            case _:
+                self._fail("simulator", "witness", f"unknown event {event}")
+
+    def _granted(self, name: str, owner: tuple[int, int], token: int) -> None:
+        """Check a grant: tokens increase over all locks, and waiters get the lock in order."""
+        if token <= self._last_token:
+            self._fail("safety", "sync.token", f"{name}: {token} after {self._last_token}")
+        self._last_token = token
+        if name in self._owners:
+            self._fail("safety", "sync.exclusion", f"{name} already has owner {self._owners[name]}")
+        self._owners[name] = owner
+        if owner[0] not in self._sessions:
+            self._fail("safety", "sync.dead_owner", f"{name} granted to ended session {owner[0]}")
+        queue = self._queues.setdefault(name, [])
+        if queue:
+            if queue[0] != owner:
+                self._fail("safety", "sync.fifo", f"{name}: {owner} got it before {queue[0]}")
+            queue.pop(0)
+        for agent in self._agents():
+            if agent.relies_on(name) and agent.session.id != owner[0]:
+                self._fail(
+                    "safety",
+                    "sync.lost_after_grant",
+                    f"{agent.host.name} relies on {name} until {agent.session.deadline}",
+                )
+
+    # The history.
+
+    def final(self, history: list[Operation]) -> None:
+        """Check every operation that returned a result."""
+        placed: list[Placed] = []
+        for operation in history:
+            if operation.returned_ns is None:
+                continue
+            if operation.kind is OperationKind.READ:
+                placed.append(Placed(operation, operation.index))
+                self._read(operation)
+                continue
+            if _reason(operation.result) == "answered":
+                self._fail("linearizability", "forgotten_early", f"{operation}")
+            first = self._first.get((operation.session, operation.sequence))
+            if first is None:
+                if not _is_refused(operation.result):
+                    self._fail("linearizability", "answered_unapplied", f"{operation}")
+                continue
+            if not _is_refused(operation.result) and operation.result != first[1]:
+                self._fail(
+                    "linearizability", "result", f"{operation}, expected from the log: {first}"
+                )
+            placed.append(Placed(operation, first[0]))
+        detail = disorder(placed)
+        if detail:
+            self._fail("linearizability", "real_time", detail)
+
+    def _read(self, operation: Operation) -> None:
+        version = 0
+        for index, found in self._versions.get(operation.name, ()):
+            if index > operation.index:
+                break
+            version = found
+        if version != operation.version:
+            self._fail(
+                "linearizability", "read", f"{operation}, expected from the log: version {version}"
+            )
+
+
+def _command(entry: Entry) -> Command | None:
+    if entry.kind != Kind.COMMAND:
+        return None
+    try:
+        return decode_command(entry.data)
+    except MicroosError:
+        return None
+
+
+def _is_refused(result: bytes | None) -> bool:
+    return result is not None and msgspec.msgpack.decode(result)[0] == 0
+
+
+def _reason(result: bytes | None) -> str:
+    """Return the reason of a refusal, or an empty text."""
+    return str(msgspec.msgpack.decode(result or b"")[2]) if _is_refused(result) else ""
+
+
+def _agrees(expected: bytes, found: bytes | None) -> bool:
+    """Return whether both results have the same class, and the same version or error class."""
+    if found is None:
+        return False
+    return bool(msgspec.msgpack.decode(expected)[:2] == msgspec.msgpack.decode(found)[:2])

@@ -1,0 +1,115 @@
+"""A failure detector for worlds of layer `cores` that run without gossip: late and unreliable.
+
+Every node checks every other node four times a second. An unreachable node becomes `suspect`,
+then `dead`. With a small probability a node that is alive is reported `dead`. This stops in the
+quiet tail. A restart is noticed at the next check.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from microos._base.types import BootId, Incarnation
+from microos.ring.planner import View
+from microos.testing._sim.world import SECOND, World
+from tests.sim.host import Host
+from tests.sim.swarm import Store
+
+CHECK_EVERY = SECOND // 4
+PPM = 1_000_000
+
+
+class _Belief:
+    __slots__ = ("boot", "reached_ns", "since", "state", "whole_epoch")
+
+    def __init__(self) -> None:
+        self.boot = 0
+        self.state = ""
+        self.since = 0.0
+        self.reached_ns = 0
+        self.whole_epoch = 0
+
+
+class FakeMembership:
+    """The state of every node as every other node sees it.
+
+    Args:
+        store: How late and how wrong the failure detector is.
+        tail_ns: Begin of the quiet tail. From then on, no live node is reported dead [ns].
+    """
+
+    def __init__(self, world: World, hosts: Sequence[Host], store: Store, tail_ns: int) -> None:
+        self._world = world
+        self._hosts = hosts
+        self._dead_after = store.dead_after_ns
+        self._wrong = store.wrong_ppm
+        self._tail = tail_ns
+        self._chance = world.random("membership")
+        self._beliefs: dict[tuple[int, int], _Belief] = {}
+        self._whole: dict[BootId, int] = {}
+        """The latest ring epoch in which each process reported complete copies."""
+        world.after(CHECK_EVERY, self._check_all)
+
+    def forget(self, number: int) -> None:
+        """Reset the view of a restarted node to what it can reach now."""
+        for other in self._hosts:
+            self._beliefs[number, other.number] = _Belief()
+            self._check(self._hosts[number], other)
+
+    def report_whole(self, host: Host, epoch: int) -> None:
+        """Record that a node's copies are complete. Other nodes learn it at their next check."""
+        self._whole[host.boot_id] = epoch
+
+    def views(self, number: int) -> tuple[View, ...]:
+        """Return the state of all nodes that one observer has ever seen."""
+        found = []
+        for host in self._hosts:
+            belief = self._beliefs.get((number, host.number))
+            if belief is not None and belief.state:
+                boot, incarnation = BootId(belief.boot), Incarnation(belief.boot & 0xFFFF)
+                found.append(
+                    View(
+                        host.id,
+                        boot,
+                        incarnation,
+                        belief.state,  # type: ignore[arg-type]
+                        belief.since,
+                        zone=host.cluster.config.zone(host.number),
+                        whole_epoch=belief.whole_epoch,
+                    )
+                )
+        return tuple(found)
+
+    def _check_all(self) -> None:
+        for observer in self._hosts:
+            if not observer.gate.dead and not observer.gate.paused:
+                for other in self._hosts:
+                    self._check(observer, other)
+        self._world.after(CHECK_EVERY, self._check_all)
+
+    def _check(self, observer: Host, other: Host) -> None:
+        belief = self._beliefs[observer.number, other.number]
+        if self._can_reach(observer, other):
+            belief.reached_ns = self._world.now
+            belief.boot = other.boot_id
+            belief.whole_epoch = self._whole.get(belief.boot, 0)
+            state = "alive"
+            if observer is not other and self._wrong and self._world.now < self._tail:
+                state = "dead" if self._chance.randrange(PPM) < self._wrong else "alive"
+        elif not belief.state:
+            return
+        else:
+            silent = self._world.now - belief.reached_ns
+            if silent >= self._dead_after:
+                state = "dead"
+            else:
+                state = "suspect" if 4 * silent >= self._dead_after else belief.state
+        if state != belief.state:
+            belief.state, belief.since = state, observer.line.now()
+
+    def _can_reach(self, observer: Host, other: Host) -> bool:
+        if observer is other:
+            return True
+        network = observer.cluster.network
+        cut = network.is_cut(observer.name, other.name) or network.is_cut(other.name, observer.name)
+        return not (cut or other.gate.dead or other.gate.paused)

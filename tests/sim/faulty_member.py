@@ -1,0 +1,189 @@
+"""A member that takes part as usual, and also sends well-formed nonsense.
+
+It sends any Raft, gossip, store or other message, with any numbers, in any order, to any node. It
+also gives wrong answers. The others must stay alive and keep their promises. `docs/security.md`
+names the promises that depend on each member. So this member never
+
+- promises something to the Raft group that its log does not contain, or claims to lead the group;
+- writes to the keys, documents, locks and sessions of the workload;
+- confirms a request of the store that it has not carried out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any
+
+from microos._base.codec import encode
+from microos._base.types import Address, Index, NodeId, Term
+from microos._cluster.calls.driver import Calls, Inline, Later
+from microos._cluster.calls.streams import ItemsWanted
+from microos._cluster.consensus.sessions import KeepAlive, KeepAliveAnswer
+from microos._cluster.consensus.snapshots import Got, Offer, Piece
+from microos._cluster.membership.driver import Membership
+from microos._net.wire import Channel
+from microos.event._messages import Sent
+from microos.gossip.members import Member
+from microos.gossip.messages import DatagramMessage, LinkMessage
+from microos.kv._driver import ENDPOINT as STORE
+from microos.raft.core import Raft
+from microos.raft.entry import Command
+from microos.raft.messages import Message
+from microos.raft.sessions import SystemCommand
+from microos.ring.core import StoreCore
+from microos.ring.messages import AnyAnswer, AnyRequest, Many
+from microos.ring.planner import Report
+from microos.rpc.messages import Frame
+from tests.sim.nonsense import Nonsense, store_fields
+
+NAMES = (b"nonsense\0k", b"nonsense\0l", b"nonsense\0m")
+"""Keys that the workload does not use."""
+
+UNKNOWN_ID = 1 << 40
+"""Calls of the workload have lower ids. Their answers belong to this member itself."""
+
+CHANNELS: dict[Channel, Any] = {
+    Channel.GOSSIP: LinkMessage,
+    Channel.RAFT: Message,
+    Channel.SESSION: KeepAlive | KeepAliveAnswer,
+    Channel.SNAPSHOT: Offer | Piece | Got,
+    Channel.RPC: Frame,
+}
+BODIES: Sequence[Any] = (AnyRequest, Many, Report, ItemsWanted, list[Sent], list[str], int)
+
+NO_PROMISES: dict[str, Callable[[], Any]] = {
+    "commit": lambda: Index(0),
+    "commit_term": lambda: Term(0),
+    "Vote.last_index": lambda: Index(0),
+    "Vote.last_term": lambda: Term(0),
+    "VoteAnswer.granted": lambda: False,
+    "AppendAnswer.reject": lambda: True,
+    "Append.previous_index": lambda: Index(0),
+    "Append.previous_term": lambda: Term(0),
+    "Append.entries": lambda: (),
+    "round": lambda: 0,
+    "renewed": lambda: (),
+    "ended": lambda: (),
+}
+"""The fields by which a member of the Raft group promises something, or ends sessions."""
+
+
+class FaultyMember:
+    """Sends nonsense in the name of one process.
+
+    Args:
+        others: The other nodes.
+        send: Sends a frame of a channel to a node.
+        raft, core: Its own parts of the cluster, if it has them. They provide plausible numbers.
+        slot: A slot with keys of the workload.
+    """
+
+    def __init__(
+        self,
+        rng: Random,
+        others: Sequence[NodeId],
+        send: Callable[[NodeId, Channel, bytes], object],
+        *,
+        membership: Membership | None,
+        calls: Calls | None,
+        raft: Raft | None,
+        core: StoreCore | None,
+        slot: int,
+    ) -> None:
+        self.is_active = True
+        """Whether it also gives wrong answers."""
+        self._random = rng
+        self._others = others
+        self._send = send
+        self._membership = membership
+        self._calls = calls
+        self._raft = raft
+        fields = NO_PROMISES | {
+            "to": lambda: rng.choice(others),
+            "node": self._node,
+            "boot": self._boot,
+            "accuser": self._node,
+            "host": lambda: self._address().host,
+            "port": lambda: self._address().port,
+            "UserState.kind": lambda: rng.choice([0, 1, 63]),
+            "id": lambda: UNKNOWN_ID + rng.randrange(8),
+            "Call.endpoint": lambda: rng.choice([STORE, "nonsense"]),
+            "Call.body": self._body,
+            "Propose.data": lambda: (self._command(),),
+        }
+        self._nonsense = self._about_store = Nonsense(rng, self._numbers, fields)
+        if core is not None:
+            known = store_fields(rng, core, slot, NAMES) | {"boot": self._boot}
+            self._about_store = Nonsense(rng, self._numbers, known)
+        if calls is not None:
+            for endpoint in self._endpoints():
+                if endpoint in calls._inline:
+                    calls._inline[endpoint] = self._wrong(calls._inline[endpoint])
+
+    def speak(self) -> None:
+        """Send one message to one node."""
+        rng, nonsense, calls = self._random, self._nonsense, self._calls
+        to, kind = rng.choice(self._others), rng.randrange(3)
+        if kind == 0 and self._membership is not None:
+            messages = [nonsense.of(DatagramMessage) for _ in range(rng.randrange(1, 5))]
+            self._membership._send(encode(messages), self._address())
+        elif kind == 1 and calls is not None:
+            endpoint = rng.choice([STORE, STORE, *self._endpoints()])
+            calls.post(to, endpoint, self._body(), calls._clock.now() + 1.0, _ignore)
+        else:
+            channel = rng.choice(list(CHANNELS))
+            self._send(to, channel, encode(nonsense.of(CHANNELS[channel])))
+
+    def _endpoints(self) -> list[str]:
+        """Return the endpoints of microos itself."""
+        assert self._calls is not None
+        known = [*self._calls._inline, *self._calls._handlers]
+        return [endpoint for endpoint in known if endpoint.startswith("microos.")]
+
+    def _wrong(self, answer: Inline) -> Inline:
+        """Return a handler that answers with another kind of message at times."""
+
+        def answer_wrongly(body: bytes, sender: NodeId, later: Later) -> bytes | None:
+            right = answer(body, sender, later)
+            if right is None or not self.is_active or self._random.random() < 0.7:
+                return right
+            wrong = encode(self._about_store.of(AnyAnswer))
+            # The second byte is the kind. An answer of the right kind could confirm a write that
+            # did not happen.
+            return right if wrong[1:2] == right[1:2] else wrong
+
+        return answer_wrongly
+
+    # Contents of messages.
+
+    def _body(self) -> bytes:
+        return encode(self._about_store.of(self._random.choice(BODIES)))
+
+    def _command(self) -> bytes:
+        """Return a command without a session. Members propose those of the leader as well."""
+        body = encode(self._nonsense.of(SystemCommand))
+        return encode(Command(self._random.randrange(7), 0, self._nonsense.number(), 0, body))
+
+    def _numbers(self) -> list[int]:
+        numbers = [0]
+        if self._raft is not None:
+            raft = self._raft
+            numbers += [raft.term, raft.term + 1, raft.term + 5, raft.log.last_index]
+        return numbers + [member.incarnation for member in self._members()]
+
+    def _node(self) -> NodeId:
+        return self._random.choice([*self._others, NodeId("f" * 32)])
+
+    def _boot(self) -> int:
+        return self._random.choice([1, 7, *(member.boot for member in self._members())]) or 1
+
+    def _address(self) -> Address:
+        return self._random.choice([Address("", 0), *(m.address for m in self._members())])
+
+    def _members(self) -> Sequence[Member]:
+        return () if self._membership is None else self._membership.members
+
+
+def _ignore(outcome: object) -> None:
+    """Do nothing with an answer."""

@@ -1,0 +1,176 @@
+"""Runs `_cluster/membership/driver.py` on the event heap, as one member of layer `cores`.
+
+Datagrams travel through the simulated network. A link delivers frames in order or not at all,
+and both sides learn of its loss. A dial is answered as a kernel would answer it: accepted,
+refused if the process has ended, timed out if the machine is gone, the network is cut, or the
+process is paused.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Protocol
+
+from microos._base.types import Address, NodeId
+from microos._cluster.membership.driver import Membership
+from microos._net.notes import DialResult
+from microos._net.wire import Channel
+from microos.gossip.core import Gossip
+from microos.gossip.members import LocalMember, MemberFile
+from microos.settings import GossipSettings
+from microos.testing._sim.world import MILLISECOND, SECOND
+from tests.sim.heap_clock import HeapAlarm
+from tests.sim.heap_coroutine import HeapNursery
+from tests.sim.host import Host
+
+GOSSIP = b"G"
+LINK = b"L"
+PORT = 7946
+SEEDS = 3
+CLUSTER = 1
+"""Stands for the hash of the cluster's id."""
+
+
+def address_of(number: int) -> Address:
+    """Return the address on which the host of that number listens."""
+    return Address(f"10.0.{number // 250}.{number % 250 + 1}", PORT)
+
+
+class Group(Protocol):
+    """The other members, as one member reaches them."""
+
+    def gossip_at(self, address: Address) -> GossipDriver | None: ...
+    def gossip_of(self, node: NodeId) -> GossipDriver | None: ...
+    def is_silent(self, address: Address) -> bool: ...
+
+
+class GossipDriver(Membership):
+    """One boot of one member."""
+
+    def __init__(self, host: Host, group: Group, settings: GossipSettings) -> None:
+        self.host = host
+        self.boot = host.boot_id
+        self.address = address_of(host.number)
+        self.gossip = Gossip(
+            LocalMember(host.id, self.boot, host.name, self.address, {}),
+            settings=settings,
+            random=host.random("gossip"),
+            now=host.line.now(),
+            wall_ms=int(host.line.wall() * 1000),
+            remembered=host.remembered if isinstance(host.remembered, MemberFile) else None,
+        )
+        super().__init__(
+            runtime=host.runtime,
+            gossip=self.gossip,
+            boot=self.boot,
+            label=0,
+            udp=SimpleNamespace(send=self._send_datagram),
+            links=SimpleNamespace(send=self._send_frame, dial=self._dial_at),  # type: ignore[arg-type]
+            on_change=lambda: None,
+            on_note=lambda note: host.note("gossip", note),
+            on_error=_fail,
+        )
+        self._boot_number = host.boot
+        self._group = group
+        self._world = host.world
+        self._linked: dict[NodeId, GossipDriver] = {}
+        """Processes to which a link is open."""
+        self._arrivals: dict[NodeId, int] = {}
+        """By node: when the last frame sent to it arrives [ns]."""
+        self._gate = host.gate
+        self._nursery = HeapNursery(  # type: ignore[assignment]
+            host.world, alive=self.is_alive, gate=host.gate, failed=host.failed
+        )
+        self._alarm = HeapAlarm(host.clock, lambda: self.gossip.deadline, self.turn)
+        now = host.line.now()
+        self.gossip.set_cluster(CLUSTER, now)
+        self.gossip.join([address_of(n) for n in range(SEEDS) if n != host.number], now)
+        self.gossip.announce(f"record of {host.name} boot {host.boot}".encode(), now)
+        self.turn()
+
+    def is_alive(self) -> bool:
+        return self.host.is_running(self._boot_number)
+
+    def turn(self) -> None:
+        super().turn()
+        if self._remember is not None:
+            self.host.remembered = self._remember
+        if self._world.executed & 15 == 0:
+            self.gossip.check()
+        self._alarm.moved()
+
+    def take(self, kind: bytes, body: bytes, sender: NodeId) -> None:
+        """Handle one datagram or one frame of a link."""
+        other = self._group.gossip_of(sender)
+        if other is None:
+            return
+        if kind == LINK:
+            self.receive(body, sender, other.boot, other.address)
+        else:
+            self._datagram(body, other.address)
+            self.turn()
+
+    def end(self, *, silent: bool) -> None:
+        """The process has ended: its kernel resets its links, unless the machine is gone too."""
+        for other in list(self._linked.values()):
+            delays = None if silent else self.host.distance(other.host.id)
+            if delays is not None:
+                other.lose_link(self, delays[0])
+
+    def lose_link(self, other: GossipDriver, delay: int) -> None:
+        """Learn in `delay` that the link to a process is gone [ns]."""
+        node = other.host.id
+
+        def lost() -> None:
+            if self._linked.get(node) is other:
+                del self._linked[node]
+                self.link_lost(node, other.boot, clean=False)
+
+        self._world.after(delay, lambda: self._gate(lost))
+
+    # Sockets and links.
+
+    def _send_datagram(self, data: bytes, to: Address) -> None:
+        there = self._group.gossip_at(to)
+        if there is not None:
+            self.host.send(there.host.id, GOSSIP + data)
+
+    def _send_frame(self, node: NodeId, channel: Channel, body: bytes) -> None:
+        """Send a frame over the link, opening one on demand; lost with the link."""
+        other = self._group.gossip_of(node)
+        delays = self.host.distance(node)
+        if other is None or delays is None:
+            if node in self._linked:
+                self.lose_link(self._linked[node], SECOND)
+            return
+        self._link(other)
+        arrival = max(self._world.now + delays[0], self._arrivals.get(node, 0) + 1)
+        self._arrivals[node] = arrival
+        cluster, sender = self.host.cluster, self.host.id
+        self._world.at(arrival, lambda: cluster.deliver(node, LINK + body, sender))
+
+    def _link(self, other: GossipDriver) -> None:
+        self._linked[other.host.id] = other
+        other._linked[self.host.id] = self
+
+    async def _dial_at(self, address: Address, node: NodeId | None, timeout: float) -> DialResult:
+        there = self._group.gossip_at(address)
+        limit = int(timeout * SECOND)
+        if there is None and not self._group.is_silent(address):
+            await self.host.wait(MILLISECOND)
+            return DialResult("refused")
+        delays = None if there is None else self.host.distance(there.host.id)
+        if there is None or delays is None or sum(delays) > limit or there.host.gate.paused:
+            await self.host.wait(limit)
+            return DialResult("timeout")
+        is_expected = there is not self and node in (None, there.host.id)
+        if is_expected:
+            self._link(there)
+        await self.host.wait(sum(delays))
+        outcome = "ok" if is_expected else "rejected:node"
+        return DialResult(outcome, there.host.id, there.boot)
+
+
+def _fail(source: str, error: Exception) -> None:
+    """Let the world fail by an exception that a node would only report."""
+    raise error

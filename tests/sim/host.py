@@ -1,0 +1,153 @@
+"""One machine of layer `cores`: its clock and disk, which outlive its processes."""
+
+from __future__ import annotations
+
+import traceback
+from random import Random
+from typing import Protocol, cast
+
+from microos._base.types import BootId, NodeId
+from microos._cluster.runtime import Runtime
+from microos._net.network import Network
+from microos.raft.messages import Snapshot
+from microos.testing._sim.clock import Line
+from microos.testing._sim.gate import Gate
+from microos.testing._sim.machine import Machine
+from microos.testing._sim.network import SimulatedNetwork
+from microos.testing._sim.world import World
+from tests.sim.heap_clock import HeapClock
+from tests.sim.heap_coroutine import Delay
+from tests.sim.swarm import Config
+
+
+def node_id(number: int) -> NodeId:
+    """Return the id of the node called `n<number>`."""
+    return NodeId(f"{number:032x}")
+
+
+def node_name(id: NodeId) -> str:
+    return f"n{int(id, 16)}"
+
+
+class Surroundings(Protocol):
+    """The cluster, as a host sees it."""
+
+    world: World
+    network: SimulatedNetwork
+    config: Config
+
+    def deliver(self, to: NodeId, data: bytes, sender: NodeId) -> None: ...
+    def deliver_snapshot(
+        self, to: NodeId, data: bytes, message: Snapshot, sender: NodeId
+    ) -> bool: ...
+    def is_up(self, node: NodeId) -> bool: ...
+    @property
+    def has_faulty_member(self) -> bool: ...
+    def restart(self, number: int) -> None: ...
+    def trigger(self, number: int, point: str) -> None: ...
+    def note(self, machine: Machine, source: str, what: object) -> None: ...
+
+
+class Host(Machine):
+    """A machine of layer `cores`."""
+
+    def __init__(self, cluster: Surroundings, number: int, line: Line) -> None:
+        super().__init__(cluster.world, number, line)
+        self.cluster = cluster
+        self.id = node_id(number)
+        self.platter.before = self._before
+        self.clock: HeapClock
+        self.runtime: Runtime
+        """Both belong to the current process."""
+        self.silent = False
+        """Whether the whole machine is gone, so that connections to it are not refused."""
+        self.remembered: object = None
+        """The member file of gossip, for the next boot."""
+        self._crash_chance = self.world.random(f"{self.name}/crash")
+
+    # Processes.
+
+    def start(self) -> None:
+        """Start the next process."""
+        assert self.gate.dead
+        self.boot += 1
+        self.gate = Gate(self.world)
+        self.clock = HeapClock(self.line, self.gate)
+        self.runtime = Runtime(
+            clock=self.clock,
+            random=self.random,
+            entropy=self.random("entropy").randbytes,
+            network=cast(Network, None),
+            disk=self.platter.attach(),
+            observe=self.note,
+        )
+        self.silent = False
+        self.fsync_failed = False
+        self.note("process", "Started")
+
+    def crash(self, *, silent: bool = False) -> None:
+        """End the process."""
+        self.silent = silent
+        self.note("process", "Crashed")
+        self.gate.kill()
+        self.crash_disk(self._crash_chance)
+
+    def is_running(self, boot: int) -> bool:
+        return self.boot == boot and not self.gate.dead
+
+    @property
+    def boot_id(self) -> BootId:
+        """The boot id of the process that runs here, or ran last."""
+        return BootId(self.number + 1 << 32 | self.boot)
+
+    def random(self, consumer: str) -> Random:
+        """Return the random stream of one consumer of this boot."""
+        return self.world.random(f"{self.name}/{self.boot}/{consumer}")
+
+    # For processes.
+
+    def note(self, source: str, what: object) -> None:
+        self.cluster.note(self, source, what)
+
+    def send(self, node: NodeId, data: bytes) -> bool:
+        """Send one frame; return False if the other node is down."""
+        cluster = self.cluster
+        if not cluster.is_up(node):
+            return False
+        for delay, copy in cluster.network.datagram(self.name, node_name(node), data):
+            if copy is data:
+                self.world.after(delay, lambda: cluster.deliver(node, data, self.id))
+            else:
+                self.world.sometimes("net.checksum")  # A frame with a flipped bit is no frame.
+        return True
+
+    def distance(self, node: NodeId) -> tuple[int, int] | None:
+        """Return the latency there and back [ns], or None if the network is cut."""
+        there = self.cluster.network.segment(self.name, node_name(node))
+        back = self.cluster.network.segment(node_name(node), self.name)
+        return None if there is None or back is None else (there, back)
+
+    def trigger(self, point: str) -> None:
+        """Report a critical step, after which a crash may follow."""
+        self.cluster.trigger(self.number, point)
+
+    def failed(self, error: Exception) -> None:
+        """Let the world fail by an exception of the process."""
+        text = "".join(traceback.format_exception(error))
+        self.world.fail("exception", f"{self.name}.{type(error).__name__}", text)
+
+    # The disk.
+
+    async def _before(self, operation: str, name: str) -> None:
+        try:
+            await super()._before(operation, name)
+        except OSError:
+            self.sync_fails = False  # The next fsync succeeds, although data may be lost.
+            raise
+
+    def sync_time(self) -> int:
+        self.trigger("sync")
+        return self.cluster.config.sync_time(self.chance.getrandbits(64), self.world.now)
+
+    async def wait(self, delay: int) -> None:
+        await Delay(delay)

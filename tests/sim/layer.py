@@ -1,0 +1,302 @@
+"""The part that both layers share: a cluster of machines, to which the faults of a plan happen."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from microos._base.types import Index
+from microos.ring.core import StoreCore
+from microos.ring.ring import Owner
+from microos.testing._sim.machine import Machine
+from microos.testing._sim.network import SimulatedNetwork
+from microos.testing._sim.world import FAULT, SECOND, World, exponential
+from tests.sim.checkers.calls import CallChecker
+from tests.sim.checkers.kv import KvChecker
+from tests.sim.columns import Columns
+from tests.sim.faulty_member import FaultyMember
+from tests.sim.swarm import LEADER, Config, Fault, calmed, tail_weather
+from tests.sim.workloads.store_history import keys_of
+
+DEATH_WITHIN = 5
+"""A triggered crash happens within this many mean sync times."""
+
+RESTART_AFTER = SECOND
+SERVED_AT_THE_END = 3 * SECOND // 2
+"""For so long before the clients stop, every store operation and call must succeed [ns]."""
+
+
+class Layer:
+    """One simulated world."""
+
+    machines: Sequence[Machine]
+
+    def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
+        self.config = config
+        self.world = World(config.seed)
+        self.network = SimulatedNetwork(self.world, config.weather)
+        self.network.horizon = config.tail_ns
+        zones = {f"n{number}": zone for number, zone in enumerate(config.zones)}
+        self.network.separate(zones, config.distance_ns)
+        self.columns = Columns(self.world)
+        self.faults: list[Fault] = []
+        """All faults applied so far, including triggered ones. This list is a valid plan."""
+        self.history: list[Any] = []
+        """The operations of the users of config and locks; each layer has its own type."""
+        self._plan = plan
+        self.is_operated = any(fault.kind in ("operator", "rollout") for fault in plan)
+        """An operator stops and starts the nodes, and no process ends otherwise."""
+        self._trigger_chance = self.world.random("triggers")
+        self._nonsense_chance = self.world.random("nonsense")
+        self._faulty: dict[tuple[int, int], FaultyMember] = {}
+        """By node and boot."""
+        self.call_checker = CallChecker(self.world)
+        self.kv: KvChecker | None = None
+        if config.store is not None:
+            self.kv = KvChecker(self.world, keys_of(config.store), self._store_cores)
+        self.stop_ns = config.end_ns - min(3 * SECOND, (config.end_ns - config.tail_ns) // 3)
+        """When the clients stop [ns]."""
+        self._settled = Index(0)
+        """The last index that every member must have applied at the end."""
+
+    def run(self) -> None:
+        """Run to the end or to the first failure, which is then in `world.failure`."""
+        raise NotImplementedError
+
+    def _store_cores(self) -> Mapping[Owner, StoreCore]:
+        """Return the store cores of all running processes."""
+        raise NotImplementedError
+
+    def _schedule(self) -> None:
+        """Schedule the faults of the plan and the end of all faults."""
+        self.plan(self._plan)
+        self.world.at(self.config.tail_ns, self._calm, FAULT)
+        travel = int(2 * self.config.raft.election_timeout_max * SECOND)
+        self.world.at(self.config.end_ns - travel, self._settle)
+
+    def _settle(self) -> None:
+        """Note the last committed index at a time when every member must still apply it."""
+        raise NotImplementedError
+
+    def operations(self) -> int:
+        """Return the number of operations in all histories."""
+        asked = len(self.kv.history) if self.kv is not None else 0
+        return len(self.history) + asked + len(self.call_checker.history)
+
+    def note(self, machine: Machine, source: str, what: object) -> None:
+        """Record an observation of the current process of a machine."""
+        self.columns.add(machine.name, machine.boot, source, what)
+        kind = what.partition(" ")[0] if isinstance(what, str) else type(what).__name__
+        self.world.sometimes(f"{source}.{kind}")
+        self.world.trace("note", machine.name, f"{source}.{kind}")
+
+    def _calm(self) -> None:
+        """Begin the quiet tail: end all faults and start all nodes."""
+        timeout = int(self.config.raft.election_timeout_max * SECOND)
+        self.network.calm(tail_weather(timeout))
+        self.config = calmed(self.config, timeout)
+        for machine in self.machines:
+            for kind in ("stall", "full", "sync_error"):
+                machine.set_disk_fault(kind, False)
+            machine.gate.slow(0)
+            machine.gate.resume()
+            self.start(machine.number)
+        self.columns.add("-", 0, "fault", "quiet tail")
+
+    def _final_store(self, nodes: Sequence[str], undisturbed_ns: Mapping[str, float]) -> None:
+        """Check that the store and calls work again.
+
+        Args:
+            nodes: Names of the nodes that have not left.
+            undisturbed_ns: Running processes (node and boot), and the end of the last fault of
+                each [ns]. Their operations must have ended in time.
+        """
+        if self.kv is not None:
+            since = self.stop_ns - SERVED_AT_THE_END
+            self.kv.overdue(undisturbed_ns)
+            self.kv.final(since, nodes)
+            self.call_checker.final(since, undisturbed_ns)
+
+    # What faults do to nodes.
+
+    def leader(self) -> int | None:
+        """Return the Raft leader of the highest term."""
+        raise NotImplementedError
+
+    def start(self, node: int) -> None:
+        """Start the next process of a node, unless one runs or the node has left for good."""
+        raise NotImplementedError
+
+    def crash(self, node: int, *, silent: bool) -> None:
+        """End the process of a node; if `silent`, its machine fails, too."""
+        raise NotImplementedError
+
+    def transfer(self, to: int) -> None:
+        """Let the leader hand its leadership to a node."""
+        raise NotImplementedError
+
+    def leave(self, node: int) -> None:
+        """Let a node leave the cluster for good."""
+        raise NotImplementedError
+
+    def stop(self, node: int) -> None:
+        """Stop a node in order. Only layer `node` can do that."""
+
+    def break_link(self, node: int, fault: Fault) -> Callable[[], None] | None:
+        """Break one link of a node, and return what repairs it. Only layer `node` can do that."""
+        return None
+
+    def hang(self, node: int) -> Callable[[], None] | None:
+        """Block an application's event loop; return what resumes it. Only layer `node` has any."""
+        return None
+
+    def operate(self, number: int) -> None:
+        """Let an operator work on the nodes until the quiet tail. Only layer `node` can do that.
+
+        Args:
+            number: Determines what the operator does.
+        """
+
+    def roll_out(self, number: int) -> None:
+        """Replace every node, gated only by readiness. Only layer `node` can do that.
+
+        Args:
+            number: Determines the order and the manner of the replacements.
+        """
+
+    def change(self, node: int, number: int) -> None:
+        """Change the configuration. In layer `node`, only the autopilot does that."""
+
+    def faulty_member(self, node: int) -> FaultyMember | None:
+        """Return what sends nonsense in the name of a node's process.
+
+        None if it is starting, or no other node is running.
+        """
+        return None
+
+    # Faults.
+
+    def _speak(self, machine: Machine, pause: int, until: int) -> None:
+        """Let a process send nonsense now and then, until a time [ns]."""
+        key = machine.number, machine.boot
+        if machine.running and key not in self._faulty:
+            made = self.faulty_member(machine.number)
+            if made is not None:
+                self._faulty[key] = made
+        member, now = self._faulty.get(key), self.world.now
+        if member is not None:
+            member.is_active = now < until
+            if member.is_active:
+                machine.gate(member.speak)
+        if now < until:
+            later = now + 1 + exponential(self._nonsense_chance.getrandbits(64), pause)
+            self.world.at(min(later, until), lambda: self._speak(machine, pause, until))
+
+    def trigger(self, node: int, point: str) -> None:
+        """Crash a node with a small probability, shortly after this critical step."""
+        ppm = self.config.triggers_ppm
+        if ppm and self._trigger_chance.randrange(1_000_000) < ppm:
+            later = self._trigger_chance.randrange(DEATH_WITHIN * self.config.sync_ns)
+            lasts = self._trigger_chance.randrange(1, SECOND)
+            what: dict[str, int | list[int]] = {"node": node, "for_ns": lasts}
+            self.plan([Fault(self.world.now + later, "crash", what)])
+            self.world.sometimes(f"trigger.{point}")
+
+    def plan(self, faults: Sequence[Fault]) -> None:
+        """Schedule faults."""
+        for fault in faults:
+            self.world.at(fault.at_ns, lambda fault=fault: self._apply(fault), FAULT)  # type: ignore[misc]
+
+    def _apply(self, fault: Fault) -> None:
+        """Begin a fault now and schedule its end. None begins in the quiet tail."""
+        if self.world.now >= self.network.horizon:
+            return
+        self.faults.append(fault)
+        self.columns.add("-", 0, "fault", fault)
+        self.world.sometimes(f"fault.{fault.kind}")
+        self.world.trace("fault", fault.kind, str(fault.what))
+        undo = self._begin(fault)
+        if undo is not None:
+            self.world.at(self.world.now + fault.number("for_ns"), undo, FAULT)
+
+    def _begin(self, fault: Fault) -> Callable[[], None] | None:
+        """Begin a fault; return the function that ends it."""
+        node = fault.number("node")
+        if node == LEADER:
+            found = self.leader()
+            if found is None:
+                return None
+            node = found
+        machine = self.machines[node]
+        match fault.kind:
+            case "cut":
+                return self._cut_links([(fault.number("from"), fault.number("to"))])
+            case "link":
+                return self.break_link(node, fault)
+            case "partition":
+                return self._cut_links(self._between(fault.numbers("side")))
+            case "isolate":
+                pairs = self._between([node])
+                one_way = fault.number("one_way")
+                if one_way:
+                    pairs = [pair for pair in pairs if pair[one_way - 1] == node]
+                return self._cut_links(pairs)
+            case "bridge":
+                side = fault.numbers("side")
+                return self._cut_links([p for p in self._between(side) if node not in p])
+            case "clog":
+                until = min(self.network.horizon, self.world.now + fault.number("for_ns"))
+                for other in range(self.config.nodes):
+                    if other != node:
+                        self.network.clog(machine.name, f"n{other}", until)
+            case "crash":
+                self.crash(node, silent=bool(fault.number("silent")))
+                return lambda: self.start(node)
+            case "stop":
+                self.stop(node)
+            case "leave":
+                self.leave(node)
+            case "hang":
+                return self.hang(node)
+            case "pause":
+                machine.gate.pause()
+                return lambda: machine.gate.resume()
+            case "slow":
+                machine.gate.slow(fault.number("delay_ns"))
+                return lambda: machine.gate.slow(0)
+            case "stall" | "full":
+                machine.set_disk_fault(fault.kind, True)
+                return lambda: machine.set_disk_fault(fault.kind, False)
+            case "sync_error":
+                machine.set_disk_fault(fault.kind, True)
+            case "nonsense":
+                machine.is_faulty = True
+                until = min(self.network.horizon, self.world.now + fault.number("for_ns"))
+                self._speak(machine, fault.number("pause_ns"), until)
+            case "wall":
+                machine.line.wall_offset += fault.number("jump_ns")
+            case "transfer":
+                self.transfer(fault.number("to"))
+            case "operator":
+                self.operate(fault.number("number"))
+            case "rollout":
+                self.roll_out(fault.number("number"))
+            case "change":
+                self.change(node, fault.number("number"))
+            case _:
+                raise ValueError(f"expected a known kind of fault, found {fault.kind!r}")
+        return None
+
+    def _between(self, side: Sequence[int]) -> list[tuple[int, int]]:
+        others = [n for n in range(self.config.nodes) if n not in side]
+        return [pair for a in side for b in others for pair in ((a, b), (b, a))]
+
+    def _cut_links(self, pairs: Sequence[tuple[int, int]]) -> Callable[[], None]:
+        for a, b in pairs:
+            self.network.cut(f"n{a}", f"n{b}")
+
+        def undo() -> None:
+            for a, b in pairs:
+                self.network.mend(f"n{a}", f"n{b}")
+
+        return undo

@@ -1,0 +1,339 @@
+"""Runs `_cluster/consensus/driver.py` on the event heap, as one Raft member of layer `cores`.
+
+The log, its recovery and its snapshots are those of a node, too. This module schedules turns
+and coroutines, and carries snapshots. The checker sees everything that the core hands out
+and that the machines apply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
+
+from microos._base.codec import encode
+from microos._base.types import Index, NodeId, Term
+from microos._cluster.consensus.driver import Consensus, PendingCommand, PendingRead
+from microos._cluster.consensus.snapshots import ReceivedSnapshot
+from microos._net.wire import Channel
+from microos._storage.disk import Disk
+from microos._storage.files import Identity
+from microos._storage.snapshot import (
+    decode_snapshot,
+    read_snapshot,
+    read_snapshot_bytes,
+    write_snapshot,
+)
+from microos._storage.wal import Wal
+from microos.config._machine import ConfigMachine
+from microos.errors import NoQuorumError, StorageError, UncertainError
+from microos.event._group_machine import GroupMachine
+from microos.event._machine import EventMachine
+from microos.raft.composite import Done, Machines
+from microos.raft.core import Raft
+from microos.raft.effects import Effects
+from microos.raft.election import Role
+from microos.raft.entry import Command, Entry, HardState, Persist, SnapshotMark, Token
+from microos.raft.log import Log
+from microos.raft.machine import Machine
+from microos.raft.messages import Snapshot
+from microos.sync._machine import LockMachine
+from microos.testing._sim.world import SECOND
+from tests.sim.checkers.raft import RaftChecker
+from tests.sim.heap_clock import HeapAlarm
+from tests.sim.heap_coroutine import HeapLock, HeapNursery, Parked
+from tests.sim.host import Host
+from tests.sim.rings import SharingMachine
+
+CLUSTER = b"simulated world!"
+EPOCH = 1
+TRANSFER_TIMEOUT = SECOND
+RAFT = b"R"
+ANNOUNCE_AFTER = 50e-6
+"""Time in which entries can bring followers the commit index that a message would bring [s]."""
+
+
+class Member:
+    """One boot of one member.
+
+    Args:
+        first_mark: The snapshot that all logs begin with.
+        ring: The machine of the ring.
+    """
+
+    def __init__(
+        self, host: Host, checker: RaftChecker, first_mark: SnapshotMark, ring: SharingMachine
+    ) -> None:
+        self.host = host
+        self.boot = host.boot
+        self.raft: Raft | None = None
+        self.locks = LockMachine()
+        self.config = ConfigMachine()
+        self.events = EventMachine()
+        self.groups = GroupMachine()
+        machines = (self.locks, self.config, self.events, self.groups, ring)
+        self.machines: Machines = _WatchedMachines(self, machines)
+        self.consensus: HeapConsensus | None = None
+        """None until the log is open."""
+        self.on_event: Callable[[int, object], None] = _ignore
+        """Called with (machine, event) for each event of the machines."""
+        self.failed = False
+        self._world = host.world
+        self._checker = checker
+        self._config = host.cluster.config
+        self._first_mark = first_mark
+        self._alarm = HeapAlarm(host.clock, self._deadline, self._turn)
+        self._is_turn_due = False
+        self.nursery = HeapNursery(
+            host.world, alive=self.is_alive, gate=host.gate, failed=self._failed
+        )
+        self.nursery.start_soon(self._start)
+
+    # Start.
+
+    async def _start(self) -> None:
+        """Open the log, once the disk has room for it."""
+        while self.raft is None:
+            try:
+                await self._open(self.host.runtime.disk)
+            except StorageError as error:
+                if error.reason != "full":
+                    raise
+                await self.host.wait(SECOND // 10)
+
+    async def _open(self, disk: Disk) -> None:
+        identity = Identity(node=self.host.id, cluster=CLUSTER, epoch=EPOCH, label="sim")
+        wal, loaded = await Wal.open(disk, identity, segment_bytes=self._config.segment_bytes)
+        wal._lock = HeapLock()  # type: ignore[assignment]
+        mark, hard_state = loaded.mark, loaded.hard_state
+        self._checker.recovered(self.host, loaded)
+        if mark is None:
+            mark = self._first_mark
+            first = Machines(EPOCH, ())
+            first.begin(mark)
+            await write_snapshot(disk, mark, tuple(first.freeze()))
+            hard_state = HardState(Term(1), NodeId(""), Index(1))
+            await wal.write([Persist(Token(0, Term(1)), (), hard_state, mark)])
+            self._checker.founded(self.host, mark, hard_state)
+        self.machines.restore(await read_snapshot(disk, mark))
+        now = self.host.line.now()
+        grant_after = now + self._config.raft.election_timeout_max / 2
+        raft = Raft(
+            self.host.id,
+            Log(loaded.entries, mark),
+            hard_state,
+            applied=self.machines.applied,
+            settings=self._config.raft,
+            random=self.host.random("raft"),
+            now=now,
+            grant_after=grant_after if hard_state.term > 1 else -inf,
+        )
+        consensus = self.consensus = HeapConsensus(
+            runtime=self.host.runtime,
+            settings=self._config.raft,
+            raft=raft,
+            wal=self._watched(wal),
+            machines=self.machines,
+            send=self._send,
+            send_snapshot=self._send_snapshot,
+            on_event=lambda machine, event: self.on_event(machine, event),
+            on_note=_ignore,
+            on_storage=lambda storage: self._world.sometimes(f"storage.{storage}"),
+            why_undecided=lambda leader, configuration: "",
+        )
+        consensus.member = self
+        consensus._nursery = self.nursery  # type: ignore[assignment]
+        self.raft = raft
+        self._checker.restored(self.host, self.machines)
+        self.host.note("raft", f"started with {loaded.hard_state} last={raft.log.last_index}")
+        self._turn()
+
+    # Input.
+
+    def receive(self, body: bytes, sender: NodeId) -> None:
+        """Handle one message of another member."""
+        if self.consensus is not None:
+            self.consensus.receive(body, sender)
+
+    def arrived(self, data: bytes, message: Snapshot, sender: NodeId) -> None:
+        """Handle a complete snapshot."""
+        mark, chunks = decode_snapshot(data)
+        assert mark == message.mark and self.consensus is not None
+        self.consensus.arrived(ReceivedSnapshot(message, sender, chunks))
+
+    def soon(self) -> None:
+        """Take a turn soon."""
+        if not self._is_turn_due and self.consensus is not None:
+            self._is_turn_due = True
+            self._world.after(self._config.turn_ns, lambda: self.host.gate(self._turn))
+
+    def is_alive(self) -> bool:
+        return self.host.is_running(self.boot) and not self.failed
+
+    def is_leader(self) -> bool:
+        return self.raft is not None and self.raft.role is Role.LEADER and self.is_alive()
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The leader that this member follows; None if it knows of none."""
+        return None if self.raft is None else self.raft.leader
+
+    # One turn.
+
+    def _turn(self) -> None:
+        raft, consensus = self.raft, self.consensus
+        self._is_turn_due = False
+        if raft is None or consensus is None or not self.is_alive():
+            return
+        applied = self.machines.applied
+        consensus.turn()
+        if self.machines.applied > applied:
+            self.host.trigger("applied")
+        if self._world.executed & 7 == 0:
+            raft.check()
+        self._alarm.moved()
+
+    def _deadline(self) -> float:
+        if self.consensus is None or not self.is_alive():
+            return inf
+        return self.consensus.deadline
+
+    # What the checker sees.
+
+    def taken(self, raft: Raft, effects: Effects) -> None:
+        """Look at the effects of a turn before they are carried out."""
+        for note in effects.notes:
+            self.host.note("raft", note)
+            self._checker.noted(self.host, raft, note)
+        if effects.persist is not None:
+            self._checker.handed(self.host, effects.persist)
+        for node, message in effects.messages:
+            self._checker.sent(self.host, node, message)
+
+    def compacted(self, mark: SnapshotMark) -> None:
+        self._checker.compacted(self.host, mark)
+
+    def applied(self, entry: Entry, done: Done) -> None:
+        self._checker.applied(self.host, self.machines, entry, done)
+
+    def restored(self) -> None:
+        if self.raft is not None:  # Else reported at the end of `_open`.
+            self._checker.restored(self.host, self.machines)
+
+    def _watched(self, wal: Wal) -> Wal:
+        """Let the log tell the checker which batches are durable."""
+        write = wal.write
+
+        async def watched(batches: Sequence[Persist]) -> None:
+            await write(batches)
+            for batch in batches:
+                self._checker.durable(self.host, batch)
+
+        wal.write = watched  # type: ignore[method-assign]
+        return wal
+
+    # Network, storage and tasks.
+
+    def _send(self, node: NodeId, channel: Channel, body: bytes) -> bool:
+        self.host.trigger("sent")
+        return self.host.send(node, RAFT + body)
+
+    async def _send_snapshot(self, node: NodeId, message: Snapshot) -> bool:
+        """Send the data of a snapshot, then the message; return whether they arrived."""
+        self.host.trigger("sent")
+        try:
+            data = await read_snapshot_bytes(self.host.runtime.disk, message.mark)
+        except StorageError:
+            return False  # A newer snapshot has replaced it.
+        delays = self.host.distance(node)
+        if delays is None:
+            await self.host.wait(TRANSFER_TIMEOUT)
+            return False
+        there, back = delays
+        await self.host.wait(there)
+        arrived = self.host.cluster.deliver_snapshot(node, data, message, self.host.id)
+        await self.host.wait(back)
+        return arrived
+
+    def _failed(self, error: Exception) -> None:
+        """End this member after a failed write or sync. Its supervisor restarts it."""
+        if isinstance(error, StorageError) and error.reason == "full" and self.raft is None:
+            self._world.sometimes("storage.full_at_start")
+        elif isinstance(error, StorageError | OSError) and self.host.fsync_failed:
+            self._world.sometimes("storage.failed_sync_ended_member")
+        else:
+            self.host.failed(error)
+            return
+        self.failed = True
+        self.host.cluster.restart(self.host.number)
+
+
+class HeapConsensus(Consensus):
+    """The driver of a node, scheduled by the event heap."""
+
+    member: Member
+
+    async def submit(self, command: Command, deadline: float) -> bytes:
+        key, done = (command.session, command.sequence), Parked()
+        pending = self._pending[key] = PendingCommand(encode(command), done.resume)
+        self._clock.call_at(deadline, done.resume)
+        self._want_turn()
+        await done
+        del self._pending[key]
+        if pending.result is None:
+            raise UncertainError("the command was not answered in time")
+        return pending.result
+
+    async def barrier(self, deadline: float) -> Index:
+        done = Parked()
+        read = PendingRead(done.resume)
+        self._request_read(read)
+        self._clock.call_at(deadline, done.resume)
+        await done
+        self._reads.pop(read.context, None)
+        if read.index is None or read.index > self._machines.applied:
+            raise NoQuorumError("not confirmed by a majority in time")
+        return read.index
+
+    def turn(self) -> None:
+        compaction = self._compaction
+        super().turn()
+        if compaction is not None:
+            self.member.compacted(compaction)
+        if self._announcements:
+            self._clock.call_at(self._clock.now() + ANNOUNCE_AFTER, self.announce)
+        if self._unwritten and not self._is_writing:
+            self._is_writing = True
+            self._nursery.start_soon(self._write)
+
+    def _perform(self, effects: Effects) -> None:
+        self.member.taken(self.raft, effects)
+        super()._perform(effects)
+
+    def _want_turn(self) -> None:
+        self.member.soon()
+
+    async def _write(self) -> None:
+        while self._unwritten:
+            await self.write_queued()
+        self._is_writing = False
+
+
+class _WatchedMachines(Machines):
+    """Machines whose member sees what they apply."""
+
+    def __init__(self, member: Member, machines: Sequence[Machine]) -> None:
+        super().__init__(EPOCH, machines)
+        self._member = member
+
+    def apply(self, entry: Entry) -> Done:
+        done = super().apply(entry)
+        self._member.applied(entry, done)
+        return done
+
+    def restore(self, chunks: Iterable[bytes]) -> None:
+        super().restore(chunks)
+        self._member.restored()
+
+
+def _ignore(*_: object) -> None:
+    """The member sees events and notes before the driver does."""

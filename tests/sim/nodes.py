@@ -1,0 +1,452 @@
+"""Layer `node`: a world of complete nodes in one trio run.
+
+Only the clock, the random numbers, the network and the disk are simulated. Drivers, links,
+features and recovery are the production code. This layer finds races across `await`, and errors
+in cancellation and start-up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+import trio
+
+from microos._base.types import FencingToken, NodeId
+from microos._cluster.consensus.group import Group
+from microos._cluster.notes import HandoverIncomplete, InternalError
+from microos._net.memory import MemoryNetwork
+from microos._node.node import Node
+from microos._node.open import open_in_runtime
+from microos._storage.memory import MemoryDisk
+from microos.errors import StorageError
+from microos.gossip.members import State
+from microos.raft.election import Role
+from microos.ring.core import StoreCore
+from microos.ring.ring import Owner
+from microos.service._service import Service
+from microos.settings import EventSettings, Settings, ShutdownSettings, SyncSettings
+from microos.testing._sim.clock import Line
+from microos.testing._sim.loop import simulate
+from microos.testing._sim.machine import PORT, Machine, NodeMachine
+from microos.testing._sim.network import BREAKAGES
+from microos.testing._sim.process import Process
+from microos.testing._sim.world import FAULT, SECOND
+from tests.sim.checkers.nodes import NodesChecker, core_of, raft_of
+from tests.sim.faulty_member import FaultyMember
+from tests.sim.layer import RESTART_AFTER, Layer
+from tests.sim.operator import Operator, Rollout
+from tests.sim.swarm import FOLLOWED, Config, Fault
+from tests.sim.workloads.node_auth import AuthUsers
+from tests.sim.workloads.node_config import Holding, Users
+from tests.sim.workloads.node_durable import DurableHistory
+from tests.sim.workloads.node_event import EventUsers
+from tests.sim.workloads.node_feature import FeatureChecker, FeatureUsers
+from tests.sim.workloads.node_link import LinkChecker, LinkUsers
+from tests.sim.workloads.node_store import StoreWorkload, service_of
+from tests.sim.workloads.store_history import place_of
+
+SEEDS = 3
+CHECK_EVERY = SECOND // 4
+
+
+class Member(NodeMachine):
+    """A machine whose fsyncs are slow at times and may trigger a crash."""
+
+    def __init__(self, cluster: NodesWorld, number: int) -> None:
+        config = cluster.config
+        line = Line(cluster.world, offset=config.offsets_ns[number], ppm=config.ppm[number])
+        super().__init__(cluster.world, number, line)
+        self._cluster = cluster
+        self.is_client = number >= config.nodes - config.client_nodes
+        self.end_requested = trio.Event()
+        """The current process shall stop or leave."""
+        self.shall_leave = False
+        """The current process shall leave, not only stop."""
+        self.has_left = False
+        """The node has left the cluster for good and never starts again."""
+
+    def sync_time(self) -> int:
+        self._cluster.trigger(self.number, "sync")
+        return self._cluster.config.sync_time(self.chance.getrandbits(64), self.world.now)
+
+
+class NodesWorld(Layer):
+    """One simulated world of layer `node`."""
+
+    machines: Sequence[Member]
+
+    def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
+        super().__init__(config, plan)
+        self._hub = MemoryNetwork(self.network)
+        self._holdings: dict[int, Holding] = {}
+        self._checker = NodesChecker(
+            self.world,
+            lambda: list(self._holdings.values()),
+            config.gossip,
+            FeatureChecker(self.world, self.stop_ns),
+        )
+        self.machines = [Member(self, number) for number in range(config.nodes)]
+        self._checker.kv = self.kv
+        self._link_checker = LinkChecker(self.world)
+        self._durable = DurableHistory(self.world)
+        self._abandoned: dict[FencingToken, str] = {}
+        """Locks that had an owner but no running `async with` block at that time."""
+        self._access_tokens: list[str] = []
+        """Of the users who have logged in last."""
+        self._nursery: trio.Nursery
+
+    # The run.
+
+    def run(self) -> None:
+        simulate(self.world, self._main)
+        if self.world.failure is None:
+            self._checker.final(self.history)
+            self._durable.check()
+
+    def _store_cores(self) -> dict[Owner, StoreCore]:
+        found = {}
+        for machine in self.machines:
+            core = core_of(machine.node) if machine.node is not None else None
+            if core is not None and machine.running:
+                found[core.me] = core
+        return found
+
+    async def _main(self) -> None:
+        end = trio.Event()
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            for machine in self.machines:
+                self.start(machine.number)
+            self._schedule()
+            self.world.at(self.config.end_ns, end.set, FAULT)
+            self.world.at(CHECK_EVERY, self._check)
+            await end.wait()
+            self._final()
+            nursery.cancel_scope.cancel()
+
+    def _settle(self) -> None:
+        self._settled = self._checker.last_index
+        self._abandoned = self._checker.abandoned(self._nodes())
+
+    def _nodes(self) -> list[Node]:
+        return [machine.node for machine in self.machines if machine.node is not None]
+
+    def _calm(self) -> None:
+        for machine in self.machines:
+            if machine.end_requested.is_set():
+                self.crash(machine.number, silent=False)  # It would leave during the tail.
+        self._hub.rejected.clear()
+        super()._calm()
+
+    def _check(self) -> None:
+        """Check the invariants of every core."""
+        for machine in self.machines:
+            if machine.node is not None and machine.running:
+                raft = raft_of(machine.node)
+                if raft is not None:
+                    raft.check()
+                self._checker.agrees(machine.name, machine.node)
+                core = core_of(machine.node)
+                if core is not None:
+                    core.check()
+                machine.node._lifecycle.calls.check()
+        self.world.after(CHECK_EVERY * (16 if self.config.ballast else 1), self._check)
+
+    def _final(self) -> None:
+        """Check that the cluster has recovered: one leader, equal state, and successful clients."""
+        leaders, applied = [], []
+        staying = [machine for machine in self.machines if not machine.has_left]
+        for machine in staying:
+            node = machine.node
+            if machine.is_client or (node is not None and not node._lifecycle.has_log):
+                state = None if node is None else node.state()
+                applied.append(0 if state is None else state[0])
+                continue
+            raft = None if node is None else raft_of(node)
+            if raft is None:
+                self.world.fail("liveness", "recovery", f"{machine.name} is not in the Raft group")
+                return
+            if raft.role is Role.LEADER:
+                leaders.append(machine.name)
+            applied.append(raft.applied)
+        if len(leaders) != 1:
+            self.world.fail("liveness", "leader", f"leaders at the end: {leaders}")
+        if min(applied) < self._settled:
+            self.world.fail(
+                "liveness", "views", f"applied {applied}, expected at least {self._settled}"
+            )
+        writes = [o for o in self.history if o.kind == "set" and o.called_ns >= self.config.tail_ns]
+        if writes and not any(write.outcome == "ok" for write in writes):
+            self.world.fail("liveness", "service", "no config write succeeded in the quiet tail")
+        for machine in staying:
+            assert machine.node is not None
+            accounts = machine.node.auth.accounts()
+            self._checker.auth.final(machine.name, [account.name for account in accounts])
+            alive = [m for m in machine.node.members() if m.state == State.ALIVE]
+            if len(alive) != len(staying):
+                names = [m.name for m in alive]
+                self.world.fail("liveness", "members", f"{machine.name} sees only {names} alive")
+
+        kept = self._abandoned.keys() & self._checker.abandoned(self._nodes()).keys()
+        if kept:
+            names = [self._abandoned[token] for token in sorted(kept)]
+            self.world.fail("liveness", "sync.abandoned", f"locks are never released: {names}")
+
+        if self.is_operated and self.world.counts.get("ring.CopiesLost"):
+            self.world.fail("safety", "operator.copies", "the steps of the operator have lost keys")
+
+        if self.config.has_features:
+            running = {m.process: m.node for m in staying if m.process and m.node}
+            self._checker.features.final(running.items())
+        self._final_store([machine.name for machine in staying], {})
+
+    # One process.
+
+    def start(self, node: int) -> None:
+        machine = self.machines[node]
+        if machine.running or machine.has_left:
+            return
+        if machine.is_client:
+            machine.platter = MemoryDisk()
+        machine.end_requested = trio.Event()
+        machine.shall_leave = False
+        process = machine.begin(self._hub)
+        if self.config.front_ends:
+            process.application.front_end = self.config.front_ends[node]
+        self.note(machine, "process", "Started")
+        self._nursery.start_soon(process.run, lambda p: self._live(machine, p))
+
+    async def _live(self, machine: Member, process: Process) -> None:
+        """Run a node with its workload, and schedule a restart if it ends by itself."""
+        if process.gate.dead:
+            return  # It crashed in the instant of its start.
+
+        def observe(source: str, note: object) -> None:
+            self.note(machine, source, note)
+            if machine.process is process and machine.node is not None:
+                self._checker.noted(process, machine.node, source, note)
+
+        runtime = machine.runtime(process, observe)
+        service, workload = self._workload(machine, process)
+        try:
+            async with (
+                open_in_runtime(
+                    runtime, self._settings(machine), (service,), program=process.application.attach
+                ) as node,
+                trio.open_nursery() as n,
+            ):
+                machine.node = node
+                n.start_soon(workload, node)
+                n.start_soon(Users(self, node, process, self._holdings).run)
+                n.start_soon(self._depart, machine, process, node)
+                why = await node.wait_failed()
+                self.note(machine, "process", f"failed {why}")
+                n.cancel_scope.cancel()
+        except* StorageError as group:
+            self.note(machine, "process", f"StorageError {group.exceptions[0]}")
+            if not (machine.fsync_failed or machine.platter.full):
+                raise
+        else:
+            assert machine.fsync_failed or process.gate.dead, (
+                "the node ended by itself although its disk works"
+            )
+        self._end(machine, process)
+
+    def _workload(
+        self, machine: Member, process: Process
+    ) -> tuple[Service, Callable[[Node], Awaitable[None]]]:
+        """Return the service of a process, and its users besides those of config and locks."""
+        store = self.config.store
+        service = service_of(process, machine.number, self.call_checker)
+        events = self._event_users(machine, process)
+        if events is not None:
+            events.subscribe(service)
+        features = None
+        if self.config.has_features:
+            features = FeatureUsers(self, process, self._checker.features)
+            features.declare(service)
+
+        def is_over() -> bool:
+            return self.world.now >= self.network.horizon or machine.end_requested.is_set()
+
+        async def run(node: Node) -> None:
+            async with trio.open_nursery() as nursery:
+                if self.config.has_one_broken_link:
+                    nursery.start_soon(LinkUsers(node, process, self._link_checker, is_over).run)
+                if store is not None:
+                    nursery.start_soon(StoreWorkload(self, store, node, process).run)
+                if events is not None:
+                    nursery.start_soon(events.run, node)
+                if features is not None:
+                    nursery.start_soon(features.run, node)
+                    chance = process.random("durable")
+                    nursery.start_soon(self._durable.run, node, chance, self.stop_ns)
+                if self.config.logins_ns:
+                    users = AuthUsers(self, node, process, self._checker.auth, self._access_tokens)
+                    nursery.start_soon(users.run)
+
+        return service, run
+
+    def _event_users(self, machine: Member, process: Process) -> EventUsers | None:
+        def end() -> None:
+            self.world.after(0, lambda: self._end(machine, process))
+
+        events = self.config.events
+        if events is None:
+            return None
+        return EventUsers(self, events, process, self._checker.events, end)
+
+    async def _depart(self, machine: Member, process: Process, node: Node) -> None:
+        """Wait for a request to stop or leave, carry it out and end the process."""
+        await machine.end_requested.wait()
+        await (node._lifecycle.leave() if machine.shall_leave else node._lifecycle.stop())
+        machine.has_left = machine.shall_leave
+        self.note(machine, "process", "Left" if machine.shall_leave else "Stopped")
+        self.crash(machine.number, silent=False)
+        self.world.after(RESTART_AFTER, lambda: self.start(machine.number))
+
+    def _end(self, machine: Member, process: Process) -> None:
+        """Restart a process that has ended by itself, as a supervisor does."""
+        if machine.process is process and not process.gate.dead:
+            self.crash(machine.number, silent=False)
+            self.world.after(RESTART_AFTER, lambda: self.start(machine.number))
+
+    def _settings(self, machine: Member) -> Settings:
+        config = self.config
+        seeds = tuple(f"{m.ip}:{PORT}" for m in self.machines[:SEEDS])
+        settings = Settings(
+            name=machine.name,
+            bind=f"{machine.ip}:{PORT}",
+            seeds=seeds,
+            cluster="sim",
+            data_dir=Path(machine.name),
+            gossip=config.gossip,
+            raft=config.raft,
+            sync=SyncSettings(ttl=config.ttl, command_ttl=2 * config.ttl),
+            event=EventSettings(platform=False),
+            shutdown=ShutdownSettings(grace_period=config.grace_period),
+        )
+        if config.store is not None:
+            settings = settings.replace(ring=config.store.ring, kv=config.store.kv)
+        if config.zones:
+            settings = settings.replace(ring={"zone": config.zones[machine.number]})
+        if machine.is_client:
+            settings = settings.for_client({}).replace(bind=settings.bind)
+        # The simulated addresses are outside loopback, which `Settings` refuses without a secret.
+        faults = [fault for fault in settings.faults() if not fault.startswith("bind: ")]
+        assert not faults, faults
+        return settings
+
+    def note(self, machine: Machine, source: str, what: object) -> None:
+        super().note(machine, source, what)
+        if isinstance(what, InternalError):
+            self.world.fail("exception", machine.name, what.traceback)
+        if isinstance(what, HandoverIncomplete) and self.config.ballast:
+            self.world.fail("safety", "rollout.handover", f"{machine.name}: {what}")
+
+    # Faults.
+
+    def leader(self) -> int | None:
+        found = []
+        for machine in self.machines:
+            raft = None if machine.node is None else raft_of(machine.node)
+            if raft is not None and raft.role is Role.LEADER and machine.running:
+                found.append((raft.term, machine.number))
+        return max(found)[1] if found else None
+
+    def crash(self, node: int, *, silent: bool) -> None:
+        machine = self.machines[node]
+        if machine.process is not None and machine.running:
+            machine.process.crash(silent=silent)
+            self._lose(machine)
+
+    def _lose(self, machine: Member) -> None:
+        """Let the process lose its files, then check the disk."""
+        self.note(machine, "process", "Crashed")
+        node, machine.node = machine.node, None
+        machine.crash_disk(machine.chance)
+        if node is not None:
+            core = core_of(node)
+            if core is not None and self.kv is not None:
+                self.kv.crashed(core.me)
+            self._checker.crashed(machine.name, node, machine.platter.seen())
+
+    def faulty_member(self, node: int) -> FaultyMember | None:
+        machine = self.machines[node]
+        if machine.node is None or machine.process is None:
+            return None
+        others = [NodeId(m.node.id) for m in self.machines if m is not machine and m.node]
+        if not others:
+            return None
+        lifecycle = machine.node._lifecycle
+        return FaultyMember(
+            machine.process.random("nonsense"),
+            others,
+            lifecycle._links.send,
+            membership=lifecycle._membership,
+            calls=lifecycle.calls,
+            raft=raft_of(machine.node),
+            core=core_of(machine.node),
+            slot=place_of(b"p0")[0],
+        )
+
+    def transfer(self, to: int) -> None:
+        leader, target = self.leader(), self.machines[to].node
+        if leader is not None and target is not None:
+            node = self.machines[leader].node
+            group = node._lifecycle._group if node is not None else None
+            assert isinstance(group, Group)
+            if not self.machines[to].is_client:
+                group.consensus.transfer(NodeId(target.id))
+
+    def break_link(self, node: int, fault: Fault) -> Callable[[], None] | None:
+        machine, peer = self.machines[node], fault.number("peer")
+        if peer == FOLLOWED and machine.node is not None:
+            followed = machine.node._lifecycle.followed
+            peer = next((m.number for m in self.machines if m.node and m.node.id == followed), peer)
+        if peer < 0:
+            peer = self.leader() or 0
+        if peer == node:
+            return None
+        how = BREAKAGES[fault.number("how")]
+        return self.network.break_link(self._hub, machine.name, self.machines[peer].name, how)
+
+    def operate(self, number: int) -> None:
+        chance = self.world.random(f"operator {number}")
+        operator = Operator(self, self.machines, chance, self.network.horizon)
+        self._nursery.start_soon(operator.run)
+
+    def roll_out(self, number: int) -> None:
+        chance = self.world.random(f"rollout {number}")
+        rollout = Rollout(self, self.machines, chance, self.network.horizon, self.config.ballast)
+        self._nursery.start_soon(rollout.run)
+
+    def hang(self, node: int) -> Callable[[], None] | None:
+        machine = self.machines[node]
+        if machine.process is None or machine.node is None:
+            return None
+        application, group = machine.process.application, machine.node._lifecycle._group
+        if application.hung_since is not None or group is None:
+            return None
+        application.hang()
+        began, sessions = machine.process.clock.now(), list(group.sessions._own.values())
+
+        def resume() -> None:
+            for session in sessions:
+                if session.has_leases and session.deadline > began + session.ttl:
+                    detail = f"{machine.name} renewed session {session.id} while it was hung"
+                    self.world.fail("liveness", "sync.hung", detail)
+            application.resume()
+
+        return resume
+
+    def stop(self, node: int) -> None:
+        self.machines[node].end_requested.set()
+
+    def leave(self, node: int) -> None:
+        # If a seed leaves before the others have joined, they may wait for it for ever.
+        running = [machine.node for machine in self.machines if machine.node is not None]
+        if all(other.statistics().ready for other in running):
+            self.machines[node].shall_leave = True
+            self.machines[node].end_requested.set()

@@ -1,0 +1,223 @@
+"""Two ways to operate a cluster, neither of which may lose anything.
+
+The `Operator` restarts, moves, removes and adds nodes, one at a time. Between two steps it waits
+until `microos doctor --level critical` finds nothing, as `docs/operations.md` says. No sequence of
+such steps may cost the cluster its Raft group, an acknowledged change or a value of the store.
+
+A `Rollout` behaves like Kubernetes: it replaces every node, and looks at nothing but the readiness
+probe. Its store can take minutes to move.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Protocol
+
+import trio
+
+from microos._admin.doctor import findings, look
+from microos._node.node import Node
+from microos._storage.memory import MemoryDisk
+from microos.errors import MicroosError
+from microos.kv._bucket import Bucket
+from microos.ring.ring import seed_of, slot_of
+from microos.ring.store import name_of
+from microos.testing._sim.world import SECOND, World
+from tests.sim.swarm import BALLAST_VALUE_BYTES
+
+PAUSE = SECOND // 2
+"""Between two looks at the cluster [ns]."""
+
+BALLAST = "ballast"
+"""The bucket whose values a rollout must preserve."""
+
+RESTART_AFTER = SECOND
+STAYING_MIN = 3
+"""The operator removes no node if only so many members are left."""
+
+
+class Member(Protocol):
+    """The part of a machine that the operator uses."""
+
+    number: int
+    ip: str
+    platter: MemoryDisk
+    node: Node | None
+    is_client: bool
+    has_left: bool
+    end_requested: trio.Event
+
+    @property
+    def running(self) -> bool: ...
+
+
+class Cluster(Protocol):
+    """The part of a world that the operator uses."""
+
+    world: World
+
+    def start(self, node: int) -> None: ...
+    def stop(self, node: int) -> None: ...
+    def leave(self, node: int) -> None: ...
+    def crash(self, node: int, *, silent: bool) -> None: ...
+
+
+class Operator:
+    """Takes one step after the other until a time [ns]."""
+
+    def __init__(
+        self, cluster: Cluster, machines: Sequence[Member], chance: Random, until: int
+    ) -> None:
+        self._cluster = cluster
+        self._world = cluster.world
+        self._machines = machines
+        self._chance = chance
+        self._until = until
+        self._moves = 0
+
+    async def run(self) -> None:
+        """Take steps until the time is over."""
+        touched = self._machines[0]
+        while True:
+            await self._pause(PAUSE)
+            if self._world.now >= self._until:
+                return
+            if await self._is_well(touched):
+                touched = self._chance.choice(self._machines)
+                self._step(touched)
+
+    async def _pause(self, delay: int) -> None:
+        lot = trio.lowlevel.ParkingLot()
+        self._world.after(delay, lot.unpark_all)
+        await lot.park()
+
+    async def _is_well(self, touched: Member) -> bool:
+        """Return whether the next step is allowed, as the node sees it that was touched last."""
+        staying = [machine for machine in self._machines if not machine.has_left]
+        if any(m.node is None or not m.running or m.end_requested.is_set() for m in staying):
+            return False
+        node = (staying[0] if touched.has_left else touched).node
+        assert node is not None
+        seen = await look(node, node._lifecycle.runtime.clock, 1.0)
+        return all(finding.level != "critical" for finding in findings(seen))
+
+    def _step(self, machine: Member) -> None:
+        number = machine.number
+        if machine.has_left:
+            self._world.sometimes("operator.add")
+            machine.has_left = False
+            machine.platter = MemoryDisk()
+            self._cluster.start(number)
+            return
+        steps = ["restart", "kill", "move"]
+        staying = [m for m in self._machines if not (m.has_left or m.is_client)]
+        if len(staying) > STAYING_MIN and not machine.is_client:
+            steps.append("remove")
+        step = self._chance.choice(steps)
+        self._world.sometimes(f"operator.{step}")
+        match step:
+            case "kill":
+                self._cluster.crash(number, silent=self._chance.random() < 0.5)
+                self._world.after(RESTART_AFTER, lambda: self._cluster.start(number))
+            case "remove":
+                self._cluster.leave(number)
+            case _:
+                if step == "move":
+                    self._moves += 1
+                    machine.ip = f"10.0.{self._moves}.{number + 1}"
+                self._cluster.stop(number)
+
+
+class Rollout(Operator):
+    """Replaces every node once, and proceeds as soon as the replacements pass their probe.
+
+    Args:
+        ballast: How many large values to write first.
+    """
+
+    def __init__(
+        self, cluster: Cluster, machines: Sequence[Member], chance: Random, until: int, ballast: int
+    ) -> None:
+        super().__init__(cluster, machines, chance, until)
+        keys = [b"%d" % number for number in range(ballast)]
+        self._keeps_no_disk = self._world.random("rollout disks").random() > 0.6
+        """Whether every member gets an empty disk, so that only a handover preserves data."""
+        self._values = {key: key.ljust(BALLAST_VALUE_BYTES) for key in keys}
+
+    async def run(self) -> None:
+        """Fill the store, replace all nodes, and check that the values are still there."""
+        try:
+            await self._wait_for(lambda: all(map(_is_ready, self._machines)), "all nodes are ready")
+            await self._bucket().put_many(self._values, timeout=30.0)
+            pending = self._chance.sample(self._machines, len(self._machines))
+            while pending:
+                # At least one member has to stay, or there is nobody to take the data.
+                members = sum(not machine.is_client for machine in self._machines)
+                size = (
+                    1 if self._keeps_no_disk else self._chance.choice((1, 1, max(1, members - 1)))
+                )
+                batch, pending = pending[:size], pending[size:]
+                await self._replace(batch)
+            found = await self._bucket().get_many(list(self._values), timeout=30.0)
+        except (MicroosError, TimeoutError) as error:
+            self._world.fail("liveness", "rollout.progress", str(error))
+            return
+        self._world.sometimes("rollout.done")
+        if lost := [key for key, value in self._values.items() if found.get(key) != value]:
+            self._world.fail("safety", "rollout.lost", f"{len(lost)} keys are lost: {lost[:5]}")
+
+    def _bucket(self) -> Bucket[bytes]:
+        node = self._machines[0].node
+        assert node is not None
+        return node.kv.bucket(BALLAST, bytes)
+
+    async def _replace(self, batch: Sequence[Member]) -> None:
+        """Stop some nodes together, and wait until their successors are ready."""
+        old = [machine.node for machine in batch]
+        # Several seeds that start together with empty disks would bootstrap another cluster.
+        is_one_member = len(batch) == 1 and not batch[0].is_client
+        if is_one_member and (self._keeps_no_disk or self._chance.random() < 0.5):
+            (machine,) = batch
+            self._world.sometimes("rollout.new_disk")
+            self._cluster.leave(machine.number)
+            await self._wait_for(lambda: machine.has_left, "a node has left")
+            self._step(machine)
+        else:
+            self._world.sometimes("rollout.together" if len(batch) > 1 else "rollout.restart")
+            for machine in batch:
+                self._cluster.stop(machine.number)
+        starting = list(batch)
+
+        def are_all_ready() -> bool:
+            for machine in [m for m in starting if m.node not in old and _is_ready(m)]:
+                starting.remove(machine)
+                self._check_replicas(machine)
+            return not starting
+
+        await self._wait_for(are_all_ready, "the replacements are ready")
+
+    def _check_replicas(self, machine: Member) -> None:
+        """Check that a node that has just become ready holds the values assigned to it."""
+        if machine.is_client:
+            return
+        assert machine.node is not None
+        core = machine.node.kv._driver.core
+        if core.me not in core.ring.holdings:
+            self._world.fail("safety", "rollout.ready", f"n{machine.number} is not in the ring")
+        for key in self._values:
+            slot = slot_of(seed_of(BALLAST), key)
+            is_assigned = core.me in core.ring.all_owners[slot]
+            if is_assigned and core.replica.store.get(slot, name_of(BALLAST, key), 0) is None:
+                self._world.fail("safety", "rollout.ready", f"n{machine.number} lacks {key!r}")
+
+    async def _wait_for(self, condition: Callable[[], bool], what: str) -> None:
+        while not condition():
+            if self._world.now >= self._until:
+                raise TimeoutError(f"the rollout is still waiting until {what}")
+            await self._pause(PAUSE)
+
+
+def _is_ready(machine: Member) -> bool:
+    node = machine.node
+    return machine.running and node is not None and not node.monitor.readiness().reason

@@ -1,0 +1,141 @@
+"""Runs one world and reports the result. A failed world is written to a file that replays it.
+
+The file holds every drawn value and every fault that was applied, including triggered ones. So
+it replays the world even after the code that draws the values has changed.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import msgspec
+
+from microos.testing._sim.world import KINDS, Failure
+from tests.sim.cores import CoresWorld
+from tests.sim.layer import Layer
+from tests.sim.nodes import NodesWorld
+from tests.sim.streams import StreamsWorld
+from tests.sim.swarm import Config, Fault, draw
+
+FOLDER = Path("sim-failures")
+FORMAT = 1
+WORLDS = {"cores": CoresWorld, "node": NodesWorld, "streams": StreamsWorld}
+
+
+class PlanFile(msgspec.Struct, kw_only=True):
+    """The content of `sim-failures/<kind>-<layer>-<seed>.json`."""
+
+    format: int = FORMAT
+    kind: str = ""
+    invariant: str = ""
+    detail: str = ""
+    at_ns: int = 0
+    commit: str = ""
+    config: Config
+    plan: list[Fault]
+    trace_hash: str = ""
+    columns: list[str] = []
+
+
+class Verdict(msgspec.Struct, kw_only=True):
+    """The result of one world."""
+
+    seed: int
+    failure: Failure | None
+    trace_hash: str
+    events: int
+    operations: int
+    counts: dict[str, int]
+    file: str = ""
+
+    @property
+    def exit_code(self) -> int:
+        return 0 if self.failure is None else KINDS[self.failure.kind]
+
+    def report(self) -> str:
+        """Describe the failure and how to repeat it."""
+        failure = self.failure
+        assert failure is not None
+        replay = f"--plan {self.file}" if self.file else f"--seed {self.seed}"
+        return (
+            f"seed {self.seed}: {failure.kind} {failure.invariant} at {failure.at_ns / 1e9:.6f} s\n"
+            f"{failure.detail}\npython -m tests.sim {replay}"
+        )
+
+
+def run(config: Config, plan: list[Fault], *, printed: bool = False) -> Verdict:
+    """Run one world and return its verdict.
+
+    Args:
+        printed: Print every event as it happens.
+
+    Effects: writes the plan file of a failed world into `sim-failures/`.
+    """
+    original = msgspec.convert(msgspec.to_builtins(config), Config)
+    world = WORLDS[config.layer](config, plan)
+    world.columns.printed = printed
+    world.run()
+    verdict = Verdict(
+        seed=config.seed,
+        failure=world.world.failure,
+        trace_hash=world.world.trace_hash(),
+        events=world.world.executed,
+        operations=world.operations(),
+        counts=world.world.counts,
+    )
+    if verdict.failure is not None:
+        verdict.file = str(_write(original, world, verdict))
+    return verdict
+
+
+def run_seed(seed: int, nodes: int, seconds: int, layer: str, *, printed: bool = False) -> Verdict:
+    """Draw the world of a seed and run it."""
+    config, plan = draw(seed, nodes, seconds, layer)
+    return run(config, plan, printed=printed)
+
+
+def load(path: Path) -> PlanFile:
+    """Read a plan file.
+
+    Raises:
+        ValueError: The file holds no plan, or one of another format.
+    """
+    try:
+        found = msgspec.json.decode(path.read_bytes(), type=PlanFile)
+    except msgspec.DecodeError as error:
+        raise ValueError(f"{path} is not a plan file of the simulator: {error}") from error
+    if found.format != FORMAT:
+        raise ValueError(f"plan file {path} has format {found.format}, expected {FORMAT}")
+    found.config.triggers_ppm = 0  # The plan contains the triggered crashes.
+    return found
+
+
+def _write(config: Config, world: Layer, verdict: Verdict) -> Path:
+    failure = verdict.failure
+    assert failure is not None
+    found = PlanFile(
+        kind=failure.kind,
+        invariant=failure.invariant,
+        detail=failure.detail,
+        at_ns=failure.at_ns,
+        commit=_commit(),
+        config=config,
+        plan=world.faults,
+        trace_hash=verdict.trace_hash,
+        columns=world.columns.lines(),
+    )
+    FOLDER.mkdir(exist_ok=True)
+    path = FOLDER / f"{failure.kind}-{config.layer}-{config.seed}.json"
+    path.write_bytes(msgspec.json.format(msgspec.json.encode(found), indent=1))
+    return path
+
+
+def _commit() -> str:
+    try:
+        done = subprocess.run(
+            ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=True
+        )
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+    return done.stdout.strip()

@@ -1,0 +1,88 @@
+"""Ring state machines that share their results, so that large worlds run fast.
+
+Applying a command to the ring is a pure function, and it costs milliseconds. In a world with
+seven members and an oracle, every command would be computed eight times. So the first state
+machine computes a state, and all others of the same world reuse it. `tests/ring` and layer
+`node` share nothing: they test that equal commands lead to equal states.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from microos._base.types import Revision
+from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos.ring.core import RingChanged
+from microos.ring.epochs import Applied, Command, RingState, apply, decode_state, encode_state
+from microos.ring.placement import Scores
+from microos.ring.ring import Ring
+
+
+class Rings:
+    """All ring states of one world, and the values derived from them."""
+
+    def __init__(self) -> None:
+        self._scores = Scores()
+        self._applied: dict[tuple[Revision, Revision, Command], Applied] = {}
+        self._moved: dict[Revision, tuple[RingChanged, bytes]] = {}
+        self._states: dict[bytes, RingState] = {}
+        self._newest = Ring()
+
+    def apply(self, state: RingState, command: Command, revision: Revision) -> Applied:
+        """Apply a command, or return the result if another member has applied it already.
+
+        All states of a world come from this method, so the revision identifies a state.
+        """
+        key = (state.revision, revision, command)
+        found = self._applied.get(key)
+        if found is None:
+            found = self._applied[key] = apply(state, command, revision, self._scores)
+        return found
+
+    def moved(self, state: RingState) -> tuple[RingChanged, bytes]:
+        """Return the message that announces a state to a store core, and the encoded state."""
+        found = self._moved.get(state.revision)
+        if found is None:
+            ring = self._newest = state.ring(self._newest)
+            ring.check()
+            found = self._moved[state.revision] = RingChanged(ring), encode_state(state)
+            self._states[found[1]] = state
+        return found
+
+    def decode_state(self, data: bytes) -> RingState:
+        """Return the state that `data` encodes, without decoding it if it is known."""
+        state = self._states.get(data)
+        return decode_state(data) if state is None else state
+
+
+class SharingMachine(OwnershipMachine):
+    """The ring state machine of one member.
+
+    `told` is called with every new ring.
+    """
+
+    def __init__(self, rings: Rings | None = None) -> None:
+        super().__init__()
+        self._rings = rings or Rings()
+        self.told: Callable[[RingChanged], None] = _ignore
+
+    @property
+    def moved(self) -> RingChanged:
+        """The message that announces the current ring to a store core."""
+        return self._rings.moved(self._state)[0]
+
+    def _apply(self, state: RingState, command: Command, revision: Revision) -> Applied:
+        return self._rings.apply(state, command, revision)
+
+    def restore(self, data: bytes) -> None:
+        self._become(self._rings.decode_state(data) if data else RingState())
+
+    def _become(self, state: RingState) -> None:
+        moved, frozen = self._rings.moved(state)
+        self._state, self._ring = state, moved.ring
+        self._frozen = frozen if state.revision else b""
+        self.told(moved)
+
+
+def _ignore(moved: RingChanged) -> None:
+    """Do nothing."""

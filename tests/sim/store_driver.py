@@ -1,0 +1,211 @@
+"""The store of one boot in layer `cores`, and the changes that the ring's leader proposes.
+
+`kv/_driver.py` and the proposals of `_cluster/membership/ring_ownership.py` run on the event heap
+here.
+
+    log ─▶ SharingMachine ─▶ RingChanged ─▶ StoreCore ─ requests ─▶ Calls ─▶ another StoreCore
+    views (late, wrong) ─▶ MembersUp ─────────┘ └ report ─▶ leader: Planner ─▶ command ─▶ log
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import cast
+
+import msgspec
+
+from microos._base.codec import encode
+from microos._base.types import NodeId
+from microos._cluster.calls.driver import Calls, Later
+from microos._cluster.kernel import Kernel
+from microos._cluster.membership.ring_ownership import NUMBER, REPORT, Proposer
+from microos._telemetry.metric_registry import Registry
+from microos.kv._driver import StoreDriver
+from microos.ring.core import StoreCore
+from microos.ring.messages import AnyAnswer, Code, Request
+from microos.ring.planner import MemberTable, Planner, Report, View
+from microos.ring.ring import Owner
+from microos.settings import KvSettings, RingSettings
+from microos.testing._sim.world import SECOND
+from tests.sim.heap_clock import HeapAlarm
+from tests.sim.member import Member
+from tests.sim.rings import Rings, SharingMachine
+from tests.sim.workloads.cores_config import Agent
+
+UP_EVERY = SECOND // 4
+LOOK_EVERY = SECOND // 20
+"""Time between two runs of the planner on the leader [ns]."""
+
+Views = Callable[[], tuple[View, ...]]
+
+
+class _HeapKernel:
+    """The part of `Kernel` that the store uses."""
+
+    def __init__(
+        self,
+        member: Member,
+        calls: Calls,
+        views: Views,
+        copies_are_whole: Callable[[int], None],
+    ) -> None:
+        host = member.host
+        self.runtime = host.runtime
+        self.owner = Owner(host.id, host.boot_id)
+        self.post = calls.post
+        self.serve_inline = calls.serve_inline
+        self.views = views
+        self.metrics = Registry()
+        self.copies_are_whole = copies_are_whole
+        self.spawn = self.on_members = self.on_ring = self.on_start = _ignore
+        self.add_readiness = self.add_handover = self.announce_fill_progress = _ignore
+        self.add_queues = self.on_cluster_replaced = _ignore
+        self.members = tuple  # Without names, errors contain the ids of nodes.
+        self._member = member
+
+    def report(self, report: Report) -> None:
+        leader = self._member.leader
+        if leader is not None:
+            self.post(leader, REPORT, encode(report), self.runtime.clock.now() + 1.0, _ignore)
+
+    def internal_error(self, source: str, error: Exception) -> None:
+        raise error
+
+
+class HeapStoreDriver(StoreDriver):
+    """The store of one boot.
+
+    Args:
+        views: Returns the members, as they are seen here.
+        report_whole: Tells all members that all copies here are whole in a ring epoch.
+    """
+
+    def __init__(
+        self,
+        member: Member,
+        calls: Calls,
+        machine: SharingMachine,
+        rings: Rings,
+        settings: KvSettings,
+        *,
+        views: Views,
+        report_whole: Callable[[int], None],
+    ) -> None:
+        host = member.host
+        kernel = _HeapKernel(member, calls, views, report_whole)
+        super().__init__(cast(Kernel, kernel), settings, participates=True)
+        self._alarm = HeapAlarm(host.clock, self._deadline, self._wake)
+        self.proposer: Proposer | None = None
+        self._host = host
+        self._world = host.world
+        self._machine = machine
+        self._rings = rings
+        self._views = views
+        self._seen: tuple[View, ...] = ()
+        self._turn_ns = host.cluster.config.turn_ns
+        self._turns = host.random("turns")
+        self._callbacks: dict[int, Callable[[object], None]] = {}
+        """By operation: called with its result."""
+        calls.serve_inline(REPORT, self._take_report)
+        machine.told = lambda _: self._ring_changed()
+        self._start()
+        self._watch(self.core)
+        self._look()
+
+    def _watch(self, core: StoreCore) -> None:
+        """Check that no request to an earlier process of the node is answered."""
+        serve = core.serve
+
+        def watched(request: Request, sender: NodeId, now: float, handle: int) -> AnyAnswer | None:
+            answer = serve(request, sender, now, handle)
+            if request.boot != core.me.boot and not (answer and answer.code & Code.WRONG_BOOT):
+                self._world.fail("safety", "kv.boot", f"{core.me} answers {request}")
+            return answer
+
+        core.serve = watched  # type: ignore[method-assign]
+
+    def _look(self) -> None:
+        """Notice changes of the members with a delay."""
+        views = self._views()
+        if views != self._seen:
+            self._seen = views
+            self._members_changed()
+        self._later_on(UP_EVERY, self._look)
+
+    def _ring_changed(self) -> None:
+        if self._machine.state.revision:
+            self.core.receive(self._machine.moved, self._clock.now())
+            self._pump(self.core)
+
+    def post(
+        self, begin: Callable[[StoreCore, float], int], done: Callable[[object], None]
+    ) -> None:
+        """Begin an operation of the core; `done` is called with its result.
+
+        Raises:
+            OverloadedError: Too many are in flight.
+        """
+        self._callbacks[begin(self.core, self._clock.now())] = done
+        if self._turn_ns:
+            # As in a node, where requests of one turn of the loop are sent when the turn ends.
+            delay = 1 + self._turns.randrange(self._turn_ns)
+            self._later_on(delay, lambda: self._pump(self.core))
+        else:
+            self._pump(self.core)
+
+    def _finish(self, number: int, result: object) -> None:
+        self._callbacks.pop(number)(result)
+
+    def _pump(self, core: StoreCore) -> None:
+        super()._pump(core)
+        if self._world.executed & 127 == 0 and not self._pumping:
+            core.check()
+
+    def _take_report(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+        return b"\xc0" if self.proposer is None else self.proposer.reported(body, sender, later)
+
+    def _later_on(self, delay: int, fn: Callable[[], None]) -> None:
+        gate = self._host.gate
+        self._world.after(delay, lambda: gate(fn))
+
+
+class HeapProposer(Proposer):
+    """The proposals of a node for the ring; its planner runs at regular times.
+
+    Args:
+        views: Returns the members, as they are seen here.
+    """
+
+    def __init__(
+        self, agent: Agent, machine: SharingMachine, settings: RingSettings, views: Views
+    ) -> None:
+        super().__init__(
+            clock=agent.host.clock,
+            settings=settings,
+            state=lambda: machine.state,
+            seen=self._members,
+            leads=lambda: agent.term_led() is not None,
+            submit=lambda body: agent.submit(NUMBER, body),
+            observe=lambda note: agent.host.note("ring", note),
+        )
+        self._agent = agent
+        self._views = views
+        agent.member.nursery.start_soon(self.run)
+
+    def _members(self) -> MemberTable:
+        inside = self._agent.member.machines.configuration.members()
+        views = (msgspec.structs.replace(v, participate=v.node in inside) for v in self._views())
+        return MemberTable(tuple(views), 0)
+
+    async def run(self) -> None:
+        while True:
+            if not self._leads():
+                self._planner = None
+            elif self._planner is None:
+                self._planner = Planner(self._settings)
+            if self._planner is None or not await self._plan(self._planner):
+                await self._agent.host.wait(LOOK_EVERY)
+
+
+def _ignore(*_: object) -> None:
+    """Do nothing: the simulator does not run this part of the node."""

@@ -1,0 +1,43 @@
+"""Layer `streams`: complete nodes with users of streams and messages, and without a store."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from microos._node.node import Node
+from microos.service._service import Service
+from microos.settings import Settings
+from microos.testing._sim.process import Process
+from tests.sim.layer import SERVED_AT_THE_END
+from tests.sim.nodes import Member, NodesWorld
+from tests.sim.swarm import Config, Fault
+from tests.sim.workloads.stream import StreamChecker, StreamWorkload
+
+
+class StreamsWorld(NodesWorld):
+    """One simulated world of layer `streams`."""
+
+    def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
+        config.store = None
+        super().__init__(config, plan)
+        self._streams = StreamChecker(self.world)
+
+    def _workload(
+        self, machine: Member, process: Process
+    ) -> tuple[Service, Callable[[Node], Awaitable[None]]]:
+        workload = StreamWorkload(self._streams, process, self.stop_ns)
+        return workload.service, workload.run
+
+    def _settings(self, machine: Member) -> Settings:
+        return super()._settings(machine).replace(ring={"participate": False})
+
+    def _calm(self) -> None:
+        super()._calm()
+        self._streams.since_ns = self.stop_ns - SERVED_AT_THE_END
+
+    def _final(self) -> None:
+        super()._final()
+        staying = [machine for machine in self.machines if not machine.has_left]
+        subscribers = [f"{machine.name}.{machine.boot}" for machine in staying]
+        clients = sum(machine.is_client for machine in staying)
+        self._streams.final(self.stop_ns, subscribers, self._nodes(), clients)

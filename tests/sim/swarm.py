@@ -1,0 +1,604 @@
+"""Draws the configuration and the fault plan of a world from its seed.
+
+This is swarm testing (Groce et al., ISSTA 2012): each seed first selects which kinds of fault
+occur, then their rates and durations. A world with slow disks and no partitions finds other bugs
+than a world with every fault at once. `Config` and the plan hold every drawn value, so they
+replay the world even after this module has changed.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+import msgspec
+
+from microos._base.types import region_of
+from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
+from microos.testing._sim.application import FrontEnd
+from microos.testing._sim.network import BREAKAGES, Weather
+from microos.testing._sim.world import MICROSECOND, MILLISECOND, SECOND, exponential, log_uniform
+from tests.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring
+
+TAIL_MIN = 10 * SECOND
+"""Minimum length of the quiet tail [ns]. Otherwise it is the last third of the world."""
+
+KINDS = (
+    *("cut", "partition", "isolate", "bridge", "clog"),
+    *("crash", "pause", "slow", "wall"),
+    *("stall", "full", "sync_error"),
+    *("transfer", "change"),
+)
+"""All kinds of fault except `stop`, `leave`, `link`, `hang`, `nonsense`, `operator` and `rollout`,
+which are drawn separately."""
+
+SYNC_RARE_FACTOR = 50
+
+OPERATED = 0.2
+"""Share of the worlds of layer `node` in which nothing happens but the steps of an operator."""
+
+ROLLOUTS = 0.4
+"""Share of the operated worlds in which a rollout replaces every node."""
+
+BALLAST_VALUE_BYTES = 32 * 1024
+ROLLOUT_TRANSFER_RATE = 64 * 1024
+"""Bytes per second. The lowest rate makes a store of a few megabytes take minutes to move."""
+
+ROLLOUT_TAIL = 30
+"""Seconds of quiet tail after a rollout."""
+
+ONE_LINK = 0.3
+"""Share of the remaining runs with clients in which one link breaks between healthy nodes."""
+
+REGIONAL = 0.25
+"""Share of the worlds with two regions."""
+
+LEADER = -1
+"""In a fault: the leader at that time."""
+
+FOLLOWED = -2
+"""As the `peer` of a `link` fault: the member that the node follows, or else the leader."""
+
+
+class Fault(msgspec.Struct, frozen=True, array_like=True):
+    """One line of a plan.
+
+    Every fault carries its duration (`for_ns`). So any subset of a plan is a valid plan, and no
+    fault lasts into the quiet tail.
+    """
+
+    at_ns: int
+    kind: str
+    what: dict[str, int | list[int]] = {}
+
+    def number(self, name: str, default: int = 0) -> int:
+        value = self.what.get(name, default)
+        assert isinstance(value, int)
+        return value
+
+    def numbers(self, name: str) -> list[int]:
+        value = self.what.get(name, [])
+        assert isinstance(value, list)
+        return value
+
+
+class Store(msgspec.Struct, kw_only=True):
+    """The drawn settings of the store and call workload. A world without them runs neither."""
+
+    keys: int
+    """Number of keys of each kind. It is small, so that the checks cover few slots."""
+    clients: int
+    """Number of clients per node."""
+    think_ns: int
+    """Mean pause of a client between two operations."""
+    call_ns: int
+    """Mean pause of a node between two calls; 0: the node makes no calls."""
+    ring: RingSettings
+    kv: KvSettings
+    dead_after_ns: int
+    """In worlds without gossip: a node unreachable for this long is reported dead."""
+    wrong_ppm: int
+    """In worlds without gossip: probability, per check, that a live node is reported dead."""
+
+
+class Events(msgspec.Struct, kw_only=True):
+    """The drawn settings of the workload of durable events."""
+
+    keys: int
+    think_ns: int
+    """Mean pause of a publisher between two events."""
+    attempts: int
+    """After so many, an event becomes a dead letter."""
+    keep_seconds: int
+    """For how long events are kept. It also decides how soon a chunk is closed."""
+    keep_bytes: int
+
+
+class Config(msgspec.Struct, kw_only=True):
+    """All drawn values of one world except its fault plan."""
+
+    seed: int
+    nodes: int
+    seconds: int
+    layer: str
+    weather: Weather
+    raft: RaftSettings
+    gossip: GossipSettings
+    ppm: list[int]
+    """Clock drift of each node."""
+    offsets_ns: list[int]
+    """The monotonic clock of each node at world time 0."""
+    sync_ns: int
+    """Mean duration of an fsync."""
+    sync_rare: bool
+    """One fsync in 256 takes 50 times as long."""
+    turn_ns: int
+    """How long a node collects messages before it processes them."""
+    segment_bytes: int
+    triggers_ppm: int
+    """Probability of a crash at each fsync, answer and applied entry."""
+    clients: int
+    """Number of clients per node."""
+    keys: int
+    locks: int
+    think_ns: int
+    """Mean pause of a client between two operations."""
+    ttl: float
+    """Time to live of the clients' sessions [s]."""
+    members: int = 0
+    """Size of the gossip group, including `nodes`; 0: this world runs no gossip."""
+
+    store: Store | None = None
+
+    client_nodes: int = 0
+    """The last nodes, this many, are clients: they have no log and own no keys."""
+
+    has_one_broken_link: bool = False
+    """Nothing happens except that one link breaks and that clients are stopped or killed."""
+
+    shares_locks: bool = False
+    """Some locks are shared or semaphores, and there are elections."""
+
+    events: Events | None = None
+
+    has_features: bool = False
+    """There are also the users of `tests/sim/workloads/node_feature.py`."""
+
+    logins_ns: int = 0
+    """Mean pause of a user of accounts between two operations; 0: there are none."""
+
+    front_ends: list[FrontEnd] = []
+    """The front end of each node. If empty, all of them use trio."""
+    slow_ns: int = 0
+    """How long a slow event handler, or a slow step of a leader task, takes."""
+    grace_period: float = 25.0
+
+    zones: list[str] = []
+    """The zone of each node. Empty: all nodes are in one region."""
+    distance_ns: int = 0
+    """Added to the latency between two regions."""
+
+    ballast: int = 0
+    """The number of large values that a rollout must preserve; 0 if the world has no rollout."""
+
+    def zone(self, node: int) -> str:
+        return self.zones[node] if self.zones else ""
+
+    @property
+    def end_ns(self) -> int:
+        return self.seconds * SECOND
+
+    @property
+    def tail_ns(self) -> int:
+        """Begin of the quiet tail [ns]."""
+        if self.ballast:
+            return self.end_ns - ROLLOUT_TAIL * SECOND
+        return self.end_ns - max(self.end_ns // 3, min(TAIL_MIN, self.end_ns))
+
+    def sync_time(self, bits: int, now: int) -> int:
+        """Return the duration of an fsync that begins now, from 64 random bits [ns]."""
+        delay = self.sync_ns // 4 + exponential(bits, self.sync_ns)
+        if self.sync_rare and bits & 255 == 0:
+            delay *= SYNC_RARE_FACTOR
+        return min(delay, self.tail_ns - now) if now < self.tail_ns else delay
+
+
+def draw(
+    seed: int,
+    nodes: int,
+    seconds: int,
+    layer: str,
+    *,
+    regional: float = REGIONAL,
+    client_faults: bool = True,
+) -> tuple[Config, list[Fault]]:
+    """Return the configuration and the fault plan of a seed. Equal arguments give equal results.
+
+    Args:
+        regional: Share of the worlds with two regions.
+        client_faults: Whether layer `node` gets more clients, and faults that target them.
+    """
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/swarm")
+    config = _config(chance, seed, nodes, seconds, layer)
+    plan = _plan(chance, config)
+    # A separate random stream keeps the other drawn values independent of the store's.
+    config.store = _store(Random(f"{seed}/{nodes}/{seconds}/{layer}/store"))
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/client")
+    config.client_nodes = int(layer != "cores" and nodes > 3 and chance.random() < 0.3)
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/learners")
+    if layer == "node" and chance.random() < 0.3:
+        # Most worlds are too small for observers otherwise.
+        few = {"voters": chance.choice((1, 3)), "learners": 1}
+        config.raft = msgspec.structs.replace(config.raft, **few)
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/shared")
+    config.shares_locks = layer == "node" and chance.random() < 0.5
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/features")
+    config.has_features = layer == "node" and chance.random() < 0.5
+    if layer != "streams":
+        config.events = _events(Random(f"{seed}/{nodes}/{seconds}/{layer}/events"))
+    if layer == "node":
+        chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/logins")
+        config.logins_ns = chance.choice((0, _log_uniform(chance, 50 * MILLISECOND, SECOND)))
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/regions")
+    cuts = _regions(chance, config) if nodes > 2 and chance.random() < regional else []
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/applications")
+    if layer == "node" and chance.random() < 0.5:
+        plan += _applications(chance, config)
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/operator")
+    if layer == "node" and chance.random() < OPERATED:
+        fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})
+        if chance.random() < ROLLOUTS:
+            move_ns = _log_uniform(chance, 3 * SECOND, 190 * SECOND)
+            return with_rollout(config, move_ns // SECOND), [Fault(SECOND, "rollout", fault.what)]
+        return _operated(config), [fault]
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/client faults")
+    if layer == "node" and client_faults and nodes > 3 and config.tail_ns > 4 * SECOND:
+        config.client_nodes = min(nodes - 3, max(config.client_nodes, chance.choice((0, 1, 1, 2))))
+        if config.client_nodes and chance.random() < ONE_LINK:
+            config = msgspec.structs.replace(_operated(config), has_one_broken_link=True)
+            at = chance.randrange(2 * SECOND, 4 * SECOND)
+            link = _broken_link(chance, config, at, config.tail_ns - at)
+            return config, [link, *_client_restarts(chance, config)]
+        for _ in range(chance.randrange(3) if config.client_nodes else 0):
+            at = chance.randrange(config.tail_ns)
+            plan.append(_broken_link(chance, config, at, 1 + chance.randrange(config.tail_ns - at)))
+        plan += _client_restarts(chance, config)
+    plan += cuts
+    plan += _departures(Random(f"{seed}/{nodes}/{seconds}/{layer}/leave"), config)
+    return config, plan + _nonsense(Random(f"{seed}/{nodes}/{seconds}/{layer}/nonsense"), config)
+
+
+def _operated(config: Config) -> Config:
+    """Return the configuration of a world with an operator.
+
+    Other conditions would let the operator wait for most of the time. Shorter timeouts and pauses
+    would only mean more heartbeats and writes, which took most of the processor time.
+    """
+    raft = config.raft
+    timeout = max(raft.election_timeout_max, (config.end_ns - config.tail_ns) / SECOND / 40)
+    config = msgspec.structs.replace(
+        calmed(config, int(timeout * SECOND)),
+        weather=tail_weather(int(timeout * SECOND)),
+        triggers_ppm=0,
+        ttl=config.ttl * timeout / raft.election_timeout_max,
+        think_ns=SECOND,
+        logins_ns=config.logins_ns and SECOND,
+        store=config.store and msgspec.structs.replace(config.store, think_ns=SECOND),
+        events=config.events and msgspec.structs.replace(config.events, think_ns=SECOND),
+        raft=msgspec.structs.replace(
+            raft,
+            election_timeout_max=timeout,
+            dead_after=12 * timeout,
+            heartbeat_interval=timeout / 8,
+        ),
+    )
+    config.weather.loss_ppm = 10_000
+    return config
+
+
+def with_rollout(config: Config, move_seconds: int) -> Config:
+    """Return the configuration of a rollout in which the whole store takes this long to move.
+
+    The world lasts as long as the rollout may need, whatever duration was asked for. It uses slow
+    timers and few operations, because minutes of heartbeats would take most of the processor time.
+    """
+    pause = 4 * SECOND
+    store = config.store or Store(
+        keys=1,
+        clients=1,
+        think_ns=0,
+        call_ns=0,
+        ring=RingSettings(),
+        kv=KvSettings(),
+        dead_after_ns=0,
+        wrong_ppm=0,
+    )
+    # Replacing a node moves its share of the replicas twice: to the other nodes, and back.
+    seconds = 20 + 5 * move_seconds + 12 * config.nodes + ROLLOUT_TAIL
+    return msgspec.structs.replace(
+        calmed(config, SECOND),
+        seconds=seconds,
+        ballast=move_seconds * ROLLOUT_TRANSFER_RATE // BALLAST_VALUE_BYTES,
+        weather=tail_weather(SECOND),
+        triggers_ppm=0,
+        raft=msgspec.structs.replace(
+            config.raft,
+            election_timeout_max=2.0,
+            heartbeat_interval=0.25,
+            dead_after=24.0,
+            snapshot_after_entries=min(64, config.raft.snapshot_after_entries),
+            trailing_bytes=min(1000, config.raft.trailing_bytes),
+        ),
+        gossip=GossipSettings(),
+        ttl=16.0,
+        think_ns=pause,
+        logins_ns=0,
+        has_features=False,
+        # Chunks close during the run and outlast it, so new nodes get snapshots that name them.
+        events=config.events
+        and msgspec.structs.replace(
+            config.events, think_ns=pause, keep_seconds=seconds, keep_bytes=1 << 30
+        ),
+        store=msgspec.structs.replace(
+            store,
+            think_ns=pause,
+            call_ns=store.call_ns and pause,
+            kv=KvSettings(transfer_rate=ROLLOUT_TRANSFER_RATE),
+        ),
+    )
+
+
+def has_fault(kind: str, seed: int, nodes: int, seconds: int, layer: str) -> bool:
+    """Return whether the plan of a world has a fault of this kind."""
+    return any(fault.kind == kind for fault in draw(seed, nodes, seconds, layer)[1])
+
+
+def tail_weather(timeout: int) -> Weather:
+    """Return the network conditions of the quiet tail for an election timeout of `timeout` [ns].
+
+    Messages arrive in order then. A burst of many small appends in any order would be rejected
+    and repeated again and again.
+    """
+    return Weather(
+        latency_min_ns=timeout // 400,
+        latency_mean_ns=timeout // 400,
+        rare=False,
+        bias=False,
+        in_order=True,
+    )
+
+
+def calmed(config: Config, timeout: int) -> Config:
+    """Return the configuration of the quiet tail, with fast disks and short turns."""
+    return msgspec.structs.replace(
+        config,
+        sync_ns=max(1, timeout // 80),
+        sync_rare=False,
+        turn_ns=min(config.turn_ns, MILLISECOND),
+    )
+
+
+def _config(chance: Random, seed: int, nodes: int, seconds: int, layer: str) -> Config:
+    tail = max(seconds * SECOND // 3, TAIL_MIN)
+    drifting = chance.choice((0, 0, 10_000, 45_000))
+    raft = draw_raft(chance, tail)
+    return Config(
+        seed=seed,
+        nodes=nodes,
+        seconds=seconds,
+        layer=layer,
+        weather=Weather(
+            latency_mean_ns=_log_uniform(chance, 200 * MICROSECOND, 100 * MILLISECOND),
+            loss_ppm=chance.choice((0, 0, 10_000, 50_000, 200_000, 350_000)),
+            duplication_ppm=chance.choice((0, 10_000, 200_000, 500_000)),
+            corruption_ppm=chance.choice((0, 0, 1_000, 50_000)),
+        ),
+        raft=raft,
+        gossip=draw_gossip(chance, tail),
+        ppm=[chance.randrange(-drifting, drifting + 1) for _ in range(nodes)],
+        offsets_ns=[chance.randrange(10 * SECOND) for _ in range(nodes)],
+        sync_ns=_log_uniform(chance, 200 * MICROSECOND, 200 * MILLISECOND),
+        sync_rare=chance.random() < 0.5,
+        turn_ns=chance.choice((0, 0, _log_uniform(chance, 1 * MICROSECOND, 5 * MILLISECOND))),
+        segment_bytes=chance.choice((1 << 14, 1 << 16, 1 << 18)),
+        triggers_ppm=chance.choice((0, 0, 1_000, 10_000)),
+        clients=chance.choice((1, 1, 2)),
+        keys=chance.choice((1, 4, 16)),
+        locks=chance.choice((1, 2, 4)),
+        think_ns=_log_uniform(chance, 50 * MILLISECOND, SECOND),
+        ttl=raft.election_timeout_max * chance.choice((4, 8, 12)),
+        members=chance.choice((0, 0, nodes, nodes + 1, 8)),
+    )
+
+
+def _store(chance: Random) -> Store | None:
+    if chance.random() < 0.2:
+        return None
+    return Store(
+        keys=chance.choice((1, 1, 2, 4)),
+        clients=chance.choice((1, 1, 2)),
+        think_ns=_log_uniform(chance, 50 * MILLISECOND, SECOND),
+        call_ns=chance.choice((0, 1)) * _log_uniform(chance, 50 * MILLISECOND, SECOND),
+        ring=draw_ring(chance),
+        kv=draw_kv(chance),
+        dead_after_ns=_log_uniform(chance, 500 * MILLISECOND, 4 * SECOND),
+        wrong_ppm=chance.choice((0, 0, 1_000, 10_000)),
+    )
+
+
+def _events(chance: Random) -> Events | None:
+    if chance.random() < 0.5:
+        return None
+    return Events(
+        # Few enough events per key that their handlers can keep up.
+        keys=chance.choice((4, 16)),
+        think_ns=_log_uniform(chance, 200 * MILLISECOND, SECOND),
+        attempts=chance.choice((2, 3)),
+        keep_seconds=chance.choice((12, 48, 24 * 3600)),
+        keep_bytes=chance.choice((20_000, 1 << 30, 1 << 30)),
+    )
+
+
+def _plan(chance: Random, config: Config) -> list[Fault]:
+    kinds = [kind for kind in KINDS if chance.random() < 0.5]
+    if not kinds:
+        return []
+    interval = _log_uniform(chance, 100 * MILLISECOND, 8 * SECOND)
+    mean = _log_uniform(chance, 2 * MILLISECOND, 8 * SECOND)
+    plan: list[Fault] = []
+    at = exponential(chance.getrandbits(64), interval)
+    while at < config.tail_ns:
+        kind = chance.choice(kinds)
+        duration = 1 + min(exponential(chance.getrandbits(64), mean), config.tail_ns - at)
+        plan.extend(_faults(chance, config, kind, at, duration))
+        at += 1 + exponential(chance.getrandbits(64), interval)
+    return plan
+
+
+def _departures(chance: Random, config: Config) -> list[Fault]:
+    """Return faults that stop nodes for a while, and faults that let nodes leave for good."""
+    # In layer `cores` a leaving node does not hand over its copies of the store.
+    if config.tail_ns < SECOND or (config.layer == "cores" and config.store is not None):
+        return []
+    kinds = ("leave",) if config.layer == "cores" else ("stop", "leave")
+    plan = []
+    for node in chance.sample(range(config.nodes), chance.randrange(config.nodes)):
+        at = chance.randrange(SECOND, config.tail_ns + 1)
+        plan.append(Fault(at, chance.choice(kinds), {"node": node}))
+    return plan
+
+
+def _broken_link(chance: Random, config: Config, at: int, duration: int) -> Fault:
+    """Return a fault that breaks the link between a node, usually a client, and a member."""
+    members = config.nodes - config.client_nodes
+    what: dict[str, int | list[int]] = {
+        "node": chance.randrange(chance.choice((0, members, members)), config.nodes),
+        "peer": chance.choice((LEADER, FOLLOWED, chance.randrange(members))),
+        "how": chance.randrange(len(BREAKAGES)),
+        "for_ns": duration,
+    }
+    return Fault(at, "link", what)
+
+
+def _client_restarts(chance: Random, config: Config) -> list[Fault]:
+    """Return faults that stop and kill clients, as a server does with its workers."""
+    plan = []
+    for node in range(config.nodes - config.client_nodes, config.nodes):
+        for _ in range(chance.choice((0, 0, 1, 3))):
+            at, kind = chance.randrange(config.tail_ns), chance.choice(("stop", "crash"))
+            duration = 1 + chance.randrange(min(SECOND, config.tail_ns - at))
+            silent = chance.randrange(2)
+            plan.append(Fault(at, kind, {"node": node, "silent": silent, "for_ns": duration}))
+    return plan
+
+
+def _applications(chance: Random, config: Config) -> list[Fault]:
+    """Draw front ends and slow code, and return hangs of the asyncio event loops.
+
+    The slow code may outlast the grace period, and a hang may outlast the TTL.
+    """
+    front_ends: tuple[FrontEnd, ...] = ("trio", "threads", "asyncio")
+    config.front_ends = [chance.choice(front_ends) for _ in range(config.nodes)]
+    config.slow_ns = _log_uniform(chance, 200 * MILLISECOND, 2 * SECOND)
+    config.grace_period = chance.choice((0.0, 0.5, 25.0, 25.0))
+    hangs = []
+    for node, front_end in enumerate(config.front_ends):
+        for _ in range(chance.randrange(3) if front_end == "asyncio" and config.tail_ns else 0):
+            at = chance.randrange(config.tail_ns)
+            duration = min(1 + chance.randrange(int(3 * config.ttl * SECOND)), config.tail_ns - at)
+            hangs.append(Fault(at, "hang", {"node": node, "for_ns": duration}))
+    return hangs
+
+
+def _regions(chance: Random, config: Config) -> list[Fault]:
+    """Divide the nodes into two regions, and return cuts between these.
+
+    As with the preset `wan`, all timeouts are much longer than the way to the other region.
+    """
+    config.zones = [chance.choice(("eu/a", "eu/b", "us/a", "us/b")) for _ in range(config.nodes)]
+    timeouts = [config.raft.election_timeout_max, config.gossip.probe_interval]
+    if config.store is not None:
+        timeouts.append(config.store.kv.timeout)
+    config.distance_ns = int(min(timeouts) * SECOND) // 20
+    # With few appends in flight, a distant member could never catch up.
+    config.raft = msgspec.structs.replace(config.raft, inflight_max=RaftSettings().inflight_max)
+    side = [node for node, zone in enumerate(config.zones) if region_of(zone) == "eu"]
+    cuts = []
+    for _ in range(chance.randrange(3) if config.tail_ns else 0):
+        at, duration = chance.randrange(config.tail_ns), _log_uniform(chance, SECOND, 16 * SECOND)
+        duration = min(duration, config.tail_ns - at)
+        cuts.append(Fault(at, "partition", {"side": list(side), "for_ns": duration}))
+    return cuts
+
+
+def _nonsense(chance: Random, config: Config) -> list[Fault]:
+    """Return faults that let one member send nonsense, in a quarter of the worlds."""
+    if config.layer == "streams" or config.nodes < 3 or chance.random() < 0.75:
+        return []
+    node = chance.randrange(config.nodes)
+    return [
+        Fault(
+            chance.randrange(config.tail_ns),
+            "nonsense",
+            {
+                "node": node,
+                "pause_ns": _log_uniform(chance, MILLISECOND, 30 * MILLISECOND),
+                "for_ns": _log_uniform(chance, SECOND, 8 * SECOND),
+            },
+        )
+        for _ in range(chance.randrange(1, 4))
+    ]
+
+
+def _faults(chance: Random, config: Config, kind: str, at: int, duration: int) -> list[Fault]:
+    nodes = config.nodes
+    node = chance.choice((LEADER, *range(nodes)))
+    match kind:
+        case "cut":
+            a, b = chance.sample(range(nodes), 2) if nodes > 1 else (0, 0)
+            return [Fault(at, kind, {"from": a, "to": b, "for_ns": duration})]
+        case "partition":
+            side = sorted(chance.sample(range(nodes), chance.randrange(1, max(2, nodes))))
+            return [Fault(at, kind, {"side": list(side), "for_ns": duration})]
+        case "isolate":
+            way = chance.choice((0, 0, 1, 2))
+            return [Fault(at, kind, {"node": node, "one_way": way, "for_ns": duration})]
+        case "bridge":
+            order = chance.sample(range(nodes), nodes)
+            half = sorted(order[1 : 1 + nodes // 2])
+            return [Fault(at, kind, {"node": order[0], "side": list(half), "for_ns": duration})]
+        case "crash":
+            return _crashes(chance, nodes, node, at, duration)
+        case "slow":
+            delay = _log_uniform(chance, MILLISECOND, 200 * MILLISECOND)
+            return [Fault(at, kind, {"node": node, "delay_ns": delay, "for_ns": duration})]
+        case "wall":
+            jump = chance.randrange(-30, 31) * SECOND
+            return [Fault(at, kind, {"node": node, "jump_ns": jump})]
+        case "transfer":
+            return [Fault(at, kind, {"to": chance.randrange(nodes)})]
+        case "change":
+            number = chance.randrange(1 << 30)
+            return [Fault(at, kind, {"node": LEADER, "number": number})]
+        case _:
+            return [Fault(at, kind, {"node": node, "for_ns": duration})]
+
+
+def _crashes(chance: Random, nodes: int, node: int, at: int, duration: int) -> list[Fault]:
+    """Return crashes of one node, of two nodes, or of all nodes within 20 ms."""
+    many = chance.choice((0, 0, 0, 0, 2, nodes))
+    silent = chance.randrange(2)
+    if many == 0:
+        return [Fault(at, "crash", {"node": node, "silent": silent, "for_ns": duration})]
+    hit = chance.sample(range(nodes), min(many, nodes))
+    return [
+        Fault(
+            at + chance.randrange(20 * MILLISECOND),
+            "crash",
+            {"node": one, "silent": silent, "for_ns": duration + chance.randrange(duration + 1)},
+        )
+        for one in hit
+    ]
+
+
+def _log_uniform(chance: Random, low: int, high: int) -> int:
+    return log_uniform(chance.getrandbits(64), low, high)

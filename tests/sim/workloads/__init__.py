@@ -1,0 +1,1 @@
+"""The operations that simulated applications perform while faults occur."""

@@ -1,0 +1,356 @@
+"""Workload of layer `cores` for sessions, config and locks, with a history of its operations.
+
+An `Agent` plays the sessions of a node and its users. It opens a session and keeps it alive at the
+leader. Its clients run one operation after another and record the results. An operation without a
+result keeps an unknown outcome.
+
+Keep-alives follow the rules of `_cluster/consensus/sessions.py`:
+
+- The leader acknowledges a keep-alive only after a read index round.
+- It acknowledges none after it has proposed the expiry of the session.
+- The owner's lease is shorter than the leader's timeout, by the possible clock drift.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from math import inf
+
+import msgspec
+
+from microos._base.codec import Decoder, encode
+from microos._base.types import BootId, FencingToken, Index, NodeId, SessionId, Term
+from microos._cluster.consensus.sessions import Session
+from microos.config import _machine as config
+from microos.config._messages import Delete, Put
+from microos.errors import MicroosError, UncertainError
+from microos.raft.composite import SYSTEM, Restored
+from microos.raft.election import Role
+from microos.raft.entry import Command
+from microos.raft.sessions import Expire, Open, Opened, decode_system_result
+from microos.sync import _machine as sync
+from microos.sync._messages import Acquire, Cancel, Grant, Granted, Queued, Release, decode_answer
+from microos.testing._sim.world import SECOND, exponential
+from tests.sim.heap_coroutine import Parked
+from tests.sim.host import Host
+from tests.sim.layer import Layer
+from tests.sim.member import Member
+
+AGENT = b"A"
+NAMESPACE = "sim"
+TIMEOUT_RATIO = 5.0
+"""Timeout of an operation, in election timeouts."""
+DRIFT_MAX = 0.10
+KEEP_ALIVES = 4
+"""Keep-alives sent per time to live of the session."""
+SWEEPS = 8
+"""How often the leader looks for silent sessions per time to live."""
+
+
+class KeepAlive(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    session: SessionId
+    sent: float
+    """On the clock of the owner [s]."""
+
+
+class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    session: SessionId
+    sent: float
+
+
+_decode: Decoder[KeepAlive | KeepAliveAnswer] = Decoder(KeepAlive | KeepAliveAnswer)
+
+
+class Kind(IntEnum):
+    """Kind of an operation."""
+
+    PUT = 1
+    DELETE = 2
+    READ = 3
+    ACQUIRE = 4
+    RELEASE = 5
+    CANCEL = 6
+    NODE = 7
+    """A command of the node itself."""
+
+
+class Operation(msgspec.Struct):
+    """An operation in the history."""
+
+    kind: Kind
+    client: str
+    name: str
+    called_ns: int
+    session: SessionId = SessionId(0)
+    sequence: int = 0
+    returned_ns: int | None = None
+    """None: no result."""
+    result: bytes | None = None
+    index: Index = Index(0)
+    """Reads only: the applied index when the read was answered."""
+    version: int = 0
+    """Reads only: the version of the document; 0 if it does not exist."""
+
+
+class Agent:
+    """The session and all clients of one process."""
+
+    def __init__(self, layer: Layer, host: Host, member: Member) -> None:
+        self.host = host
+        self.member = member
+        self.held: dict[str, FencingToken] = {}
+        """The locks of this session, by name."""
+        self._drawn = drawn = layer.config
+        self._history = layer.history
+        self._stop = layer.stop_ns
+        self._world = host.world
+        self._chance = host.random("clients")
+        self._timeout = TIMEOUT_RATIO * drawn.raft.election_timeout_max
+        self.session = Session(SessionId(0), drawn.ttl, -inf, host.line.now)
+        self._owner = 0
+        self._waiting: dict[tuple[str, int], Parked] = {}
+        """By name and owner number: an unanswered request for a lock."""
+        # As leader.
+        self._term: Term | None = None
+        self._heard: dict[SessionId, float] = {}
+        self._expiring: dict[SessionId, None] = {}
+        member.on_event = self._on_event
+        member.nursery.start_soon(self._live)
+        member.nursery.start_soon(self._expire_sessions)
+
+    # The session.
+
+    async def _live(self) -> None:
+        """Open one session after another, and keep each alive while clients use it."""
+        while True:
+            await self._think()
+            sent = self._now()
+            body = Open(self._drawn.ttl, self.host.id, BootId(self.host.boot))
+            opened = await self._commit(self._system_command(body))
+            answer = None if opened is None else decode_system_result(opened)
+            if not isinstance(answer, Opened):
+                continue
+            # Count from the time of sending: the leader counts from the later time of applying.
+            session = self.session = Session(
+                answer.session, self._drawn.ttl, sent + self._lease(), self.host.line.now
+            )
+            for number in range(self._drawn.clients):
+                self.member.nursery.start_soon(self._client, number, session)
+            while not session.lost:
+                if self.member.leader is not None:
+                    self._send(self.member.leader, KeepAlive(session.id, self._now()))
+                await self.host.wait(int(self._drawn.ttl / KEEP_ALIVES * SECOND))
+            self.host.note("client", "SessionLost")
+            if self.held:
+                self._world.sometimes("client.lock_lost_under_owner")
+            self.held.clear()
+
+    def _lease(self) -> float:
+        return self._drawn.ttl * (1 - DRIFT_MAX)
+
+    def _system_command(self, body: Open | Expire) -> Command:
+        return Command(SYSTEM, 0, self._chance.getrandbits(60), 0, encode(body))
+
+    def relies_on(self, name: str) -> bool:
+        """Return whether a client of this process would use the lock `name` at this instant."""
+        return name in self.held and self.is_sure()
+
+    def is_sure(self) -> bool:
+        return not self.session.lost and not self.host.gate.paused
+
+    # Clients.
+
+    async def _client(self, number: int, session: Session) -> None:
+        client = f"{self.host.name}.{self.host.boot}.{number}"
+        while True:
+            await self._think()
+            if session.lost or self._world.now >= self._stop:
+                return
+            dice = self._chance.randrange(10)
+            name = f"k{self._chance.randrange(self._drawn.keys)}"
+            if dice < 4:
+                # Half of the time, write only if the known version is still current.
+                known = self._version(name) if self._chance.random() < 0.5 else None
+                document = encode([client, len(self._history), self._world.now])
+                put = Put(NAMESPACE, name, document, known, client)
+                await self._do(Kind.PUT, client, name, config.NUMBER, encode(put))
+            elif dice < 5:
+                delete = Delete(NAMESPACE, name, if_version=self._version(name) or None)
+                await self._do(Kind.DELETE, client, name, config.NUMBER, encode(delete))
+            elif dice < 7:
+                await self._read(client, name)
+            else:
+                lock = f"l{self._chance.randrange(self._drawn.locks)}"
+                await self._lock(client, lock, session)
+
+    def _version(self, name: str) -> int:
+        found = self.member.config.get(NAMESPACE, name)
+        return 0 if found is None else found.version
+
+    async def _read(self, client: str, name: str) -> None:
+        """Read the newest version, after a read index round."""
+        operation = Operation(Kind.READ, client, name, self._world.now)
+        self._history.append(operation)
+        if await self._is_confirmed():
+            operation.returned_ns = self._world.now
+            operation.index = self.member.machines.applied
+            operation.version = self._version(name)
+
+    async def _lock(self, client: str, name: str, session: Session) -> None:
+        """Acquire a lock, hold it for a while and release it."""
+        self._owner += 1
+        owner = self._owner
+        waits = self._chance.random() < 0.7
+        granted = self._waiting[name, owner] = Parked()
+        self.host.clock.call_at(self._now() + self._timeout, granted.resume)
+        acquire = encode(Acquire(NAMESPACE, name, owner, waits))
+        result = await self._do(Kind.ACQUIRE, client, name, sync.NUMBER, acquire)
+        answer = None if result is None else decode_answer(result)
+        if isinstance(answer, Granted):
+            granted.resume(answer.token)
+        is_open = answer is None or isinstance(answer, Granted | Queued)
+        token = await granted if is_open else None
+        del self._waiting[name, owner]
+        if session.lost or not is_open:
+            return
+        if token is None:
+            cancel = encode(Cancel(NAMESPACE, name, owner))  # This settles an unknown outcome.
+            await self._do(Kind.CANCEL, client, name, sync.NUMBER, cancel)
+            return
+        if name in self.held:
+            self._world.fail("safety", "sync.exclusion", f"{client} has {name} twice")
+        self.held[name] = token
+        await self._think()
+        if not session.lost:
+            release = encode(Release(NAMESPACE, name, owner, self.held.pop(name)))
+            await self._do(Kind.RELEASE, client, name, sync.NUMBER, release)
+
+    def _on_event(self, machine: int, event: object) -> None:
+        if machine != sync.NUMBER:
+            return
+        if isinstance(event, Grant):
+            self._granted(event.name, event.session, event.owner, event.token)
+        elif isinstance(event, Restored):
+            for info in self.member.locks.owners():
+                self._granted(info.name, info.session, info.owner, info.token)
+
+    def _granted(self, name: str, session: int, owner: int, token: FencingToken) -> None:
+        if session == self.session.id and (name, owner) in self._waiting:
+            self._waiting[name, owner].resume(token)
+
+    # Commands and reads.
+
+    async def submit(self, machine: int, body: bytes) -> bytes:
+        """Commit a command of the node itself and return its result.
+
+        Raises:
+            UncertainError: The outcome is unknown.
+        """
+        client = f"{self.host.name}.{self.host.boot}.node"
+        result = await self._do(Kind.NODE, client, f"machine {machine}", machine, body)
+        if result is None:
+            raise UncertainError("the command was not answered in time")
+        return result
+
+    async def _do(
+        self, kind: Kind, client: str, name: str, machine: int, body: bytes
+    ) -> bytes | None:
+        """Commit a command in the session, record it in the history and return its result."""
+        session = self.session
+        if session.lost:
+            return None
+        sequence = session.begin()
+        operation = Operation(kind, client, name, self._world.now, session.id, sequence)
+        self._history.append(operation)
+        command = Command(machine, session.id, sequence, session.answered, body)
+        # An abandoned release would leave the lock taken until the session ends.
+        is_patient = kind in (Kind.RELEASE, Kind.CANCEL)
+        result = await self._commit(command, inf if is_patient else self._timeout)
+        session.finish(sequence)
+        if result is not None:
+            operation.returned_ns = self._world.now
+            operation.result = result
+            self._world.trace("answer", client, name, result)
+            self.host.trigger("answer")
+        return result
+
+    async def _commit(self, command: Command, timeout: float | None = None) -> bytes | None:
+        """Commit a command; return its result, or None if the outcome is unknown."""
+        if self.member.consensus is None:
+            return None
+        deadline = self._now() + (self._timeout if timeout is None else timeout)
+        try:
+            return await self.member.consensus.submit(command, deadline)
+        except MicroosError:
+            return None
+
+    async def _is_confirmed(self) -> bool:
+        """Return whether this member has applied all that was committed before the call."""
+        if self.member.consensus is None:
+            return False
+        try:
+            await self.member.consensus.barrier(self._now() + self._timeout)
+        except MicroosError:
+            return False
+        return True
+
+    # Keep-alives, on the side of the owner and of the leader.
+
+    def receive(self, body: bytes, sender: NodeId) -> None:
+        message = _decode(body)
+        if isinstance(message, KeepAlive):
+            self.member.nursery.start_soon(self._acknowledge, message, sender)
+        elif message.session == self.session.id:
+            self.session.renew(message.sent + self._lease())
+
+    async def _acknowledge(self, message: KeepAlive, sender: NodeId) -> None:
+        session, arrived, term = message.session, self._now(), self.term_led()
+        if term is None or not await self._is_confirmed():
+            return
+        if self.term_led() != term or session in self._expiring:
+            return
+        if session in self.member.machines.sessions():
+            self._heard[session] = max(self._heard.get(session, -inf), arrived)
+            self._send(sender, KeepAliveAnswer(session, message.sent))
+
+    def _send(self, to: NodeId, message: KeepAlive | KeepAliveAnswer) -> None:
+        if to == self.host.id:
+            self.receive(encode(message), to)
+        else:
+            self.host.send(to, AGENT + encode(message))
+
+    def term_led(self) -> Term | None:
+        """Return the term that this member leads, once it has applied an entry of that term."""
+        raft, term = self.member.raft, None
+        if raft is not None and raft.role is Role.LEADER:
+            term = raft.term if raft.log.term(self.member.machines.applied) == raft.term else None
+        if term != self._term:
+            self._term, self._heard, self._expiring = term, {}, {}
+        return term
+
+    async def _expire_sessions(self) -> None:
+        """As leader, propose the expiry of sessions without a keep-alive for their time to live."""
+        while True:
+            await self.host.wait(int(self._drawn.ttl / SWEEPS * SECOND))
+            if self.term_led() is None:
+                continue
+            assert self.member.consensus is not None
+            now, due = self._now(), []
+            for session, info in self.member.machines.sessions().items():
+                heard = self._heard.setdefault(session, now)
+                if now >= heard + info.ttl and session not in self._expiring:
+                    due.append(session)
+            # The member refuses the command during a transfer of the leadership. Then repeat it.
+            if due and self.member.consensus.propose_as_leader(
+                self._system_command(Expire(tuple(due)))
+            ):
+                self._expiring.update(dict.fromkeys(due))
+                self._world.sometimes("client.session_expired")
+
+    # Time.
+
+    def _now(self) -> float:
+        return self.host.line.now()
+
+    async def _think(self) -> None:
+        await self.host.wait(1 + exponential(self._chance.getrandbits(64), self._drawn.think_ns))

@@ -1,0 +1,236 @@
+"""Workload of layer `cores` for durable events: a publisher and a member of a group per process.
+
+The member follows the steps of `event/_subscriber.py`, without tasks: it looks at its partitions
+and the log every few milliseconds. Its session is that of the `Agent`.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from math import inf
+
+from microos._base.codec import Decoder, encode
+from microos._cluster.consensus.sessions import Session
+from microos.errors import UncertainError
+from microos.event import _group_machine as group_machine
+from microos.event import _machine as machine
+from microos.event._chunk import Chunk, Selection
+from microos.event._consumer import Consumer, DeadLetter, Delivery
+from microos.event._group_machine import Command, Join, Leave, Report
+from microos.event._machine import ClosedChunk, EventMachine, Keep, Publish, Published
+from microos.event._record import Record, decode_record
+from microos.raft.machine import Refused
+from microos.testing._sim.world import MILLISECOND, SECOND, exponential
+from tests.sim.checkers.events import EventChecker
+from tests.sim.layer import Layer
+from tests.sim.swarm import Events
+from tests.sim.workloads.cores_config import Agent
+from tests.sim.workloads.event import GROUP, PATTERN, TOPIC, Order, draw_order
+
+STEP = 20 * MILLISECOND
+"""Time between two looks at the log and the partitions [ns]."""
+
+PAUSE = 100 * MILLISECOND
+"""Before a command with an unknown outcome is repeated [ns]."""
+
+REPORT_INTERVAL = 0.1
+"""Time between two reports that no other member waits for [s]."""
+
+PARALLEL = 4
+"""Events that one member handles at once."""
+
+STAY = 20 * SECOND
+"""Mean time after which a member leaves the group and joins again [ns]."""
+
+_decode: Decoder[Order] = Decoder(Order)
+
+
+class EventUsers:
+    """The publisher and the subscriber of one process.
+
+    Args:
+        shelf: Has all closed chunks. A member reads here what it would fetch from others.
+    """
+
+    def __init__(
+        self, layer: Layer, events: Events, agent: Agent, checker: EventChecker, shelf: EventMachine
+    ) -> None:
+        self.events = events
+        self.agent = agent
+        self.checker = checker
+        self.host = agent.host
+        self.tail_ns = layer.config.tail_ns
+        self.world = layer.world
+        self._shelf = shelf
+        self._stop = layer.stop_ns
+        self._chance = self.host.random("events")
+        self.nursery = agent.member.nursery
+        self.nursery.start_soon(self._publish_orders)
+        self.nursery.start_soon(self._subscribe)
+
+    # Publishing.
+
+    async def _publish_orders(self) -> None:
+        keep = Keep(self.events.keep_seconds, self.events.keep_bytes)
+        await self.submit(machine.NUMBER, encode(keep))
+        for number in count():
+            await self._wait(self.events.think_ns)
+            if self.world.now >= self._stop:
+                return
+            order = draw_order(self._chance, is_quiet=self.world.now >= self.tail_ns)
+            key = f"k{self._chance.randrange(self.events.keys)}"
+            name = f"{self.host.name}.{self.host.boot}"
+            now = int(self.host.line.wall() * 1e6)
+            await self.publish(Record(TOPIC, key, f"{name}.{number}", now, name, encode(order)))
+
+    async def publish(self, record: Record) -> None:
+        """Publish an event until the outcome is known."""
+        data = await self.submit(machine.NUMBER, encode(Publish((encode(record),))))
+        answer = machine.decode_answer(data)
+        if isinstance(answer, Published):
+            self.checker.acknowledged(record.topic, record.id, answer.positions[0])
+
+    async def submit(self, number: int, command: bytes) -> bytes:
+        """Commit a command, if need be again in a later session."""
+        while True:
+            try:
+                return await self.agent.submit(number, command)
+            except UncertainError:
+                await self.host.wait(PAUSE)
+
+    async def _wait(self, mean_ns: int) -> None:
+        await self.host.wait(1 + exponential(self._chance.getrandbits(64), mean_ns))
+
+    # Handling.
+
+    async def _subscribe(self) -> None:
+        """Take part in the group in one session after the other."""
+        for number in count(1):
+            while self.agent.session.lost:
+                await self.host.wait(PAUSE)
+            leave_at: float = self.world.now + exponential(self._chance.getrandbits(64), STAY)
+            if leave_at >= self.tail_ns:
+                leave_at = inf
+            await GroupMember(self, self.agent.session, number, leave_at).run()
+
+    def load(self, closed: ClosedChunk) -> Chunk | None:
+        """Return a closed chunk from the memory of this member, or from another one."""
+        own = self.agent.member.events.chunk_in_memory(closed)
+        return own or self._shelf.chunk_in_memory(closed)
+
+
+class GroupMember:
+    """A member of the group during one session.
+
+    Args:
+        leave_at: When it leaves the group [ns].
+    """
+
+    def __init__(self, users: EventUsers, session: Session, number: int, leave_at: float) -> None:
+        self.name = users.host.name
+        self._users = users
+        self._host = users.host
+        self._boot = users.host.boot
+        self._session = session
+        self._number = number
+        self._leave_at = leave_at
+        self._log = users.agent.member.events
+        self._groups = users.agent.member.groups
+        self._core = Consumer(attempts=users.events.attempts, parallel=PARALLEL)
+        self._reports = 0
+        self._is_reporting = False
+        self._report_at = 0.0
+
+    def is_sure(self) -> bool:
+        """Return whether the process runs and its session is valid."""
+        runs = self._host.is_running(self._boot) and not self._host.gate.paused
+        return runs and not self._session.why_lost()
+
+    async def run(self) -> None:
+        """Handle events until the session is lost or the time to leave has come."""
+        await self._submit(Join(GROUP, self._number, self._log.last, self.name, (PATTERN,)))
+        while not self._session.lost:
+            is_leaving = self._users.world.now >= self._leave_at
+            self._follow(is_leaving=is_leaving)
+            if is_leaving and not self._core.partitions:
+                await self._submit(Leave(GROUP, self._number))
+                return
+            self._read()
+            for item in self._core.take(self._now()):
+                self._users.nursery.start_soon(self._process, item)
+            if not self._is_reporting and (
+                self._core.is_urgent or (self._core.has_progress and self._now() >= self._report_at)
+            ):
+                self._users.nursery.start_soon(self._report)
+            await self._host.wait(STEP)
+
+    def _follow(self, *, is_leaving: bool) -> None:
+        """Compare the partitions of the core with those in the replicated state."""
+        core = self._core
+        for number, partition in self._groups.owned(GROUP, self._member).items():
+            if number not in core.partitions and not is_leaving:
+                core.assign(partition.progress, self._log.last)
+            if partition.next is not None or is_leaving:
+                core.revoke(number)
+
+    @property
+    def _member(self) -> group_machine.Member:
+        return self._session.id, self._number
+
+    def _read(self) -> None:
+        wanted = self._core.next_read()
+        if wanted is None:
+            return
+        after, partitions = wanted
+        selection = Selection((PATTERN,), partitions)
+        chunks = [self._users.load(closed) for closed in self._log.closed if closed.last > after]
+        for chunk in (*chunks, self._log.open):
+            assert chunk is not None
+            for found in chunk.select(selection, chunk.indexes(after)):
+                self._core.offer(found)
+        self._core.read_until(self._log.last)
+
+    async def _report(self) -> None:
+        self._is_reporting = True
+        self._reports += 1
+        report = Report(GROUP, self._number, self._reports, self._core.report())
+        if isinstance(await self._submit(report), Refused):
+            self._session.end("revoked")
+        self._core.reported()
+        self._is_reporting, self._report_at = False, self._now() + REPORT_INTERVAL
+
+    async def _submit(self, command: Command) -> group_machine.Answer | None:
+        """Commit a command in the session; return None if the session is lost."""
+        while not self._session.lost:
+            try:
+                data = await self._users.agent.submit(group_machine.NUMBER, encode(command))
+                return group_machine.decode_answer(data)
+            except UncertainError:
+                await self._host.wait(PAUSE)
+        return None
+
+    async def _process(self, item: Delivery | DeadLetter) -> None:
+        found = item.found
+        if isinstance(item, DeadLetter):
+            await self._users.publish(item.record(GROUP))
+            self._core.handled(found)
+            return
+        order = _decode(decode_record(found.record).data)
+        checker = self._users.checker
+        checker.begins(self, GROUP, found.position, found.key)
+        await self._host.wait(order.lasts_ns)
+        if self._session.lost:
+            return  # The handler was cancelled.
+        if order.ends_process and self._users.world.now < self._users.tail_ns:
+            self._users.world.sometimes("event.ended_process")
+            self._host.cluster.restart(self._host.number)
+            return
+        is_handled = item.attempt > order.failures
+        checker.ended(self, GROUP, found.position, found.key, is_handled=is_handled)
+        if is_handled:
+            self._core.handled(found)
+        else:
+            self._core.failed(found, "raised", self._now())
+
+    def _now(self) -> float:
+        return self._host.line.now()

@@ -1,0 +1,129 @@
+"""Workload of layer `node` for accounts: users log in, renew their tokens and log out.
+
+It uses the public interface, `node.auth`. Some programs use an old refresh token again, as a thief
+would. The accounts have no passwords, because their hashes would take most of the time.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import count
+from random import Random
+
+import msgspec
+
+from microos._node.node import Node
+from microos._security.keyring import Keyring
+from microos.auth._issuer import Token
+from microos.auth._tokens import challenge_of
+from microos.errors import ConflictError, MicroosError, UnauthorizedError
+from microos.testing._sim.process import Process
+from microos.testing._sim.world import SECOND, exponential
+from tests.sim.checkers.auth import AuthChecker
+from tests.sim.layer import Layer
+
+REDIRECT = "https://shop.example"
+VERIFIER = "v" * 43
+TOKENS_MAX = 20
+"""Access tokens that a process checks again and again."""
+
+
+class Login(msgspec.Struct):
+    """The tokens of one login."""
+
+    refresh: str
+    old: str = ""
+    """The refresh token before it."""
+    access: list[str] = []
+
+
+class AuthUsers:
+    """The users of one process.
+
+    Args:
+        tokens: The newest access tokens of all processes.
+    """
+
+    def __init__(
+        self, layer: Layer, node: Node, process: Process, checker: AuthChecker, tokens: list[str]
+    ) -> None:
+        self._auth = node.auth
+        self._node = node
+        self._process = process
+        self._checker = checker
+        self._tokens = tokens
+        self._think = layer.config.logins_ns
+        self._stop = layer.stop_ns
+        self._chance: Random = process.random("users of accounts")
+        # The links stay plain, because TLS would take most of the time.
+        node._lifecycle.keyring = Keyring((b"k" * 32,), "sim")
+
+    async def run(self) -> None:
+        """Log in and out until `stop_ns`."""
+        login: Login | None = None
+        for number in count():
+            pause = exponential(self._chance.getrandbits(64), self._think) / SECOND
+            await self._process.clock.sleep_until(self._process.clock.now() + pause)
+            if self._process.world.now >= self._stop:
+                return
+            self._check()
+            with suppress(MicroosError):
+                if number % 8 == 0:
+                    await self._create(f"{self._process.name}.{self._process.boot}.{number}")
+                # After an unknown outcome, the next login is a new one.
+                before, login = login, None
+                login = await self._next(before)
+
+    async def _create(self, name: str) -> None:
+        with suppress(ConflictError):
+            await self._auth.create("web", secret="", redirects=[REDIRECT])
+        await self._auth.create(name, secret="", scopes=["read"])
+        self._checker.created(name)
+
+    async def _next(self, login: Login | None) -> Login | None:
+        """Do the next thing with a login; return it unless it has ended."""
+        chance = self._chance.random()
+        if login is None:
+            names = [account.name for account in self._auth.accounts() if account.scopes]
+            if not names:
+                return None
+            name, challenge = self._chance.choice(names), challenge_of(VERIFIER)
+            code = await self._auth.authorize(
+                "web", name, scopes=["read"], redirect=REDIRECT, challenge=challenge
+            )
+            token = await self._auth.exchange("web", code, redirect=REDIRECT, verifier=VERIFIER)
+            return self._keep(Login(""), token)
+        if chance < 0.2:
+            await self._auth.revoke(login.refresh)
+        elif chance < 0.4 and login.old:
+            # The first time, it may count as a repetition after a lost answer.
+            for _ in range(2):
+                try:
+                    await self._auth.refresh("web", login.old)
+                except UnauthorizedError as error:
+                    if error.reason != "invalid_grant":
+                        raise
+                else:
+                    self._checker.refreshed(login.old)
+        else:
+            token = await self._auth.refresh("web", login.refresh)
+            self._checker.refreshed(login.refresh)
+            return self._keep(login, token)
+        self._checker.ended(login.access, self._auth._machine.revision)
+        return None
+
+    def _keep(self, login: Login, token: Token) -> Login:
+        self._tokens.append(token.access_token)
+        del self._tokens[:-TOKENS_MAX]
+        login.access.append(token.access_token)
+        login.old, login.refresh = login.refresh, token.refresh_token
+        return login
+
+    def _check(self) -> None:
+        """Let this node check the newest tokens of all processes."""
+        accepted = []
+        for token in self._tokens:
+            with suppress(UnauthorizedError):
+                self._auth._tokens.verify(token)
+                accepted.append(token)
+        self._checker.accepted(self._node.name, self._auth._machine.revision, accepted)

@@ -1,0 +1,111 @@
+"""Workload of layer `node` for a durable bucket, and the check that its history is linearizable.
+
+Every written value is unique, so a read shows which write it found. A key with a TTL may vanish at
+any time after that TTL has passed, because log time stands still while there is no leader.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from math import inf
+
+from msgspec.structs import replace
+
+from microos._base.types import Random
+from microos._node.node import Node
+from microos.errors import ConflictError, MicroosError, UnavailableError
+from microos.kv._bucket import Bucket
+from microos.testing._sim.world import SECOND, World
+from tests.sim.checkers.linearizability import Step, first_impossible
+
+KEYS = ("a", "b", "c")
+
+TTL = 0.5
+"""In seconds."""
+
+TTL_SHARE = 0.8
+"""The share of a TTL before which no key may expire, given that simulated clocks drift."""
+
+THINK = 0.4
+"""Mean seconds between the operations of one node."""
+
+
+class DurableHistory:
+    """The operations of all nodes on one durable bucket."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._values = count(1)
+        self._steps: dict[str, list[Step]] = {key: [] for key in KEYS}
+        self._versions: dict[int, int] = {}
+        """The value that was seen with each version."""
+        self.succeeded_ns = 0
+        """When the last successful write began."""
+
+    async def run(self, node: Node, chance: Random, stop_ns: float = inf) -> None:
+        """Run one operation after the other until `stop_ns`."""
+        bucket, clock = node.kv.bucket("durable", int, durable=True), node._lifecycle.runtime.clock
+        while True:
+            await clock.sleep_until(clock.now() + 2 * THINK * chance.random())
+            if self._world.now >= stop_ns:
+                return
+            try:
+                await self._act(bucket, chance.choice(KEYS), chance)
+            except MicroosError:
+                self._world.sometimes("durable.failed")
+
+    async def read(self, bucket: Bucket[int], key: str) -> tuple[int | None, int]:
+        """Return the value and the version of a key."""
+        begun = self._world.now
+        item = await bucket.read(key)
+        value, version = (None, 0) if item is None else (item.value, item.version)
+        self._steps[key].append(Step(begun=begun, ended=self._world.now, requires=value))
+        if value is not None:
+            self._saw(version, value)
+        return value, version
+
+    async def _act(self, bucket: Bucket[int], key: str, chance: Random) -> None:
+        kind = chance.choice(("read", "read", "put", "expiring", "delete", "swap", "update"))
+        found, version = await self.read(bucket, key) if kind in ("read", "swap") else (None, 0)
+        if kind == "read":
+            return
+        steps, value, begun = self._steps[key], next(self._values), self._world.now
+        timeout = chance.choice((0.05, 2.0, 2.0))
+        # The step stays open-ended if the process dies or the outcome is unknown.
+        own = len(steps)
+        steps.append(Step(begun=begun, leaves=None if kind == "delete" else value, label=kind))
+
+        def change(current: int) -> int:
+            steps[own] = replace(steps[own], requires=current or None)
+            return value
+
+        try:
+            match kind:
+                case "put":
+                    self._saw(await bucket.put(key, value, timeout=timeout), value)
+                case "expiring":
+                    earliest = begun + TTL * TTL_SHARE * SECOND
+                    steps.append(Step(begun=earliest, requires=value, leaves=None, repeats=True))
+                    await bucket.put_many({key: value}, ttl=TTL, timeout=timeout)
+                case "delete":
+                    await bucket.delete(key, timeout=timeout)
+                case "swap":
+                    steps[own] = replace(steps[own], requires=found)
+                    await bucket.put(key, value, if_version=version, timeout=timeout)
+                case _:
+                    await bucket.update(key, change, initial=0, ttl=inf, timeout=timeout)
+        except (ConflictError, UnavailableError):
+            steps[own] = Step(begun=begun, ended=begun)  # It has had no effect.
+            raise
+        steps[own] = replace(steps[own], ended=self._world.now)
+        self.succeeded_ns = max(self.succeeded_ns, begun)
+
+    def _saw(self, version: int, value: int) -> None:
+        if self._versions.setdefault(version, value) != value:
+            self._world.fail("safety", "durable.version", f"two values have version {version}")
+
+    def check(self) -> None:
+        """Fail the world unless the history of every key is linearizable."""
+        for key, steps in self._steps.items():
+            if (step := first_impossible(steps)) is not None:
+                self._world.fail("safety", "durable.linearizable", f"key {key}: {step}")

@@ -1,0 +1,147 @@
+"""Workload of layer `node` for durable events: a publisher and a subscriber per process.
+
+It uses the public interface, `node.event` and `Service.on(durable=True)`. At the end, each node
+reads all events. So files of closed chunks are written, read and fetched from other nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from itertools import count
+from random import Random
+
+import trio
+
+from microos._cluster.consensus.sessions import Session
+from microos._node.node import Node, current_node
+from microos.errors import MicroosError
+from microos.event._record import PARTITIONS, Event, key_hash
+from microos.service._service import Service
+from microos.testing._sim.process import Process
+from microos.testing._sim.world import SECOND, exponential
+from tests.sim.checkers.events import EventChecker
+from tests.sim.layer import Layer
+from tests.sim.swarm import Events
+from tests.sim.workloads.event import GROUP, PATTERN, TOPIC, Order, draw_order
+
+PAUSE = 0.1
+"""Before an operation that has failed is repeated [s]."""
+
+SLOW_EVERY = 7
+"""One event in so many has a slow handler, in runs that have any."""
+
+READ_ALL = 100_000
+"""More events than a world has."""
+
+
+class HandlerFailed(Exception):
+    """Raised by the handler if the event says so."""
+
+
+class Owner:
+    """One attempt of a handler, with the session that its partition belongs to."""
+
+    def __init__(self, process: Process, session: Session | None) -> None:
+        self.name = process.name
+        self._process = process
+        self._session = session
+
+    def is_sure(self) -> bool:
+        """Return whether the process runs and the cluster can't have expired its session yet."""
+        gate = self._process.gate
+        is_valid = self._session is not None and self._process.clock.now() < self._session.deadline
+        return is_valid and not gate.dead and not gate.paused
+
+
+class EventUsers:
+    """The publisher and the subscriber of one process.
+
+    Args:
+        end: Ends the process.
+    """
+
+    def __init__(
+        self,
+        layer: Layer,
+        events: Events,
+        process: Process,
+        checker: EventChecker,
+        end: Callable[[], None],
+    ) -> None:
+        self._events = events
+        self._process = process
+        self._checker = checker
+        self._end = end
+        self._world = process.world
+        self._stop = layer.stop_ns
+        is_healthy = layer.is_operated or layer.config.has_one_broken_link
+        self._tail = 0 if is_healthy else layer.config.tail_ns
+        """From then on, no handler ends its process."""
+        self._slow_ns = layer.config.slow_ns
+        self._chance: Random = process.random("users of events")
+
+    def subscribe(self, service: Service) -> None:
+        """Declare the handler."""
+
+        @service.on(PATTERN, group=GROUP, durable=True, attempts=self._events.attempts)
+        async def mail(order: Order, event: Event) -> None:  # type: ignore[type-arg]
+            position, key = event.position, key_hash(event.key, event.position)
+            owner, is_handled = Owner(self._process, _session_of(current_node(), key)), False
+            self._checker.begins(owner, GROUP, position, key)
+            try:
+                is_slow = self._world.now < self._stop and position % SLOW_EVERY == 0
+                lasts_ns = order.lasts_ns + is_slow * self._slow_ns
+                await self._process.application.sleep(lasts_ns / SECOND)
+                if order.ends_process and self._world.now < self._tail:
+                    self._world.sometimes("event.ended_process")
+                    self._end()
+                    await trio.sleep_forever()
+                if event.attempt <= order.failures:
+                    raise HandlerFailed(f"attempt {event.attempt}")
+                is_handled = True
+            finally:
+                self._checker.ended(owner, GROUP, position, key, is_handled=is_handled)
+
+    async def run(self, node: Node) -> None:
+        """Publish until `stop_ns`, then read all events."""
+        events, topic = self._events, node.event.topic(TOPIC, Order)
+        await self._repeat(
+            lambda: node.event.keep(seconds=events.keep_seconds, size=events.keep_bytes)
+        )
+        for number in count():
+            think_ns = exponential(self._chance.getrandbits(64), events.think_ns)
+            await self._sleep(think_ns / SECOND)
+            if self._world.now >= self._stop:
+                break
+            order = draw_order(self._chance, is_quiet=self._world.now >= self._tail)
+            key = f"k{self._chance.randrange(events.keys)}"
+            id = f"{self._process.name}.{self._process.boot}.{number}"
+            await self._repeat(lambda: topic.publish(order, key=key, id=id))  # noqa: B023
+            self._checker.acknowledged(TOPIC, id)
+        await self._sleep(1.0)
+        expected = self._checker.kept(PATTERN)
+        await self._sleep(1.0)
+        found = {event.position for event in await node.event.search(PATTERN, limit=READ_ALL)}
+        self._checker.readable(node.name, (expected & self._checker.kept(PATTERN)) - found)
+
+    async def _repeat(self, act: Callable[[], Awaitable[object]]) -> None:
+        """Run `act` until it succeeds."""
+        while True:
+            try:
+                await act()
+                return
+            except MicroosError:
+                await self._sleep(PAUSE)
+
+    async def _sleep(self, seconds: float) -> None:
+        await self._process.clock.sleep_until(self._process.clock.now() + seconds)
+
+
+def _session_of(node: Node, key: int) -> Session | None:
+    """Return the session of this node that owns the partition of a key."""
+    partition = node.event.groups_of_node.machine.groups[GROUP].partitions[key % PARTITIONS]
+    group = node._lifecycle._group
+    if partition.owner is None or group is None:
+        return None
+    own = group.sessions._own.values()
+    return next((session for session in own if session.id == partition.owner[0]), None)

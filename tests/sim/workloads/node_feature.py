@@ -1,0 +1,290 @@
+"""Workload of layer `node` for features by which the instances of a service work together.
+
+The leader task `shop.lead` writes keys, which all nodes watch. It also changes, deletes and rolls
+back a config document. All nodes add to a number in config, which each of them overrides for
+itself. They call an endpoint with a shared rate, and one whose results are cached.
+
+| invariant | meaning |
+|---|---|
+| sync.leader_task | the leader task never runs on two nodes, and at the end on one |
+| sync.hung | a hung event loop renews no lease (checked in `tests/sim/nodes.py`) |
+| service.rate | all instances together accept no more calls than their shared rate allows |
+| kv.watch | at the end, every watch has shown the newest value |
+| kv.cache | only one caller at a time runs a cached function |
+| config.history | every node has the last versions of a document, and a rollback restores one |
+| config.layers | a node reads its own override, which does not change the cluster's number |
+| discovery.changes | all changes of a service together give its instances |
+
+`service.rate` and `kv.cache` hold at the end of the quiet tail only, because they depend on a
+complete view of the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import cycle
+from random import Random
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._node.cached import cached
+from microos._node.node import Node
+from microos.config._messages import Changed
+from microos.discovery._discovery import Instance
+from microos.errors import MicroosError
+from microos.service._current import current_node
+from microos.service._remote import remote
+from microos.service._service import Service
+from microos.sync._lock import Lease
+from microos.testing._sim.process import Process
+from microos.testing._sim.world import MILLISECOND, SECOND, World, exponential
+from tests.sim.layer import SERVED_AT_THE_END, Layer
+
+PLAN = "plan"
+"""The config document of the leader task."""
+
+TOTAL = "total"
+"""The config document with the number."""
+
+OVERRIDE = -1
+
+KEYS = "abcdef"
+"""The keys of the leader task. With several keys, more watches may miss a last value."""
+
+THINK = 150 * MILLISECOND
+"""Mean pause between two operations of a user [ns]."""
+
+TIMEOUT = 0.5
+"""Of an operation [s]."""
+
+LOAD = 0.15
+"""How long the cached function runs [s]."""
+
+RATE = 4.0
+"""Calls of `shop.rare` per second."""
+
+RARE = remote("shop.rare", returns=None)
+PRICE = remote("shop.price", returns=int)
+
+
+class FeatureChecker:
+    """Checks the features of one world.
+
+    Args:
+        stop_ns: When the users stop.
+    """
+
+    def __init__(self, world: World, stop_ns: int) -> None:
+        self._world = world
+        self._since = stop_ns - SERVED_AT_THE_END
+        self._plan: list[object] = [None]
+        """The value of the document by version; None if it was deleted."""
+        self._totals: dict[int, None] = {}
+        self._accepted = 0
+        self._loading = 0
+        self._leading: dict[Process, Lease] = {}
+        """Those that run the leader task."""
+        self.written: dict[str, int] = {}
+        """By key: the last value that a leader task has written."""
+        self.shown: dict[Process, dict[str, int]] = {}
+        """By key: the last value that the watches of each process have shown."""
+        self.instances: dict[Process, dict[str, Instance]] = {}
+        """The instances by node, after all changes that each process has received."""
+
+    def _fail(self, invariant: str, detail: str) -> None:
+        self._world.fail("safety", invariant, detail)
+
+    @contextmanager
+    def leads(self, process: Process, lease: Lease) -> Iterator[None]:
+        """Check the leader task of a process while it runs."""
+        others = [p.name for p, held in self._leading.items() if _must_be_alone(p, held)]
+        if others:
+            self._fail("sync.leader_task", f"it runs on {others} and begins on {process.name}")
+        self._leading[process] = lease
+        try:
+            yield
+        finally:
+            del self._leading[process]
+
+    # Config.
+
+    def changed(self, event: Changed) -> None:
+        """Record a committed change of the document `PLAN`."""
+        value = None if event.document is None else msgspec.msgpack.decode(event.document)
+        self._plan.append(value)
+
+    def check_history(self, node: Node) -> None:
+        found = [(item.version, item.value) for item in reversed(node.config.history(PLAN))]
+        last = found[-1][0] if found else 0
+        first = max(1, last - limits.HISTORY_VERSIONS + 1)
+        if found != list(enumerate(self._plan[: last + 1]))[first:]:
+            self._fail("config.history", f"{node.name} has {found}, the log: {self._plan}")
+
+    def rolled_back(self, to: int, version: int) -> None:
+        if self._plan[version] != self._plan[to]:
+            self._fail("config.history", f"{version} is no copy of {to}: {self._plan}")
+
+    def added(self, total: int, read: object) -> None:
+        """Check a number after it was increased, and what its node then reads."""
+        if total in self._totals or read != OVERRIDE:
+            self._fail("config.layers", f"a node made {total} and read {read}: {[*self._totals]}")
+        self._totals[total] = None
+
+    # Calls.
+
+    def accepted(self, instances: int) -> None:
+        """Check a call of `shop.rare`. Each instance may accept one call more than its share."""
+        if self._since <= self._world.now:
+            self._accepted += 1
+            seconds = (self._world.now - self._since) / SECOND
+            if self._accepted > RATE * seconds + instances + 1:
+                self._fail("service.rate", f"{self._accepted} calls in {seconds} s")
+
+    async def load(self, process: Process) -> int:
+        """Return a price, as the cached function."""
+        begun = self._world.now
+        if begun >= self._since:
+            self._loading += 1
+            if self._loading > 1:
+                self._fail("kv.cache", f"{self._loading} callers load a value")
+        try:
+            await process.clock.sleep_until(process.clock.now() + LOAD)
+        finally:
+            if begun >= self._since:
+                self._loading -= 1
+        return begun
+
+    def final(self, running: Iterable[tuple[Process, Node]]) -> None:
+        """Check the end of the quiet tail."""
+        if len(self._leading) != 1:
+            names = [process.name for process in self._leading]
+            self._world.fail("liveness", "sync.leader_task", f"it runs on {names}")
+        for process, node in running:
+            if self.shown[process] != self.written:
+                detail = f"{process.name} saw {self.shown[process]}, not {self.written}"
+                self._world.fail("liveness", "kv.watch", detail)
+            instances = {i.node: i for i in node.discovery.instances("sim")}
+            if self.instances[process] != instances:
+                detail = f"{process.name} has {instances}, and followed {self.instances[process]}"
+                self._fail("discovery.changes", detail)
+
+
+def _must_be_alone(process: Process, lease: Lease) -> bool:
+    """Return whether no other instance may start the leader task that this process is running."""
+    if process.gate.dead or process.gate.paused:
+        return False
+    # Only code in the node's own event loop is sure to stop when its lease runs out.
+    return process.application.front_end == "trio" or process.clock.now() < lease._session.deadline
+
+
+class FeatureUsers:
+    """The users of one process."""
+
+    def __init__(self, layer: Layer, process: Process, checker: FeatureChecker) -> None:
+        self._process = process
+        self._world = process.world
+        self._checker = checker
+        self._nodes = layer.config.nodes
+        self._stop = layer.stop_ns
+        self._slow_ns, self._tail = layer.config.slow_ns, layer.config.tail_ns
+        self._chance: Random = process.random("features")
+
+    def declare(self, service: Service) -> None:
+        """Declare the leader task and the endpoints."""
+        process, checker = self._process, self._checker
+
+        @service.leader_task
+        async def lead(lease: Lease) -> None:
+            with checker.leads(process, lease):
+                await self._lead(current_node(), lease)
+
+        @service.rpc(rate=RATE, burst=1, shared=True)
+        async def rare() -> None:
+            checker.accepted(self._nodes)
+
+        @cached(ttl=0.2, timeout=1.0, name="price")
+        async def load() -> int:
+            return await checker.load(process)
+
+        @service.rpc
+        async def price() -> int:
+            return await load()
+
+    async def run(self, node: Node) -> None:
+        """Run all users. Those that only read continue after `stop_ns`."""
+        node.config.override(f"{TOTAL}.number", OVERRIDE)
+        async with trio.open_nursery() as nursery:
+            self._checker.shown[self._process] = {}
+            for key in KEYS:
+                nursery.start_soon(self._watch, node, key)
+            nursery.start_soon(self._follow, node)
+            while await self._thinks():
+                with suppress(MicroosError):
+                    await node.call(self._chance.choice((RARE, RARE, PRICE)), timeout=TIMEOUT)
+                if self._chance.random() < 0.2:
+                    with suppress(MicroosError):
+                        await self._add(node)
+                self._checker.check_history(node)
+
+    async def _lead(self, node: Node, lease: Lease) -> None:
+        news, keys = node.kv.bucket("news", int), cycle(KEYS)
+        while await self._thinks():
+            if self._slow_ns and self._world.now < self._tail and self._chance.random() < 0.5:
+                await self._process.application.sleep(self._slow_ns / SECOND)
+            lease.check()
+            key = next(keys)
+            with suppress(MicroosError):
+                for _ in range(2):  # The second write may arrive while a watch reads the first.
+                    value = self._world.now
+                    await news.put(key, value, timeout=TIMEOUT)
+                    self._checker.written[key] = value
+            with suppress(MicroosError):
+                await self._change_plan(node)
+        while self._process.application.front_end == "threads":
+            await self._thinks()
+            lease.check()
+        await trio.sleep_forever()
+
+    async def _change_plan(self, node: Node) -> None:
+        config, dice = node.config, self._chance.random()
+        known = config.history(PLAN)
+        if dice < 0.4 or not known:
+            await config.set(PLAN, self._world.now, timeout=TIMEOUT)
+        elif dice < 0.6:
+            await config.delete(PLAN, timeout=TIMEOUT)
+        else:
+            to = self._chance.choice(known[:10]).version
+            self._checker.rolled_back(to, await config.rollback(PLAN, to, timeout=TIMEOUT))
+
+    async def _add(self, node: Node) -> None:
+        """Add 1 to a number, of which this node reads only its own override."""
+
+        def add(document: dict[str, int]) -> dict[str, int]:
+            return {"number": document.get("number", 0) + 1}
+
+        total = await node.config.value(TOTAL, dict[str, int]).update(add, timeout=TIMEOUT)
+        self._checker.added(total["number"], node.config.get(f"{TOTAL}.number"))
+
+    async def _watch(self, node: Node, key: str) -> None:
+        with suppress(MicroosError):
+            async for item in node.kv.bucket("news", int).watch(key):
+                if item is not None:
+                    self._checker.shown[self._process][key] = item.value
+
+    async def _follow(self, node: Node) -> None:
+        known = self._checker.instances[self._process] = {}
+        async with node.discovery.subscribe("sim") as changes:
+            async for change in changes:
+                if change.after is not None:
+                    known[change.after.node] = change.after
+                elif change.before is not None:
+                    del known[change.before.node]
+
+    async def _thinks(self) -> bool:
+        """Pause; return whether the users still run."""
+        pause = exponential(self._chance.getrandbits(64), THINK) / SECOND
+        await self._process.clock.sleep_until(self._process.clock.now() + pause)
+        return self._world.now < self._stop

@@ -1,0 +1,227 @@
+"""Workload of layer `node` for the store and for calls, with a history of its operations.
+
+It uses the public interface, `node.kv.bucket(...)` and `node.call(...)`. Every fourth plain read or
+write uses `get_many` or `put_many`, and some clients scan the bucket.
+
+| endpoint | behaviour |
+|---|---|
+| `shop.echo` | returns the number of the call and of the node |
+| `shop.look` | like `echo`, but idempotent, so it may be retried and hedged |
+| `shop.refuse` | raises an exception whose text names the call |
+| `shop.slow` | like `echo`, after a delay that may exceed the caller's timeout |
+"""
+
+from __future__ import annotations
+
+from itertools import count
+
+import trio
+
+from microos._node.node import Node
+from microos.errors import MicroosError, RemoteError
+from microos.kv._bucket import Bucket, Level
+from microos.router._policy import Retry
+from microos.service._remote import remote
+from microos.service._service import Service
+from microos.testing._sim.process import Process
+from microos.testing._sim.world import MILLISECOND, SECOND
+from tests.sim.checkers.calls import CallChecker
+from tests.sim.layer import Layer
+from tests.sim.swarm import Store
+from tests.sim.workloads.store import StoreUsers
+from tests.sim.workloads.store_history import (
+    BUCKET,
+    SUFFICIENT_TIMEOUT,
+    CallOperation,
+    KvOperation,
+    outcome_of,
+)
+
+THINK_MIN = 100 * MILLISECOND
+"""Shortest mean pause of a client. Complete nodes need more CPU time than cores."""
+
+ECHO = remote("shop.echo", returns=list[int], idempotent=False)
+SLOW = remote("shop.slow", returns=list[int], idempotent=False)
+LOOK = remote("shop.look", returns=list[int], idempotent=True)
+REFUSE = remote("shop.refuse", returns=int, idempotent=False)
+
+
+class Refused(Exception):
+    """Raised by `shop.refuse`."""
+
+
+def service_of(process: Process, number: int, judge: CallChecker) -> Service:
+    """Return the service of one process.
+
+    Args:
+        number: Number of the node, returned in every answer.
+    """
+    shop = Service("shop")
+
+    @shop.rpc
+    async def echo(call: int) -> list[int]:
+        judge.handled(call, "")
+        return [call, number]
+
+    @shop.rpc(idempotent=True)
+    async def look(call: int) -> list[int]:
+        judge.handled(call, "")
+        return [call, number]
+
+    @shop.rpc
+    async def refuse(call: int) -> int:
+        judge.handled(call, "")
+        raise Refused(f"call {call}")
+
+    @shop.rpc
+    async def slow(call: int, wait_ms: int) -> list[int]:
+        judge.handled(call, "")
+        await process.clock.sleep_until(process.clock.now() + wait_ms / 1000.0)
+        return [call, number]
+
+    return shop
+
+
+class StoreWorkload(StoreUsers):
+    """The simulated users of one node."""
+
+    def __init__(self, layer: Layer, store: Store, node: Node, process: Process) -> None:
+        super().__init__(layer, store, f"{process.name}.{process.boot}", process.random("visitors"))
+        self._node = node
+        self._clock = process.clock
+        self._bucket: Bucket[int] = node.kv.bucket(BUCKET, int)
+
+    async def run(self) -> None:
+        """Run all clients until `stop_ns`."""
+        async with trio.open_nursery() as nursery:
+            for number in range(self._store.clients):
+                nursery.start_soon(self._client, number)
+            if self._store.call_ns:
+                nursery.start_soon(self._caller)
+
+    # The store.
+
+    async def _client(self, number: int) -> None:
+        for turn in count(1):
+            await self._think(self._store.think_ns)
+            if self._world.now >= self._stop:
+                return
+            if turn % 20 == 0:
+                await self._scan()
+            operation = self._draw(number)
+            self._kv.began(operation)
+            try:
+                if (
+                    operation.number % 4 == 0
+                    and operation.condition is None
+                    and operation.kind != "delete"
+                ):
+                    await self._act_on_many(operation)
+                else:
+                    await self._act(operation)
+                self._finish(operation, None)
+            except MicroosError as error:
+                self._finish(operation, error)
+
+    async def _act(self, operation: KvOperation) -> None:
+        bucket, key, timeout = self._bucket, operation.key, operation.timeout
+        level = "one" if operation.one else None
+        match operation.kind:
+            case "get":
+                item = await bucket.read(key, consistency=level, timeout=timeout)  # type: ignore[arg-type]
+                operation.is_gone = item is None
+                if item is not None:
+                    operation.version, operation.found = item.version, item.value
+            case "put":
+                operation.version = await bucket.put(
+                    key,
+                    operation.number,
+                    ttl=operation.ttl_ms / 1000.0 or None,
+                    if_version=operation.condition,
+                    consistency=level,  # type: ignore[arg-type]
+                    timeout=timeout,
+                )
+            case _:
+                operation.version = await bucket.delete(
+                    key,
+                    if_version=operation.condition,
+                    consistency=level,  # type: ignore[arg-type]
+                    timeout=timeout,
+                )
+        operation.shown = operation.version
+
+    async def _act_on_many(self, operation: KvOperation) -> None:
+        """Do the same with the operations on many keys."""
+        bucket, key, timeout = self._bucket, operation.key, operation.timeout
+        level: Level = "one" if operation.one else "quorum"
+        if operation.kind == "put":
+            ttl = operation.ttl_ms / 1000.0 or None
+            written = await bucket.put_many(
+                {key: operation.number}, ttl=ttl, consistency=level, timeout=timeout
+            )
+            operation.version = operation.shown = written[key]
+            return
+        begun = self._clock.now()
+        found = (await bucket.get_many([key], consistency=level, timeout=timeout)).get(key)
+        writer = None if found is None else self._kv.history[found]
+        if writer is not None and not writer.shown:
+            # The write has not returned, so its version is unknown.
+            operation.timeout = max(0.01, timeout - (self._clock.now() - begun))
+            await self._act(operation)
+            operation.timeout = timeout
+            return
+        operation.found, operation.is_gone = found, found is None
+        operation.version = operation.shown = 0 if writer is None else writer.shown
+
+    async def _scan(self) -> None:
+        """Check that a scan yields each key once, in order, with a value that was written to it."""
+        keys: list[bytes] = []
+        try:
+            async for key, value in self._bucket.scan(b""):
+                keys.append(key)
+                if self._kv.history[value].key != key:
+                    self._world.fail("safety", "kv.provenance", f"a scan found {value} at {key!r}")
+        except MicroosError:
+            self._world.sometimes("kv.scan failed")
+        if keys != sorted({*keys}):
+            self._world.fail("safety", "kv.scan", f"a scan yielded {keys}")
+
+    # Calls.
+
+    async def _caller(self) -> None:
+        while True:
+            await self._think(self._store.call_ns)
+            if self._world.now >= self._stop:
+                return
+            await self._call()
+
+    async def _call(self) -> None:
+        timeout = self._chance.choice((0.1, SUFFICIENT_TIMEOUT, 2.0))
+        operation = CallOperation(0, self._process, "", self._world.now, timeout)
+        self._call_checker.began(operation)
+        number, answer = operation.number, None
+        try:
+            match self._chance.randrange(4):
+                case 0:
+                    wait = int(timeout * 1500.0 * self._chance.random())
+                    answer = await self._node.call(SLOW, number, wait, timeout=timeout)
+                case 1:
+                    await self._node.call(REFUSE, number, timeout=timeout)
+                case 2:
+                    operation.begun_max = Retry().attempts
+                    answer = await self._node.call(LOOK, number, timeout=timeout)
+                case _:
+                    answer = await self._node.call(ECHO, number, timeout=timeout)
+            operation.outcome = "ok"
+        except RemoteError as error:
+            operation.outcome = "refused"
+            if f"call {number}" not in str(error):
+                self._world.fail("safety", "rpc.answer", f"{operation} was answered with {error}")
+        except MicroosError as error:
+            operation.outcome = outcome_of(error)
+            operation.error = f"{type(error).__name__}: {error}"
+        self._call_checker.ended(operation, None if answer is None else (answer[0], ""))
+
+    async def _think(self, mean_ns: int) -> None:
+        delay = self._pause(max(mean_ns, THINK_MIN)) / SECOND
+        await self._clock.sleep_until(self._clock.now() + delay)

@@ -1,0 +1,104 @@
+"""Distributions: quantiles, merging, and the buckets of Prometheus."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from microos._telemetry import distribution as distribution_module
+from microos._telemetry.distribution import Distribution
+
+values = st.lists(st.floats(1e-9, 1e9) | st.sampled_from([0.0, -1.0, 0.25, 1.0, 2.0]), max_size=60)
+
+
+def distribution_of(found: Sequence[float]) -> Distribution:
+    distribution = Distribution()
+    for value in found:
+        distribution.add(value)
+    return distribution
+
+
+@given(values.filter(bool), st.floats(0.0, 1.0))
+def test_a_quantile_is_as_exact_as_promised(found: list[float], fraction: float) -> None:
+    distribution = distribution_of(found)
+    exact = max(sorted(found)[int(fraction * (len(found) - 1))], 0.0)
+
+    assert distribution.quantile(fraction) == pytest.approx(exact, rel=distribution.error + 1e-9)
+    assert distribution.error < 0.0055
+
+
+@pytest.mark.parametrize("spread", [0.05, 1.0])
+def test_mean_and_deviation_are_those_of_the_values(spread: float) -> None:
+    random = Random(1)
+    found = [random.lognormvariate(-3.0, spread) for _ in range(5000)] + [0.0] * 3
+    distribution = distribution_of(found)
+
+    assert distribution.count == len(found)
+    assert distribution.mean == pytest.approx(statistics.fmean(found))
+    assert distribution.deviation == pytest.approx(statistics.pstdev(found), rel=0.02)
+    assert distribution.quantile(0.95) == pytest.approx(sorted(found)[4752], rel=0.02)
+    assert (Distribution().mean, Distribution().deviation) == (0.0, 0.0)
+
+
+@given(values, values)
+def test_merging_loses_nothing(first: list[float], second: list[float]) -> None:
+    merged = distribution_of(first)
+    merged.merge(distribution_of(second))
+    whole = distribution_of([*first, *second])
+
+    assert (merged.count, merged.not_positive) == (whole.count, whole.not_positive)
+    assert merged.sum == pytest.approx(whole.sum)
+    assert all(merged.quantile(f / 10) == whole.quantile(f / 10) for f in range(11))
+
+
+@given(values)
+def test_the_buckets_of_prometheus_are_exact(found: list[float]) -> None:
+    powers = range(-14, 6)
+
+    assert distribution_of(found).up_to(powers) == [
+        sum(value <= 2.0**power for value in found) for power in powers
+    ]
+
+
+@pytest.mark.parametrize("fine_first", [True, False])
+def test_a_distribution_with_many_buckets_gets_coarser(
+    fine_first: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fine = distribution_of([1.5])
+    monkeypatch.setattr(distribution_module, "BUCKETS_MAX", 20)
+    found = [1.01**n for n in range(1000)]
+    coarse = distribution_of(found)
+    first, second = (fine, coarse) if fine_first else (coarse, fine)
+    first.merge(second)
+
+    assert len(first.buckets) <= 20
+    assert first.count == 1001
+    assert first.up_to(range(16)) == [
+        sum(value <= 2.0**power for value in [*found, 1.5]) for power in range(16)
+    ]
+    assert 0.1 < first.error < 0.5
+    assert first.quantile(0.5) == pytest.approx(found[500], rel=first.error)
+
+
+@pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
+def test_values_that_are_not_finite_are_refused(value: float) -> None:
+    with pytest.raises(ValueError, match="expected a finite number"):
+        Distribution().add(value)
+
+
+def test_an_empty_distribution_has_quantile_zero() -> None:
+    assert Distribution().quantile(0.5) == 0.0
+
+
+@given(values)
+def test_values_counted_together_give_the_same_distribution(found: list[float]) -> None:
+    together, alone = Distribution.of(found), distribution_of(found)
+
+    assert (together.buckets, together.not_positive) == (alone.buckets, alone.not_positive)
+    assert together.sum == pytest.approx(alone.sum)

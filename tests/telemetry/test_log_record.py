@@ -1,0 +1,37 @@
+"""The table of logged notes."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import microos
+from microos._base.types import BootId, NodeId, Revision
+from microos._telemetry.log_record import LEVELS, record_of
+from microos.raft.entry import Configuration
+from microos.raft.notes import ConfigurationChanged
+from microos.ring.notes import CopiesLost
+from microos.ring.ring import Owner
+
+
+def test_every_logged_note_class_exists() -> None:
+    sources = "\n".join(path.read_text() for path in Path(microos.__file__).parent.rglob("*.py"))
+    classes = re.findall(r"^class (\w+)\(", sources, re.MULTILINE)
+
+    assert LEVELS.keys() - set(classes) == set()
+
+
+def test_parts_of_a_note_are_written_as_fields() -> None:
+    configuration = Configuration(voters=(NodeId("a"), NodeId("b")), learners=(NodeId("c"),))
+
+    line = str(record_of("raft", ConfigurationChanged(configuration)))
+
+    assert line == "raft.configuration_changed voters=a,b outgoing=- learners=c learners_next=-"
+
+
+def test_long_lists_are_cut_and_owners_are_written_as_nodes() -> None:
+    note = CopiesLost(Revision(7), tuple(range(1024)), (Owner(NodeId("a"), BootId(1)),))
+
+    line = str(record_of("ring", note))
+
+    assert "slots=0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,+1008 owners=a " in line

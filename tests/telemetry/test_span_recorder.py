@@ -1,0 +1,221 @@
+"""Spans of one process, without a node."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from collections import Counter
+from contextvars import copy_context
+from math import sqrt
+from random import Random
+
+import msgspec
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+
+import microos
+from microos._base import limits
+from microos._telemetry.span import Span
+from microos._telemetry.span_recorder import BLOCK, Recorder, current_span, recorders
+from microos._telemetry.trace_context import Parent
+from microos.errors import RejectedError
+from microos.trace._tree import rows_of
+from tests.spans import new_recorder
+
+
+@pytest.mark.parametrize("share", [0.0, 0.01, 0.5, 1.0])
+def test_the_share_of_sampled_traces_is_right(share: float) -> None:
+    recorder, count = new_recorder(sample=share), 20_000
+
+    spans = [recorder.span("span", "work") for _ in range(count)]
+
+    sampled = sum(span.trace.is_sampled for span in spans)
+    assert abs(sampled - share * count) <= 3 * sqrt(count * share * (1 - share))
+
+
+def end_within(recorder: Recorder, *, is_sampled: bool, error: Exception | None = None) -> None:
+    """End a handler whose caller has decided whether its trace is sampled."""
+    caller = Parent(bytes(15) + b"\1", 1, is_sampled)
+    recorder.received("handler", "shop.order", caller).end(error)
+
+
+def test_the_caller_decides_and_failures_are_kept_in_any_case() -> None:
+    never, always = new_recorder(sample=0.0, slow=1e9), new_recorder(sample=1.0, slow=1e9)
+
+    end_within(always, is_sampled=False)
+    end_within(never, is_sampled=False)
+    end_within(never, is_sampled=False, error=RejectedError("wrong arguments"))
+    assert (list(always.kept), list(never.kept)) == ([], [])
+
+    end_within(never, is_sampled=False, error=OSError("the disk is full"))
+    assert len(never.kept) == 1
+    forced = new_recorder(sample=0.0, slow=1e9)
+    end_within(forced, is_sampled=True)
+    assert len(forced.kept) == 1
+
+
+def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    recorder = new_recorder(sample=1.0, rate=1)
+    monkeypatch.setattr(recorder, "now", lambda: 0.0)
+    recorder._counted_at = 0.0
+
+    for _ in range(limits.SPANS_MAX + 10):
+        recorder.span("span", "work").end()
+
+    assert limits.SPANS_MAX - BLOCK <= len(recorder.spans) <= limits.SPANS_MAX
+    assert len(recorder.kept) == 5  # The other half is for failures.
+    for _ in range(10):
+        recorder.span("span", "work").end(OSError("the disk is full"))
+    assert len(recorder.kept) == 10
+    monkeypatch.setattr(recorder, "now", lambda: 1.0)
+    recorder._allowed = 1e9
+    for _ in range(limits.TRACES_WAITING):
+        recorder.span("span", "work").end(OSError("the disk is full"))
+        recorder._allowed = 1e9
+    assert len(recorder.kept) == limits.TRACES_WAITING
+
+
+def test_a_commit_of_the_node_itself_stores_no_trace() -> None:
+    recorder = new_recorder(sample=1.0)
+
+    recorder.span("commit", "commit").end(OSError("there is no leader"))
+    assert recorder.kept == {}
+    with recorder.span("span", "work"):
+        recorder.span("commit", "commit").end(OSError("there is no leader"))
+    assert len(recorder.kept) == 1
+
+
+async def test_tasks_inherit_the_span_and_never_mix_it(autojump_clock: trio.abc.Clock) -> None:
+    recorder, random = new_recorder(), Random(3)
+    recorders.append(recorder)
+
+    async def step(number: int) -> None:
+        with microos.span("step", number=number):
+            await trio.sleep(random.random())
+
+    async def work(number: int) -> None:
+        with microos.span("work", number=number):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(step, number)
+                await trio.sleep(random.random())
+                nursery.start_soon(step, number)
+
+    try:
+        async with trio.open_nursery() as nursery:
+            for number in range(1000):
+                nursery.start_soon(work, number)
+    finally:
+        recorders.remove(recorder)
+
+    works = {span.id: span for span in recorder.spans if span.name == "work"}
+    steps = [span for span in recorder.spans if span.name == "step"]
+    assert Counter(step.parent for step in steps) == dict.fromkeys(works, 2)
+    assert all(works[step.parent].fields == step.fields for step in steps)
+    assert len({span.trace.id for span in works.values()}) == 1000
+    assert current_span() is None
+
+
+def test_fields_and_events_are_plain_and_bounded() -> None:
+    recorder = new_recorder()
+    recorders.append(recorder)
+    try:
+        with pytest.raises(KeyError), microos.span("work", items=["book"], big=1 << 70) as span:
+            span["note"] = "x" * 5000
+            for number in range(100):
+                span.event(f"step {number}")
+            raise KeyError("book")
+    finally:
+        recorders.remove(recorder)
+
+    recorder.node, recorder.service = "shop-1", "shop"
+    (found,) = recorder.read([span.trace.id.hex()])
+    assert found.fields == {"items": "['book']", "big": str(1 << 70), "note": "x" * 1000}
+    assert len(found.events) == limits.SPAN_EVENTS_MAX
+    assert (found.error, found.node, found.service) == ("KeyError: 'book'", "shop-1", "shop")
+
+
+def made(id: str, parent: str, node: str, begin: float, duration: float) -> Span:
+    return Span("t", id, "span", id, node, "", begin, duration, parent)
+
+
+@given(
+    ahead=st.floats(-2.0, 2.0),
+    begin=st.floats(0.0, 0.5),
+    duration=st.floats(0.0, 0.5),
+)
+def test_spans_are_shown_within_their_callers(ahead: float, begin: float, duration: float) -> None:
+    spans = [
+        made("call", "", "a", 100.0, 1.0),
+        made("handler", "call", "b", 100.0 + begin + ahead, duration),
+        made("step", "handler", "b", 100.0 + begin + ahead + duration / 4, duration / 2),
+    ]
+
+    call, handler, step = rows_of(spans)
+
+    assert [row.depth for row in (call, handler, step)] == [0, 1, 2]
+    assert [row.span for row in (call, handler, step)] == spans
+    assert -1e-9 <= handler.start <= 1.0 - duration + 1e-9
+    assert step.start - handler.start == pytest.approx(duration / 4, abs=1e-6)
+
+
+def test_deep_and_impossible_trees_are_shown() -> None:
+    deep = [made(str(n), str(n - 1), "a", float(n), 1.0) for n in range(1, 5000)]
+    cycle = [made("x", "y", "a", 1.0, 1.0), made("y", "x", "a", 1.0, 1.0)]
+
+    assert [row.depth for row in rows_of([made("0", "", "a", 0.0, 1.0), *deep])] == [*range(5000)]
+    assert rows_of(cycle) == []
+
+
+def test_the_most_important_spans_of_a_long_trace_are_read() -> None:
+    recorder = new_recorder()
+    with recorder.span("span", "work") as first:
+        for _ in range(limits.TRACE_SPANS_MAX + 100):
+            recorder.span("span", "step").end()
+        recorder.span("span", "last").end(OSError("the disk is full"))
+
+    found = recorder.read([first.trace.id.hex()])
+
+    assert len(found) == limits.TRACE_SPANS_MAX
+    assert {"work", "last"} < {span.name for span in found}
+
+
+def test_names_with_invalid_characters_can_be_sent() -> None:
+    recorder = new_recorder()
+    recorders.append(recorder)
+    try:
+        with microos.span("read \udc80") as span:
+            span["\udc81"] = 2
+    finally:
+        recorders.remove(recorder)
+
+    msgspec.msgpack.encode(recorder.read([span.trace.id.hex()]))
+
+
+def test_a_trace_without_its_first_span_is_shown() -> None:
+    orphans = [made("b", "gone", "b", 2.0, 1.0), made("c", "gone", "c", 1.0, 1.0)]
+
+    assert [(row.span.id, row.depth) for row in rows_of(orphans)] == [("c", 0), ("b", 0)]
+    assert rows_of([]) == []
+
+
+def test_a_block_may_end_in_another_context() -> None:
+    span = microos.span("work")
+    copy_context().run(span.__enter__)
+
+    span.__exit__(None, None, None)
+
+    assert current_span() is None
+
+
+def test_an_ended_node_frees_its_spans() -> None:
+    recorder = new_recorder()
+    recorder.span("span", "work").end()
+    freed = weakref.ref(recorder)
+
+    recorder.close()
+    del recorder
+    gc.collect()
+
+    assert freed() is None

@@ -1,0 +1,126 @@
+"""Headers of traces. The cases are those of the W3C's test suite for Trace Context Level 2."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import microos
+from microos import trace
+from microos._telemetry.trace_context import parent_of
+
+ID, SPAN = "12345678901234567890123456789012", "1234567890123456"
+VALID = f"00-{ID}-{SPAN}-01"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        VALID,
+        f" \t{VALID}",
+        f"{VALID} \t",
+        f"cc-{ID}-{SPAN}-01",
+        f"cc-{ID}-{SPAN}-01-what-the-future-will-be-like",
+    ],
+)
+def test_a_valid_parent_is_continued(text: str) -> None:
+    with microos.span("work", parent={"TraceParent": text}):
+        continued = trace.headers()["traceparent"]
+
+    assert continued[3:35] == ID
+    assert continued[36:52] != SPAN
+    assert continued.endswith("-01")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        f"{VALID},{VALID}",  # The header was sent twice.
+        f"{VALID}.",
+        f"{VALID}-what-the-future-will-be-like",
+        f"cc-{ID}-{SPAN}-01.what-the-future-will-be-like",
+        f"ff-{ID}-{SPAN}-01",
+        *(f"{version}-{ID}-{SPAN}-01" for version in (".0", "0.", "000", "0000", "0")),
+        *(f"00-{id}-{SPAN}-01" for id in ("0" * 32, f".{ID[1:]}", f"{ID[:-1]}.", f"{ID}3", ID[1:])),
+        *(f"00-{ID}-{id}-01" for id in ("0" * 16, f".{SPAN[1:]}", f"{SPAN}7", SPAN[1:])),
+        *(f"00-{ID}-{SPAN}-{flags}" for flags in (".0", "0.", "001", "1")),
+        VALID.replace("1", "A"),
+    ],
+)
+def test_an_invalid_parent_begins_a_new_trace(text: str) -> None:
+    headers = {"traceparent": text, "tracestate": "foo=1"}
+    with microos.span("work", parent=headers):
+        continued = trace.headers()
+
+    assert len(continued["traceparent"]) == len(VALID)
+    assert continued["traceparent"][3:35] not in text
+    assert "tracestate" not in continued
+    assert headers == {"traceparent": text, "tracestate": "foo=1"}
+
+
+ALLOWED = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) not in ",=")
+KEY = "abcdefghijklmnopqrstuvwxyz0123456789_-*/"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("foo=1,bar=2", None),
+        ("foo=1 \t , \t bar=2, \t baz=3", "foo=1,bar=2,baz=3"),
+        ("foo=1,", "foo=1"),
+        (",foo=1", "foo=1"),
+        (f"{KEY}={ALLOWED}", None),
+        (f"{KEY}@a-z0-9_-*/={ALLOWED}", None),
+        (f"foo=1,{'z' * 256}=1", None),
+        (f"foo=1,{'t' * 241}@{'v' * 14}=1", None),
+        (",".join(f"bar{n}={n}" for n in range(32)), None),
+        ("", ""),
+        ("foo=1,foo=1", ""),
+        ("foo=1,foo=2", ""),
+        ("foo =1", ""),
+        ("FOO=1", ""),
+        ("foo.bar=1", ""),
+        ("foo@=1,bar=2", ""),
+        ("@foo=1,bar=2", ""),
+        ("foo@@bar=1,bar=2", ""),
+        ("foo@bar@baz=1,bar=2", ""),
+        (f"foo=1,{'z' * 257}=1", ""),
+        (f"foo=1,{'t' * 242}@v=1", ""),
+        (f"foo=1,t@{'v' * 15}=1", ""),
+        (",".join(f"bar{n}={n}" for n in range(33)), ""),
+    ],
+)
+def test_the_state_of_other_programs_is_passed_on_if_it_is_valid(
+    text: str, expected: str | None
+) -> None:
+    with microos.span("work", parent={"traceparent": VALID, "TRACESTATE": text, "baggage": "a=1"}):
+        continued = trace.headers()
+
+    assert continued.get("tracestate", "") == (text if expected is None else expected)
+    assert continued["baggage"] == "a=1"
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_sampled"),
+    [
+        ({"b3": f"{ID}-{SPAN}-1-{SPAN}"}, True),
+        ({"b3": f"{ID}-{SPAN}-d"}, True),
+        ({"b3": f"{ID}-{SPAN}"}, False),
+        ({"X-B3-TraceId": ID, "X-B3-SpanId": SPAN, "X-B3-Sampled": "1"}, True),
+        ({"X-B3-TraceId": ID, "X-B3-SpanId": SPAN, "X-B3-Flags": "1"}, True),
+        ({"X-B3-TraceId": ID, "X-B3-SpanId": SPAN, "X-B3-Sampled": "0"}, False),
+    ],
+)
+def test_headers_of_zipkin_are_read(headers: dict[str, str], is_sampled: bool) -> None:
+    with microos.span("work", parent=headers):
+        continued = trace.headers()["traceparent"]
+
+    assert continued[3:35] == ID
+    assert continued.endswith("-01" if is_sampled else "-00")
+
+
+@given(st.dictionaries(st.sampled_from(["traceparent", "tracestate", "b3", "baggage"]), st.text()))
+def test_no_header_raises(headers: dict[str, str]) -> None:
+    parent_of(headers)

@@ -1,0 +1,108 @@
+"""The trio internals that the simulator uses. These tests fail if a trio release changes them."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import random
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+import trio._core._run as internals
+
+from microos.testing._sim.clock import WorldClock
+from microos.testing._sim.loop import simulate
+from microos.testing._sim.world import SECOND, World
+
+ROOT = Path(__file__).parents[1]
+
+
+async def reference(seen: list[str]) -> None:
+    """Run thirty tasks with timeouts and a channel."""
+    send, receive = trio.open_memory_channel[int](5)
+
+    async def produce(number: int) -> None:
+        for i in range(10):
+            await trio.sleep(number % 7 * 0.1)
+            await send.send(number * 100 + i)
+
+    async def consume(number: int) -> None:
+        for _ in range(10):
+            with trio.move_on_after(0.35):
+                seen.append(f"{number}:{await receive.receive()}")
+                await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        for number in range(15):
+            nursery.start_soon(produce, number)
+            nursery.start_soon(consume, number)
+        await trio.sleep(20)
+        nursery.cancel_scope.cancel()
+
+
+def digest(seed: int) -> str:
+    seen: list[str] = []
+    simulate(World(seed), lambda: reference(seen))
+    return hashlib.sha256("\n".join(seen).encode()).hexdigest()
+
+
+def test_trio_has_both_scheduling_internals() -> None:
+    assert isinstance(internals._ALLOW_DETERMINISTIC_SCHEDULING, bool)
+    assert isinstance(internals._r, random.Random)
+
+
+@pytest.mark.slow
+def test_reference_program_replays_in_other_processes() -> None:
+    def in_a_new_process(hash_seed: str) -> str:
+        return subprocess.run(
+            [sys.executable, "-m", "tests.testing.test_trio_contract", "5"],
+            cwd=ROOT,
+            env={**os.environ, "PYTHONHASHSEED": hash_seed},
+            capture_output=True,
+            text=True,
+            check=True,
+        ).stdout
+
+    assert in_a_new_process("1") == in_a_new_process("2") == digest(5)
+
+
+def test_another_seed_changes_the_order_of_tasks() -> None:
+    assert digest(1) != digest(2)
+
+
+def test_task_order_varies_without_the_seeded_shuffle() -> None:
+    """Shows that the digest detects a different order of tasks."""
+    seen: list[list[str]] = []
+    for _ in range(8):
+        one: list[str] = []
+        trio.run(reference, one, clock=trio.testing.MockClock(autojump_threshold=0))
+        seen.append(one)
+
+    assert any(one != seen[0] for one in seen)
+
+
+def test_clock_is_queried_only_when_no_task_is_runnable() -> None:
+    world = World(1)
+    clock = WorldClock(world)
+    asked: list[int] = []
+
+    async def main() -> None:
+        world.at(SECOND, clock.scope.cancel)
+        before = clock.asked
+        for _ in range(50):
+            await trio.lowlevel.checkpoint()
+        asked.append(clock.asked - before)
+        with clock.scope:
+            await trio.sleep_forever()
+
+    trio.run(main, clock=clock)
+
+    assert asked == [0]
+    assert world.now == SECOND
+
+
+if __name__ == "__main__":
+    sys.stdout.write(digest(int(sys.argv[1])))
