@@ -3,6 +3,7 @@
 #   make demo [KEEP=1]                a cluster and a shop on loopback while nodes fail and join
 #   make test [FAST=1] [SCALE=n]      the tests that need only Python; FAST leaves out slow ones, SCALE runs more seeds
 #   make test-all [SCALE=n]           fetches the servers and runs the remaining tests
+#   make coverage [FAST=1]            `make test` with branch coverage, reported in build/coverage/html
 #   make lint                         checks format, ruff, types and the layers
 #   make fix                          formats the code and applies ruff's fixes
 #   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulated worlds; SEED repeats one
@@ -16,7 +17,7 @@
 #   make site                         the documentation as a web site, in build/site
 #   make upgrade-pins                 rewrites constraints.txt with the newest versions
 
-.PHONY: demo test test-all lint fix upgrade-pins sim chaos fuzz bench chart scale docs site
+.PHONY: demo test test-all coverage lint fix upgrade-pins sim chaos fuzz bench chart scale docs site
 .DEFAULT_GOAL := test
 .DELETE_ON_ERROR:
 
@@ -57,9 +58,10 @@ demo: $(BASE)
 REST := srv or browser or system or matrix
 PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadgroup --durations=20 -rsfE \
 	$(if $(SCALE),--scale $(SCALE))
+SELECTED := -m "not ($(REST)$(if $(FAST), or slow or proc))"
 
 test: $(READY)
-	$(PYTEST) -m "not ($(REST)$(if $(FAST), or slow or proc))"
+	$(PYTEST) $(SELECTED)
 	@echo "Skipped: $(if $(FAST),slow tests (FAST=1); )tests that need servers, Java, a browser or root, the heaviest load tests and simulations, and front ends other than an asyncio client. Run them with 'make test-all'."
 
 # The Java servers run separately, because starting them would starve the other tests of CPU.
@@ -68,6 +70,9 @@ test-all: $(READY) .venv/group-test-all
 	tests/servers/fetch
 	$(PYTEST) -m "($(REST)) and not java"
 	$(PYTEST) -m "($(REST)) and java"
+
+coverage: $(READY) .venv/group-coverage
+	$(PYTEST) $(SELECTED) --cov --cov-report=term --cov-report=html
 
 # mypy also checks the tests, so it needs everything that they import.
 lint: $(READY) .venv/group-test-all .venv/group-format .venv/group-types
@@ -85,7 +90,7 @@ fix: .venv/group-format
 upgrade-pins: .venv/group-pins
 	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --system-certs \
 		--no-header --no-annotate --output-file constraints.txt pyproject.toml --all-extras \
-		$(addprefix --group ,test test-all format types install pins site bench)
+		$(addprefix --group ,test test-all coverage format types install pins site bench)
 
 sim: $(READY)
 	$(BIN)/python -m tests.sim $(if $(LAYER),--layer $(LAYER)) \
