@@ -27,6 +27,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos._base.clock import Clock
 from microos._base.handle import run_here
 from microos._base.types import Random
@@ -41,9 +42,7 @@ from microos.errors import (
 
 S = TypeVar("S")
 
-PAUSE_MIN = 0.002
-PAUSE_MAX = 0.2
-"""Bounds of the longest random pause after a conflict: it doubles from one to the other [s]."""
+CONFLICT_BACKOFF = Backoff(0.002, 0.2)
 
 APPLY_MAX = 0.01
 """After this time the results so far are written, and other tasks run [s]."""
@@ -171,14 +170,14 @@ class Combiner(Generic[S]):
     async def _serve(self, key: Hashable, target: Target[S]) -> None:
         """Apply and write what waits in one queue, until it is empty."""
         queue = self._queues[key]
-        pause = PAUSE_MIN
+        conflicts = 0
         while batch := _next_batch(queue):
             began = self._clock.now()
             try:
                 with trio.CancelScope() as scope:
                     self._commits[key] = batch, scope
                     await self._commit(target, queue, batch)
-                pause = PAUSE_MIN
+                conflicts = 0
                 waiting = len(queue)
                 if waiting or self._interval:
                     # The callers may continue with further updates. Let these join the next batch.
@@ -189,8 +188,9 @@ class Combiner(Generic[S]):
                     await self._clock.sleep_until(began + self._interval)
             except ConflictError:
                 _put_back(queue, batch)
-                await self._clock.sleep_until(self._clock.now() + self._random.random() * pause)
-                pause = min(2 * pause, PAUSE_MAX)
+                delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
+                await self._clock.sleep_until(self._clock.now() + delay)
+                conflicts += 1
             except Exception as error:
                 if isinstance(error, RejectedError) and len(batch) > 1:
                     # For example, one result is too large: only its own caller gets the error.

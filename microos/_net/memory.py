@@ -31,6 +31,7 @@ from typing import Protocol
 import trio
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos._base.types import Address
 
 Gate = Callable[[Callable[[], object]], None]
@@ -44,8 +45,8 @@ DATAGRAM_LIMIT = 65_507
 
 BACKLOG = 128
 SECOND = 1_000_000_000
-RETRY_DELAY = SECOND // 5
-RETRY_DELAY_MAX = 4 * SECOND
+CONNECT_BACKOFF = Backoff(SECOND, 60 * SECOND)
+RETRANSMIT_BACKOFF = Backoff(SECOND // 5, 4 * SECOND)
 STREAM_TIMEOUT = 15 * SECOND
 """A stream is reset when a segment could not be delivered for this long [ns]."""
 
@@ -293,7 +294,7 @@ class _Dial:
     def __init__(self, host: MemoryHost, to: Address) -> None:
         self._host = host
         self._to = host.hub.forwards.get(to, to)
-        self._pause = SECOND
+        self._retries = 0
         self._stream: MemoryStream | None = None
         self._error: OSError | None = None
         self._done = False
@@ -375,8 +376,8 @@ class _Dial:
             self._host.gate(self._lot.unpark_all)
 
     def _retry(self, fn: Callable[[], None]) -> None:
-        self._host.hub.rules.after(self._pause, fn)
-        self._pause = min(2 * self._pause, 60 * SECOND)
+        self._host.hub.rules.after(int(CONNECT_BACKOFF.delay(self._retries)), fn)
+        self._retries += 1
 
 
 class MemoryStream:
@@ -507,7 +508,7 @@ class _Direction:
         if data is not None:
             self.outstanding += len(data)
             assert self.outstanding <= WINDOW
-        self._send(self._sent, data, 0, RETRY_DELAY)
+        self._send(self._sent, data, 0, 0)
         self._sent += 1
 
     def is_passable(self) -> bool:
@@ -526,30 +527,30 @@ class _Direction:
         if delay is not None:
             self._rules.after(delay, self._sink.reset)
 
-    def _send(self, number: int, data: bytes | None, waited: int, pause: int) -> None:
+    def _send(self, number: int, data: bytes | None, waited: int, retries: int) -> None:
         if self._dead:
             return
         delay = self._rules.segment(self._from, self._to)
         if delay is None:
-            self._resend(number, data, waited, pause)
+            self._resend(number, data, waited, retries)
         else:
-            self._rules.after(delay, lambda: self._arrive(number, data, waited, pause))
+            self._rules.after(delay, lambda: self._arrive(number, data, waited, retries))
 
-    def _resend(self, number: int, data: bytes | None, waited: int, pause: int) -> None:
+    def _resend(self, number: int, data: bytes | None, waited: int, retries: int) -> None:
         if waited >= STREAM_TIMEOUT:
             self._source.reset()
             return
-        next_pause = min(2 * pause, RETRY_DELAY_MAX)
-        self._rules.after(pause, lambda: self._send(number, data, waited + pause, next_pause))
+        delay = int(RETRANSMIT_BACKOFF.delay(retries))
+        self._rules.after(delay, lambda: self._send(number, data, waited + delay, retries + 1))
 
     # Receiver.
 
-    def _arrive(self, number: int, data: bytes | None, waited: int, pause: int) -> None:
+    def _arrive(self, number: int, data: bytes | None, waited: int, retries: int) -> None:
         if self._dead:
             return
         host = self._sink.host
         if host.silent and host.hub._hosts[host.name] is host:
-            self._resend(number, data, waited, pause)
+            self._resend(number, data, waited, retries)
             return
         if self._sink.closed or self._sink.broken:
             self._dead = True

@@ -16,14 +16,12 @@ then, both work. A connection from a new boot id of the node replaces all others
 
 from __future__ import annotations
 
+from microos._base.backoff import Backoff
 from microos._base.types import Address, NodeId, Random
 from microos._net.link import Link
 from microos._net.outbox import Outbox
 
-BACKOFF_MIN = 0.05
-BACKOFF_MAX = 5.0
-BACKOFF_JITTER = 0.2
-"""After the n-th consecutive failed dial, the next one waits 50 ms × 2ⁿ, at most 5 s, ± 20 %."""
+DIAL_BACKOFF = Backoff(0.05, 5.0, jitter=(0.8, 1.2))
 
 
 class Peer:
@@ -41,7 +39,7 @@ class Peer:
 
     def is_obsolete(self, now: float) -> bool:
         """Whether the peer has no link, and its last failed dial no longer matters."""
-        return self.is_idle and now >= self._retry_at + BACKOFF_MAX
+        return self.is_idle and now >= self._retry_at + DIAL_BACKOFF.maximum
 
     @property
     def is_idle(self) -> bool:
@@ -118,11 +116,9 @@ class Peer:
 
     def dial_failed(self, address: Address, now: float, random: Random) -> None:
         """Start the next, longer backoff."""
-        pause = min(BACKOFF_MAX, BACKOFF_MIN * 2.0 ** min(self._failures, 16))
-        pause *= 1.0 + BACKOFF_JITTER * (2.0 * random.random() - 1.0)
+        self._retry_at = now + DIAL_BACKOFF.jittered_delay(self._failures, random)
         self._failures += 1
         self._failed_at = address
-        self._retry_at = now + pause
 
     def reset_backoff(self) -> None:
         """Forget the failed dials, because a frame was received."""

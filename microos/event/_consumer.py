@@ -31,6 +31,7 @@ from math import inf
 import msgspec
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos.event._group_machine import OpenEvent, Progress
 from microos.event._record import (
     FAILED_ATTEMPTS,
@@ -45,8 +46,7 @@ from microos.event._record import (
 )
 from microos.event._topic import DEAD_LETTERS
 
-PAUSE_MAX = 60.0
-"""Longest pause before an event is handled again [s]."""
+REDELIVERY_BACKOFF = Backoff(1.0, 60.0)
 
 IDLE_REPORTS = 100
 """One in so many reports includes the partitions without new events. Otherwise their next owner
@@ -479,7 +479,7 @@ class Consumer:
             self._dead.append(event)
             return
         if event.attempts < self._attempts:
-            event.due = now + min(PAUSE_MAX, 2.0 ** min(event.attempts - 1, 10))
+            event.due = now + REDELIVERY_BACKOFF.delay(event.attempts - 1)
             self._remove_later(partition, self._queues[self._queue_of(found)])
         self._enter(event)
 

@@ -23,6 +23,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
 from microos._base.types import NodeId
@@ -52,9 +53,11 @@ HOLDINGS_TIMEOUT = 2.0
 
 CONCURRENT_FETCHES = 4
 
-RETRY_MIN = 0.25
-RETRY_MAX = 300.0
-"""Range of the backoff after a round that fetched nothing, in seconds."""
+FETCH_BACKOFF = Backoff(0.25, CHUNK_TIMEOUT)
+"""Delay after a round that fetched nothing."""
+
+UNAVAILABLE_BACKOFF = Backoff(FETCH_BACKOFF.initial, 300.0)
+"""Replaces `FETCH_BACKOFF` once chunks have been reported as unavailable."""
 
 POLL_INTERVAL = 0.05
 """Seconds between a stopping node's requests for `Holdings`."""
@@ -172,7 +175,7 @@ class ChunkReplication:
 
     async def _catch_up(self) -> None:
         """Fetch chunks until none is missing."""
-        delay, stalled_since = RETRY_MIN, inf
+        retries, stalled_since = 0, inf
         while True:
             self._wanted = trio.Event()
             # A received snapshot replaces the log from which unsaved chunks could be restored.
@@ -185,7 +188,7 @@ class ChunkReplication:
             peers = [member.node for member in self._peers()]
             holdings = await self._ask(peers)
             if await self._fetch_all(missing, holdings):
-                delay, stalled_since = RETRY_MIN, inf
+                retries, stalled_since = 0, inf
                 continue
             now = self._clock.now()
             is_absent = len(holdings) == len(peers) and not any(
@@ -199,10 +202,13 @@ class ChunkReplication:
             # Before the node has joined, it doesn't know all the nodes that it could ask.
             may_give_up = self._has_joined and not self._storage_error
             stalled_since = min(stalled_since, now) if may_give_up else inf
-            await self._clock.sleep_until(now + RETRY_MIN)
+            backoff = UNAVAILABLE_BACKOFF if self._unavailable else FETCH_BACKOFF
+            delay = backoff.delay(retries)
+            if delay < backoff.maximum:
+                retries += 1
+            await self._clock.sleep_until(now + backoff.initial)
             with self._clock.timeout_at(now + delay):
                 await self._wanted.wait()
-            delay = min(2 * delay, RETRY_MAX if self._unavailable else CHUNK_TIMEOUT)
 
     def _give_up(self, missing: Sequence[ClosedChunk]) -> None:
         files = {closed.file for closed in missing}

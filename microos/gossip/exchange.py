@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 
+from microos._base.backoff import jittered
 from microos._base.codec import encode
 from microos._base.types import Address, NodeId
 from microos.gossip import notes, reconnect
@@ -38,7 +39,7 @@ from microos.gossip.messages import (
 )
 from microos.gossip.probe import Aim
 from microos.gossip.prober import UNHEALTHY_SCORE, Prober
-from microos.gossip.reconnect import Answer, jittered
+from microos.gossip.reconnect import JITTER, Answer
 from microos.gossip.state import GossipState, put_bounded
 from microos.gossip.updates import Updates
 
@@ -243,5 +244,7 @@ class Exchange:
 
     def schedule_full_sync(self, now: float) -> None:
         stretch = reconnect.full_sync_stretch(self._state.table.size)
-        wait = jittered(self._state.settings.full_sync_interval * stretch, self._state.random)
+        wait = jittered(
+            self._state.settings.full_sync_interval * stretch, JITTER, self._state.random
+        )
         self._state.timers.set(("full_sync", ""), now + wait)

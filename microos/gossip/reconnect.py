@@ -17,6 +17,7 @@ from math import ceil
 
 import msgspec
 
+from microos._base.backoff import Backoff, jittered
 from microos._base.types import Address, NodeId, Random
 
 SEEDS_MAX = 256
@@ -28,7 +29,7 @@ EAGER_DELAY_MAX = 1.0
 EAGER_TIME = 60.0
 """How long a seed that does not answer is dialled with short delays [s]."""
 
-JITTER = 0.2
+JITTER = (0.8, 1.2)
 LONG_DEAD = 3600.0
 LONG_DEAD_INTERVAL = 60.0
 """Each node pings members that are dead for longer than LONG_DEAD at most this often [s]."""
@@ -39,20 +40,20 @@ class Seed(msgspec.Struct):
 
     wanted_since: float
     """Time since which no living member is known at the address [s]."""
-    delay: float = FIRST_DELAY
+    retries: int = 0
 
     def reset(self, now: float) -> None:
         """Restart with short delays, because the member at the address is gone."""
         self.wanted_since = now
-        self.delay = FIRST_DELAY
+        self.retries = 0
 
     def next_delay(self, now: float, interval: float, random: Random) -> float:
         """Return the delay before the next dial [s]. It doubles up to a bound; jitter is 20 %."""
         eager = now - self.wanted_since < EAGER_TIME
-        bound = min(EAGER_DELAY_MAX, interval) if eager else interval
-        delay = min(self.delay, bound) if eager else bound
-        self.delay = min(2.0 * self.delay, interval)
-        return jittered(delay, random)
+        backoff = Backoff(FIRST_DELAY, min(EAGER_DELAY_MAX, interval))
+        delay = backoff.delay(self.retries) if eager else interval
+        self.retries += 1
+        return jittered(delay, JITTER, random)
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -73,11 +74,6 @@ class Answer(msgspec.Struct, frozen=True):
 
 NO_ANSWER = Answer("timeout")
 """Stands for the answer of an address that has not answered yet."""
-
-
-def jittered(delay: float, random: Random) -> float:
-    """Return `delay` ± 20 %, so that nodes that start together do not stay in step."""
-    return delay * (1.0 + JITTER * (2.0 * random.random() - 1.0))
 
 
 def reconnect_probability(dead: int, alive: int) -> float:

@@ -7,17 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from microos._base.backoff import jittered
 from microos._base.types import Address
 from microos.gossip.members import State
 from microos.gossip.prober import Prober
 from microos.gossip.reconnect import (
     EAGER_DELAY_MAX,
+    JITTER,
     LONG_DEAD,
     LONG_DEAD_INTERVAL,
     SEED_SPACING,
     SEEDS_MAX,
     Seed,
-    jittered,
     reconnect_probability,
 )
 from microos.gossip.state import GossipState, put_bounded
@@ -67,7 +68,9 @@ class Rejoiner:
         seed = self._state.seeds[address]
         interval = self._state.settings.reconnect_interval
         if self._state.others_at(address):
-            self._state.timers.set(("seed", address), now + jittered(interval, self._state.random))
+            self._state.timers.set(
+                ("seed", address), now + jittered(interval, JITTER, self._state.random)
+            )
             return
         delay = seed.next_delay(now, interval, self._state.random)
         self._state.timers.set(("seed", address), now + delay)
@@ -80,13 +83,15 @@ class Rejoiner:
             return
         for known in self._state.random.sample(former_members, min(3, len(former_members))):
             self._state.dial_to_join(known.address, now)
-        interval = jittered(self._state.settings.reconnect_interval, self._state.random)
+        interval = jittered(self._state.settings.reconnect_interval, JITTER, self._state.random)
         self._state.timers.set(("dial_former", ""), now + interval)
 
     def on_ping_dead(self, _: object, now: float) -> None:
         """Ping a random dead member, because it may only have been partitioned."""
         interval = self._state.settings.reconnect_interval
-        self._state.timers.set(("ping_dead", ""), now + jittered(interval, self._state.random))
+        self._state.timers.set(
+            ("ping_dead", ""), now + jittered(interval, JITTER, self._state.random)
+        )
         share = reconnect_probability(self._state.table.dead, self._state.table.size - 1)
         if not self._state.table.dead or self._state.random.random() >= share:
             return

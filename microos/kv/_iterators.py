@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
+from microos._base.backoff import Backoff
 from microos._base.handle import Handle, in_caller, in_node
 from microos.errors import RejectedError, UnavailableError
 from microos.ring.entry import (
@@ -24,8 +25,8 @@ T = TypeVar("T")
 WATCH_PAUSE = 0.5
 """Pause of a watch while the owners of its key cannot be reached [s]."""
 
-WATCH_BACKOFF_MIN = 0.005
-"""Seconds before a watch first rereads a key whose latest write has not reached a quorum yet."""
+REREAD_BACKOFF = Backoff(0.005, WATCH_PAUSE)
+"""Delay before a watch rereads a key whose latest write has not reached a quorum yet."""
 
 
 class Scan(Handle, Generic[K, T]):
@@ -112,7 +113,7 @@ class KeyWatch(Handle, Generic[S]):
         return self._state_of(await in_node(self._receive()))
 
     async def _receive(self) -> bytes | None:
-        backoff = WATCH_BACKOFF_MIN
+        rereads = 0
         while True:
             newest = await self._wait_for_newer(self._known) if self._known else b""
             try:
@@ -130,5 +131,5 @@ class KeyWatch(Handle, Generic[S]):
                 self._shown = version
                 return entry
             if newest and is_newer(newest, head):  # An owner has a write that is not complete.
-                await self._pause(backoff)
-                backoff = min(2 * backoff, WATCH_PAUSE)
+                await self._pause(REREAD_BACKOFF.delay(rereads))
+                rereads += 1

@@ -24,7 +24,7 @@ import trio
 
 from microos._base.handle import Handle
 from microos._base.types import Version
-from microos._cluster.combiner import PAUSE_MAX, PAUSE_MIN
+from microos._cluster.combiner import CONFLICT_BACKOFF
 from microos._portal.proxy import Bridge, Proxy
 from microos._portal.threads import IteratorProxy
 from microos.errors import (
@@ -200,7 +200,7 @@ class ServerBucket(Bucket[T]):
     async def _change(
         self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Run[Any]
     ) -> None:
-        until, pause = time.monotonic() + wait, PAUSE_MIN
+        until, conflicts = time.monotonic() + wait, 0
         while True:
             before = await self._read(key, False, wait)
             after = await run(partial(change, before))
@@ -222,8 +222,8 @@ class ServerBucket(Bucket[T]):
                     f"bucket {self.name!r}: nothing was written within {wait:g} s, because other "
                     "updates of the key came first; try again later"
                 )
-            await self._pause(random.random() * pause)
-            pause = min(2 * pause, PAUSE_MAX)
+            await self._pause(CONFLICT_BACKOFF.jittered_delay(conflicts, random))
+            conflicts += 1
 
     async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
         names = await self._run(lambda: {*self._server.find(self._prefix + prefix)})

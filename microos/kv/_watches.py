@@ -21,6 +21,7 @@ from math import inf
 import trio
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos._base.clock import Clock
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import Outcome
@@ -31,8 +32,8 @@ from microos.ring.messages import Changes, Code, Poll, Request, Watch, decode_an
 from microos.ring.ring import Owner
 from microos.ring.watchers import POLL_SECONDS
 
-RETRY_MIN, RETRY_MAX = 0.1, 2.0
-"""Bounds of the exponential backoff before a failed stream starts over, in seconds."""
+REOPEN_BACKOFF = Backoff(0.1, 2.0)
+"""Delay before a failed stream starts over."""
 
 REREAD_INTERVAL = 1.0
 """Seconds between reads of a key for which the owners' reports are not conclusive."""
@@ -69,7 +70,7 @@ class _OwnerStream:
         self.is_busy = False
         """Whether a `Watch` is in flight, or the stream is backing off."""
         self.is_polling = False
-        self.backoff = RETRY_MIN
+        self.failures = 0
 
 
 class KeyWatches:
@@ -232,7 +233,7 @@ class KeyWatches:
         self._send(stream, request, partial(self._polled, stream))
 
     def _polled(self, stream: _OwnerStream, response: Changes) -> None:
-        stream.backoff = RETRY_MIN
+        stream.failures = 0
         for name, head in response.heads:
             if name in stream.names:
                 key = self._keys[name]
@@ -269,5 +270,5 @@ class KeyWatches:
             self._flush(stream)
 
         stream.number, stream.is_busy, stream.is_polling = 0, True, False
-        self._clock.call_at(self._clock.now() + stream.backoff, reopen)
-        stream.backoff = min(2 * stream.backoff, RETRY_MAX)
+        self._clock.call_at(self._clock.now() + REOPEN_BACKOFF.delay(stream.failures), reopen)
+        stream.failures += 1

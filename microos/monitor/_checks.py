@@ -20,6 +20,7 @@ from typing import Any, Literal
 import msgspec
 import trio
 
+from microos._base.backoff import jittered
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health
 from microos._telemetry.log_record import text_of
@@ -27,9 +28,8 @@ from microos._telemetry.log_record import text_of
 NOTE_MAX = 500
 """Characters of a note. The rest is cut off."""
 
-JITTER = 0.1
-"""Largest change of an interval, as a share of it. So the instances of a service do not all use the
-same database at the same time."""
+JITTER = (0.9, 1.1)
+"""Keeps the instances of a service from checking a shared dependency at the same moment."""
 
 
 class Check(msgspec.Struct, frozen=True):
@@ -147,8 +147,7 @@ class _RunningCheck:
         while True:
             began = self._clock.now()
             await self._run_once()
-            change = JITTER * (2.0 * self._random.random() - 1.0)
-            await self._clock.sleep_until(began + self._check.every * (1.0 + change))
+            await self._clock.sleep_until(began + jittered(self._check.every, JITTER, self._random))
 
     async def _run_once(self) -> None:
         """Run the check, and record its result or its timeout.

@@ -30,6 +30,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from microos._base.backoff import jittered
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
 from microos._base.types import LEAP, LEAP_INTERVAL, Address, Index, NodeId, Random, Term, is_leap
@@ -480,7 +481,7 @@ class Bootstrap:
             self._broadcast(Chosen(cluster))
 
     def _round_timeout(self) -> float:
-        return ROUND_TIMEOUT * (1.0 + self._random.random())
+        return jittered(ROUND_TIMEOUT, (1.0, 2.0), self._random)
 
     def _has_same_acceptors(self, message: Any, sender: Address) -> bool:
         if not isinstance(message, Prepare):

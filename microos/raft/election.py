@@ -22,6 +22,7 @@ from __future__ import annotations
 import math
 from enum import Enum
 
+from microos._base.backoff import jittered
 from microos._base.types import Index, NodeId, Random, Term
 from microos.raft.entry import Configuration, HardState
 from microos.raft.log import Log
@@ -47,7 +48,7 @@ class Role(Enum):
 
 def draw_timeout(timeout_max: float, random: Random) -> float:
     """Return a random timeout in [E/2, E) [s], where E is `timeout_max`."""
-    return timeout_max / 2 * (1 + random.random())
+    return jittered(timeout_max, (0.5, 1.0), random)
 
 
 def timeout_for(configured: float, sync_time: int) -> float:

@@ -34,6 +34,7 @@ from math import inf
 import msgspec
 
 from microos._base import limits
+from microos._base.backoff import jittered
 from microos._base.hlc import COUNTER_BITS
 from microos.ring.entry import version_bytes
 from microos.ring.messages import AnyAnswer, Compare, Compared
@@ -428,7 +429,7 @@ class AntiEntropy:
 
     def _compare_pause(self) -> float:
         """Return the time until the next comparison [s], with a jitter of ± 25 %."""
-        return self._settings.compare_interval * (0.75 + 0.5 * self.context.random.random())
+        return jittered(self._settings.compare_interval, (0.75, 1.25), self.context.random)
 
     def exchange_clocks(self) -> None:
         """Contact the other owners, so that `transit.py` can time their first writes.

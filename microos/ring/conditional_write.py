@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from msgspec import field
 
+from microos._base.backoff import Backoff
 from microos._base.types import NodeId, Version
 from microos.errors import (
     ConflictError,
@@ -48,10 +49,9 @@ from microos.ring.operation import NO_ROOM, NO_VOTES, Operation, newest_of, no_r
 from microos.ring.quorum import Votes
 from microos.ring.ring import Owner
 
-BACKOFF_MIN = 0.005
-BACKOFF_MAX = 0.2
-"""Two conditional operations on one key can refuse each other's ballots. Each then waits for a
-random time below a bound, which doubles between these values [s]."""
+CONFLICT_BACKOFF = Backoff(0.005, 0.2)
+"""Two conditional operations on one key can preempt each other's ballots. A random delay lets one
+of them finish first."""
 
 
 UPDATE_HOLD = 0.25
@@ -86,7 +86,7 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
     """The result once that entry is at a quorum."""
     _tried_ballots: dict[bytes, None] = field(default_factory=dict)
     """Ballots under which an owner may have stored the caller's write."""
-    _backoff: float = BACKOFF_MIN
+    _conflicts: int = 0
     _restart: tuple[int, float] = (-1, 0.0)
     """The last phase in which an owner rejected the ballot, and when to abandon that phase."""
     _full: dict[Owner, None] = field(default_factory=dict)
@@ -186,8 +186,8 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
             return
         self._begin_phase()
         self.votes = NO_VOTES
-        self._wake_by(now + self.context.random.random() * self._backoff)
-        self._backoff = min(2 * self._backoff, BACKOFF_MAX)
+        self._wake_by(now + CONFLICT_BACKOFF.jittered_delay(self._conflicts, self.context.random))
+        self._conflicts += 1
 
     def _is_out_of_memory(self) -> bool:
         """Return whether the full owners alone prevent a quorum, so that no retry can succeed."""

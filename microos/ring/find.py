@@ -17,7 +17,7 @@ from typing import NamedTuple
 from msgspec import field
 
 from microos.ring.messages import Code, Find, Names, Request
-from microos.ring.operation import RETRY_MIN, Operation
+from microos.ring.operation import RETRY_BACKOFF, Operation
 from microos.ring.quorum import Votes
 from microos.ring.ring import SLOTS, Owner, slots_in
 
@@ -74,7 +74,7 @@ class FindNames(Operation, eq=False):
             self.context.finish(self, self._page())
         elif not self._asked:
             self._to_retry = dict.fromkeys(ring.holdings)
-            self._wake_by(now + RETRY_MIN)
+            self._wake_by(now + RETRY_BACKOFF.initial)
 
     def _has_quorums(self) -> bool:
         """Return whether a quorum of each slot has answered.

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from msgspec import field
 
+from microos._base.backoff import Backoff
 from microos.errors import NoQuorumError
 from microos.ring.entry import is_conditional, is_newer
 from microos.ring.messages import Answer, Code, Read, Request, Write
@@ -30,8 +31,7 @@ long, it waits longer [s]."""
 
 YIELDS = 4
 """How often a read waits for a conditional write in progress before it bids a higher ballot."""
-YIELD_MIN = 0.005
-"""The first wait lasts between this time and twice as long. Both bounds double each time [s]."""
+YIELD_BACKOFF = Backoff(0.005, 0.04, jitter=(1.0, 2.0))
 
 
 class Get(Operation, eq=False):
@@ -238,8 +238,7 @@ class Get(Operation, eq=False):
             return
         self._begin_phase()
         self.votes = NO_VOTES
-        pause = YIELD_MIN * 2**self._yields
-        self._wake_by(now + pause * (1.0 + self.context.random.random()))
+        self._wake_by(now + YIELD_BACKOFF.jittered_delay(self._yields, self.context.random))
         self._yields += 1
 
 

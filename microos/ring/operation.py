@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Protocol
 
 import msgspec
 
+from microos._base.backoff import Backoff
 from microos._base.types import NodeId, Random, Version
 from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
 from microos.ring.entry import incoming, is_newer, is_tombstone, outgoing
@@ -26,9 +27,8 @@ from microos.ring.quorum import Votes
 from microos.ring.ring import Chain, Owner, Ring
 from microos.ring.version_clock import VersionClock
 
-RETRY_MIN = 0.02
-RETRY_MAX = 0.5
-"""Pause before an owner is asked again. It doubles between these bounds [s]."""
+RETRY_BACKOFF = Backoff(0.02, 0.5)
+"""Delay before a request to an owner is repeated."""
 
 NO_ROOM = "some owners of the key have no memory left (delete other keys, or raise kv.memory)"
 
@@ -103,7 +103,7 @@ class Operation(msgspec.Struct, eq=False):
     """Owners that have not answered yet."""
     _to_retry: dict[Owner, None] = {}
     """Owners to ask again after the pause."""
-    _retry_pause: float = RETRY_MIN
+    _retries: int = 0
 
     answer_type: ClassVar[type[AnyAnswer]] = Answer
     """Class of the answers to its requests."""
@@ -230,8 +230,8 @@ class Operation(msgspec.Struct, eq=False):
 
     def _ask_again(self, owner: Owner, now: float) -> None:
         self._to_retry[owner] = None
-        self._wake_by(now + self._retry_pause)
-        self._retry_pause = min(2 * self._retry_pause, RETRY_MAX)
+        self._wake_by(now + RETRY_BACKOFF.delay(self._retries))
+        self._retries += 1
 
     def _received(self, entry: bytes) -> bytes:
         """Return a received entry with its expiry on this node's clock."""

@@ -39,6 +39,7 @@ from typing import Literal
 import msgspec
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos._base.types import BootId, Incarnation, NodeId, Revision, region_of
 from microos.ring.epochs import (
     REPLICAS,
@@ -68,11 +69,8 @@ REMOVAL_WINDOW = 60.0
 SCORE_MAX = 4
 """A leader with this health score or a worse one removes no member."""
 
-PROBATION = 30.0
-"""How long a process must stay up after the first crash before it owns keys [s]."""
-
-DOUBLINGS = 5
-"""Maximum number of times that `PROBATION` doubles. It is then 16 minutes."""
+PROBATION = Backoff(30.0, 16 * 60.0)
+"""How long a process must stay up after a crash before it owns keys."""
 
 REMOVALS = "removals"
 """The reason of pauses by the planner. It resumes no others."""
@@ -337,7 +335,7 @@ class Planner:
         """Return whether a new process must stay up for longer before it owns keys."""
         if not view.crashes or not self._state.number:
             return False
-        until = view.since + PROBATION * (1 << min(view.crashes - 1, DOUBLINGS))
+        until = view.since + PROBATION.delay(view.crashes - 1)
         if now < until:
             self._wake_by(until)
         return now < until

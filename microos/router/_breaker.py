@@ -33,6 +33,7 @@ from types import MappingProxyType
 
 import msgspec
 
+from microos._base.backoff import Backoff
 from microos._base.types import Random
 from microos.router._pick import Candidate
 from microos.router._policy import COOLDOWN_MAX, Breaker
@@ -163,8 +164,8 @@ class Circuit:
         return False
 
     def _open(self, now: float, random: Random) -> None:
-        wait = self._settings.cooldown * 2.0 ** min(self._openings, 32)
-        self.until = now + min(COOLDOWN_MAX, wait) * (0.5 + random.random())
+        cooldown = Backoff(self._settings.cooldown, COOLDOWN_MAX, jitter=(0.5, 1.5))
+        self.until = now + cooldown.jittered_delay(self._openings, random)
         self._openings += 1
         self._become(State.OPEN)
 

@@ -35,6 +35,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
+from microos._base.backoff import Backoff
 from microos._base.hashing import u64
 from microos._base.types import NodeId, Random
 from microos.rpc.messages import Load
@@ -65,9 +66,8 @@ LATE_MIN = 0.1
 LATE_FACTOR = 10.0
 """An instance becomes suspect if a call takes 0.1 s + 10 × the time that its queue explains."""
 
-SUSPECT_MIN = 1.0
-SUSPECT_MAX = 30.0
-"""First and longest duration of a suspicion, before a jitter of ± 50 % [s]."""
+SUSPICION_BACKOFF = Backoff(1.0, 30.0, jitter=(0.5, 1.5))
+"""How long an instance stays suspect after a failure."""
 
 DRAINING = 1
 """Flag in `Load.flags`: the callee refuses new calls."""
@@ -268,8 +268,8 @@ class Pool:
         """
         has_failed_before = candidate.suspicions > 0
         if now >= candidate.suspect_until:
-            wait = min(SUSPECT_MAX, SUSPECT_MIN * 2.0 ** min(candidate.suspicions, 16))
-            candidate.suspect_until = now + weight * wait * (0.5 + self._random.random())
+            wait = SUSPICION_BACKOFF.jittered_delay(candidate.suspicions, self._random)
+            candidate.suspect_until = now + weight * wait
             candidate.suspicions += 1
         if has_failed_before:
             self.on_failing(candidate)

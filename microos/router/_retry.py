@@ -25,6 +25,7 @@ Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beye
 
 from __future__ import annotations
 
+from microos._base.backoff import Backoff
 from microos._base.types import Random
 from microos.errors import (
     LeaseLostError,
@@ -39,9 +40,7 @@ from microos.errors import (
 from microos.router._budget import Budget
 from microos.router._policy import Retry
 
-PAUSE_MIN = 0.025
-PAUSE_MAX = 1.0
-"""[s]"""
+RETRY_BACKOFF = Backoff(0.025, 1.0)
 
 ONCE = Retry(attempts=1)
 
@@ -109,9 +108,8 @@ class Tries:
         least = _retry_after(root_cause(error))
         if not least >= 0.0:
             return None
-        at_once = self.retries == 0 and has_others
-        ceiling = 0.0 if at_once else min(PAUSE_MAX, PAUSE_MIN * 2.0 ** min(self.retries, 16))
-        wait = max(least, ceiling * random.random())
+        delay = RETRY_BACKOFF.jittered_delay(self.retries, random)
+        wait = least if self.retries == 0 and has_others else max(least, delay)
         if now + wait >= self._deadline or not budget.take(now, self._retry.budget):
             return None
         self.retries += 1

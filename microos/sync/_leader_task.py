@@ -24,6 +24,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos._base.types import FencingToken
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import Activity
@@ -31,9 +32,8 @@ from microos._telemetry.log_record import text_of
 from microos.errors import MicroosError, without_groups
 from microos.sync._lock import Lease, Sync
 
-PAUSE_MIN = 1.0
-PAUSE_MAX = 60.0
-"""Shortest and longest pause of a node after a run [s]."""
+RESTART_BACKOFF = Backoff(1.0, 60.0)
+"""How long a node waits after a run before it campaigns again."""
 
 
 class LeaderTask(msgspec.Struct, frozen=True):
@@ -100,7 +100,7 @@ class LeaderTasks:
             lease._must_stop = True
 
     async def _repeat(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
-        pause = PAUSE_MIN
+        restarts = 0
         while True:
             began, why, trace = self._clock.now(), "the function returned", ""
             activity = Activity()
@@ -122,10 +122,11 @@ class LeaderTasks:
                     trace = "".join(format_exception(error))[-limits.TRACEBACK_TEXT :]
             if self._stopping.is_reached and not trace:
                 return
-            if self._clock.now() - began >= PAUSE_MAX:
-                pause = PAUSE_MIN
+            if self._clock.now() - began >= RESTART_BACKOFF.maximum:
+                restarts = 0
+            pause = RESTART_BACKOFF.delay(restarts)
             self._observe("sync", LeaderTaskEnded(task.title, why, pause, trace))
             await self._clock.sleep_until(self._clock.now() + pause)
             # After a lost lease, the previous run may still be going on in its thread.
             await activity.wait_ended()
-            pause = min(2 * pause, PAUSE_MAX)
+            restarts += 1

@@ -30,6 +30,7 @@ from types import TracebackType
 import trio
 
 from microos._base import forks, limits
+from microos._base.backoff import Backoff
 from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread
 from microos._base.types import FencingToken, SessionId
@@ -75,8 +76,7 @@ RELEASE_TIMEOUT = 5.0
 """Seconds that the end of a block waits for the release, which then continues in the background. A
 stopping node waits for it separately (`_cluster/shutdown/leases.py`)."""
 
-RELEASE_PAUSE = 0.1
-"""Pause before a release is retried [s]. Doubled each time, up to `RELEASE_TIMEOUT`."""
+RELEASE_BACKOFF = Backoff(0.1, RELEASE_TIMEOUT)
 
 
 class Lease(Handle):
@@ -558,7 +558,7 @@ class Lock(Handle):
         answers every attempt after the first. A member that is cut off from it asks another one.
         """
         self._forget(session)
-        pause = 0.0
+        retries = 0
         while not session.lost:
             with suppress(MicroosError):
                 answer = await self._kernel.submit_in(
@@ -566,12 +566,12 @@ class Lock(Handle):
                     self._sync._machine.number,
                     body,
                     timeout=RELEASE_TIMEOUT,
-                    at_leader=pause > 0 or not self._kernel.has_leader,
+                    at_leader=retries > 0 or not self._kernel.has_leader,
                 )
                 if not isinstance(decode_answer(answer), Refused):
                     return
-            pause = min(max(RELEASE_PAUSE, 2 * pause), RELEASE_TIMEOUT)
-            await self._clock.sleep_until(self._clock.now() + pause)
+            await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
+            retries += 1
 
 
 def _nothing() -> None:

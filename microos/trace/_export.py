@@ -18,6 +18,7 @@ from urllib.request import Request, urlopen
 
 import msgspec
 
+from microos._base.backoff import Backoff
 from microos._telemetry.span import Span
 from microos.settings import TraceSettings
 
@@ -28,7 +29,7 @@ TIMEOUT = 10.0
 """Longest wait for the server [s]."""
 
 ATTEMPTS_MAX = 5
-"""Attempts to send a trace. The pause after the first is 1 s, and doubles each time."""
+RETRY_BACKOFF = Backoff(1.0, 60.0)
 
 STOP_TIMEOUT = 2.0
 """Longest wait for the remaining traces when the process ends [s]."""
@@ -118,20 +119,20 @@ class Exporter:
         atexit.register(self._thread.join, STOP_TIMEOUT)
 
     def _run(self) -> None:
-        pause, is_last = 0.0, False
+        failures, is_last = 0, False
         while spans := self._queue.get():
             for _ in range(ATTEMPTS_MAX):  # The server may refuse this trace for good.
                 try:
                     self._send(spans)
                 except Exception as error:  # Whatever it is, the thread continues.
-                    if not pause:
+                    if not failures:
                         self._observe("traces", ExportFailed(self._url, str(error)))
                     if is_last:
                         return
-                    pause = max(1.0, 2 * pause)
-                    is_last = self._stop.wait(pause)
+                    is_last = self._stop.wait(RETRY_BACKOFF.delay(failures))
+                    failures += 1
                 else:
-                    pause = 0.0
+                    failures = 0
                     break
 
 

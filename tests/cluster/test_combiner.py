@@ -12,7 +12,7 @@ import trio.testing
 
 from microos._base import limits
 from microos._base.clock import SystemClock
-from microos._cluster.combiner import APPLY_MAX, GRACE, PAUSE_MAX, Combiner
+from microos._cluster.combiner import APPLY_MAX, CONFLICT_BACKOFF, GRACE, Combiner
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -275,7 +275,7 @@ async def test_an_update_that_always_conflicts_ends_at_its_deadline(
         with pytest.raises(UnavailableError, match="nothing was written within 3 s"):
             await combiner(node).update("k", register, change, 3.0)
 
-    assert trio.current_time() - begun < 3.1 + PAUSE_MAX
+    assert trio.current_time() - begun < 3.1 + CONFLICT_BACKOFF.maximum
     assert 10 < register.writes < 60
     assert 1 not in register.state
 

@@ -10,6 +10,7 @@ import trio
 
 import microos
 from microos import Event, Service, Settings
+from microos._base.backoff import Backoff
 from microos.errors import UnavailableError
 from microos.event import _consumer as consumer
 from microos.event._events import Events
@@ -241,7 +242,7 @@ def test_event_that_a_handler_takes_has_its_value_and_is_not_failing() -> None:
 async def test_attempt_begins_after_the_thread_of_the_last_one_has_ended(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(consumer, "PAUSE_MAX", 0.0)
+    monkeypatch.setattr(consumer, "REDELIVERY_BACKOFF", Backoff(0.0, 0.0))
     mailer, next_began = Service("mailer"), threading.Event()
     overlaps: list[bool] = []
 

@@ -299,7 +299,7 @@ def test_new_process_joins_late_if_others_with_its_name_have_crashed() -> None:
     leader.see("d")
     leader.views["d"] = msgspec.structs.replace(leader.views["d"], crashes=2)
     leader.tell()
-    leader.run(2 * PROBATION - 1.0)
+    leader.run(2 * PROBATION.initial - 1.0)
     assert len(leader.state.members) == 3
     leader.run(3.0)
     assert len(leader.state.members) == 4

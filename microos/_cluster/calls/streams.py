@@ -28,6 +28,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode, type_name
 from microos._base.handle import Handle, in_caller, in_node, in_node_now
@@ -51,8 +52,7 @@ ENDPOINT = ITEMS
 INTERNAL_ENDPOINT = f"{ITEMS}.internal"
 """The same for the cluster's own streams, so that their items have a lane of their own."""
 
-ASK_TIMEOUT = 10.0
-ASK_TIMEOUT_MAX = 320.0
+ASK_TIMEOUT = Backoff(10.0, 320.0)
 """Longest wait for items before a consumer repeats its request, which may have been lost. It
 doubles each time, because a long item may need longer on a slow link [s]."""
 
@@ -242,7 +242,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._idle = idle
         self._at_caller = at_caller
 
-        self._ask_timeout = ASK_TIMEOUT
+        self._timeouts = 0
         self._ask: Ask | None = None
         """None unless the main call is in flight."""
         self._end_call: Callable[[MicroosError], None] = _ignore
@@ -381,7 +381,7 @@ class ItemReceiver(Handle, Generic[T]):
         if self._ask is not None:
             self._cancel_request = _nothing
             self._is_asking = True
-            cancel = self._ask(self._position, self._ask_timeout, self._received)
+            cancel = self._ask(self._position, ASK_TIMEOUT.delay(self._timeouts), self._received)
             if self._is_asking:
                 self._cancel_request = cancel
 
@@ -390,7 +390,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._is_asking = False
         self._cancel_request = _nothing
         if isinstance(outcome, Answer):
-            self._ask_timeout = ASK_TIMEOUT
+            self._timeouts = 0
             self._batch = outcome.body
             self._changed.unpark_all()
         elif isinstance(outcome, RejectedError):
@@ -402,7 +402,7 @@ class ItemReceiver(Handle, Generic[T]):
             self._fail(error)
         elif self._ask is not None:
             if outcome.reason == "deadline":
-                self._ask_timeout = min(2 * self._ask_timeout, ASK_TIMEOUT_MAX)
+                self._timeouts += 1
             self._cancel_request = self._clock.call_at(self._clock.now() + RETRY, self._request)
 
     def _check_progress(self) -> None:

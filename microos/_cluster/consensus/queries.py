@@ -18,6 +18,7 @@ from typing import Generic, TypeVar
 
 import trio
 
+from microos._base.backoff import Backoff
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import Incoming
@@ -28,11 +29,11 @@ from microos.rpc.messages import LONG_POLL
 Q = TypeVar("Q")
 R = TypeVar("R")
 
-PATIENCE = 1.0
+PATIENCE = Backoff(1.0, inf)
 """Seconds to wait for the first member. It doubles with each member that stays silent, so that a
 large response also gets through a slow link."""
 
-BACKOFF = 0.05
+RETRY_DELAY = 0.05
 """Seconds between a failure and the next attempt."""
 
 AVOID = 10.0
@@ -82,11 +83,11 @@ class Query(Generic[Q, R]):
         Raises:
             NoQuorumError: No member could confirm its state in time, or this node has stopped.
         """
-        kernel, patience = self._kernel, PATIENCE
+        kernel, timeouts = self._kernel, 0
         while True:
             await kernel.wait_joined(deadline)
             member = self._choose(prefer)
-            until = min(deadline, self._clock.now() + self._wait + patience)
+            until = min(deadline, self._clock.now() + self._wait + PATIENCE.delay(timeouts))
             try:
                 if member == kernel.node:
                     return await self._confirm_and_respond(request, until)
@@ -96,13 +97,13 @@ class Query(Generic[Q, R]):
                 return self._decode_response(reply.body)
             except MicroosError as error:
                 now = self._failed_at[member] = self._clock.now()
-                if now + BACKOFF >= deadline:
+                if now + RETRY_DELAY >= deadline:
                     raise NoQuorumError(
                         f"no member confirmed the read in time: {kernel.reason() or error}"
                     ) from error
                 if now >= until:
-                    patience *= 2
-            await self._clock.sleep_until(now + BACKOFF)
+                    timeouts += 1
+            await self._clock.sleep_until(now + RETRY_DELAY)
 
     def _choose(self, prefer: NodeId | None) -> NodeId:
         kernel, failed = self._kernel, self._failed_at

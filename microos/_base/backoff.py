@@ -1,0 +1,42 @@
+"""Capped exponential backoff and jitter.
+
+This module has no clock and no state, and the caller supplies the random generator, so the protocol
+cores can use it. Callers count their own consecutive failures and reset the count on success.
+
+Source: Brooker, "Exponential Backoff And Jitter" (AWS Architecture Blog, 2015).
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from microos._base.types import Random
+
+Jitter = tuple[float, float]
+"""The range of the random factor by which a delay is multiplied."""
+
+FULL_JITTER: Jitter = (0.0, 1.0)
+
+
+def jittered(delay: float, jitter: Jitter, random: Random) -> float:
+    """Scale `delay` by a random factor, so that nodes that start together drift apart."""
+    low, high = jitter
+    return delay * (low + (high - low) * random.random())
+
+
+class Backoff(NamedTuple):
+    """A delay that starts at `initial` and doubles with each retry, up to `maximum`."""
+
+    initial: float
+    maximum: float
+    jitter: Jitter = FULL_JITTER
+    """Applied by `jittered_delay` after the cap, so a factor above 1 can exceed `maximum`."""
+
+    def delay(self, retries: int) -> float:
+        """Return the delay that follows `retries` earlier ones, without jitter."""
+        # Limiting the exponent prevents an overflow during a long outage.
+        return min(self.maximum, self.initial * 2.0 ** min(retries, 64))
+
+    def jittered_delay(self, retries: int, random: Random) -> float:
+        """Return `delay(retries)` with jitter. This draws exactly one random number."""
+        return jittered(self.delay(retries), self.jitter, random)
