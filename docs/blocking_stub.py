@@ -32,19 +32,7 @@ S = TypeVar("S")
 Arguments = TypeVarTuple("Arguments")
 """
 
-INTERNAL = {
-    "Node": ("call_json", "confirm_left"),
-    "Auth": ("admit",),
-    "Discovery": ("count_recent",),
-    "Router": ("call", "check", "outcomes", "split"),
-    "Events": ("store", "record", "begin", "next", "failed"),
-    "Kv": ("wait_ready", "is_ready", "cache"),
-    "Lock": ("granted", "revoked", "refresh"),
-    "Monitor": ("readiness", "add"),
-    "Watch": ("notify", "is_behind"),
-    "MessageReader": ("put", "wants"),
-}
-"""Methods that only microos itself uses."""
+INTERNAL = {"Auth": ("admit",), "Watch": ("notify", "is_behind")}
 
 RENAMED = {
     "__aenter__": "__enter__",

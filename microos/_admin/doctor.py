@@ -137,7 +137,7 @@ async def look(node: NodeView, clock: Clock, timeout: float) -> Picture:
     owners: set[NodeId] = set()
     groups: tuple[GroupInfo, ...] = ()
     try:
-        ring, store = node.kv.ring(), node.kv.statistics()
+        ring, store = node.kv._ring(), node.kv.statistics()
         lacking, memory = store.under_replicated, store.bytes_kept / store.bytes_max
         is_paused = bool(ring.paused)
         owners = {owner.node for owner in ring.holdings if owner not in ring.gone}

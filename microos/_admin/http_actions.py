@@ -99,11 +99,11 @@ def call(request: Request) -> Called:
     parent = request.headers if current_span() is None else None
     account = user.get()
     with span("POST /calls", parent=parent, endpoint=asked.endpoint) as own:
-        own.kind = SERVER
+        own._kind = SERVER
         if account is not None:
             own["account"] = account.name
         try:
-            called = node.call_json(
+            called = node._call_json(
                 asked.endpoint,
                 arguments,
                 idempotent=False,
@@ -117,13 +117,13 @@ def call(request: Request) -> Called:
         except RejectedError as error:
             _name_argument(error, names)
             raise
-    last = own.trace.recorder.last_within(own)
+    last = own._trace.recorder.last_within(own)
     return Called(
         result,
         is_complete,
         round(1000 * (time.monotonic() - began), 3),
-        "" if last is None else last.node or "".join(each.node for each in last.attempts[-1:]),
-        own.trace.id.hex(),
+        "" if last is None else last._node or "".join(each.node for each in last._attempts[-1:]),
+        own._trace.id.hex(),
     )
 
 

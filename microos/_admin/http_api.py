@@ -92,7 +92,7 @@ def cluster(view: View) -> Any:
         "name": view.node.cluster,
         "address": view.node.address,  # Others can join it there.
         "version": version("microos"),
-        "secured": view.node.has_secret,
+        "secured": view.node._has_secret,
         # Null: the token of the node, which only permits reading.
         "user": {
             "account": account and account.name,
@@ -224,7 +224,7 @@ def service(view: View, name: str) -> Any:
 
 
 def nodes(view: View) -> Any:
-    ring, found = view.node.kv.ring(), view.statistics
+    ring, found = view.node.kv._ring(), view.statistics
     zones = {member.node: member.zone for member in ring.members}
     slots: Counter[str] = Counter()
     for owner, own in ring.holdings.items():
@@ -286,7 +286,7 @@ def _rights(machine: Machine | None) -> str:
 
 
 def ring(view: View) -> Any:
-    found = view.node.kv.ring()
+    found = view.node.kv._ring()
     names = {member.node: member.name for member in view.node.members()}
     indexes: dict[str, int] = {}
     owners = [
@@ -473,7 +473,7 @@ class Changes:
     def _look(self) -> dict[str, Any]:
         """Return by part what its answers depend on."""
         node = self._source.find()
-        found, ring, tick = node.statistics(), node.kv.ring(), time.monotonic() // FIGURES
+        found, ring, tick = node.statistics(), node.kv._ring(), time.monotonic() // FIGURES
         cluster = (
             found.leader,
             [(member.name, member.state) for member in node.members()],

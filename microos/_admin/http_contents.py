@@ -145,7 +145,7 @@ def stream(view: View, name: str) -> Any:
 
 def store(view: View) -> Any:
     node, found = view.node, view.node.kv.statistics()
-    calls, ring = view.traffic.of("kv"), node.kv.ring()
+    calls, ring = view.traffic.of("kv"), node.kv._ring()
     alive = {member.node for member in view.members if member.state is State.ALIVE}
     names = {member.node: member.name for member in node.members()}
     return {
@@ -312,7 +312,7 @@ def _place(view: View, bucket: str, key: str) -> Mapping[str, Any]:
         }
     slot = slot_of(seed_of(bucket), key.encode())
     members = {member.node: member for member in view.node.members()}
-    owners = (members.get(owner.node) for owner in view.node.kv.ring().current(slot))
+    owners = (members.get(owner.node) for owner in view.node.kv._ring().current(slot))
     return {
         "slot": slot,
         "replicas": [

@@ -280,7 +280,7 @@ class Connection:
     async def _call(self, ask: CallMade, request: Request) -> Answer | None:
         """Call an endpoint. Its result is an answer; only the items of a stream are items."""
         only = select(ask.node, ask.version, ask.labels, ask.fallback)
-        called = self._node.call_json(
+        called = self._node._call_json(
             ask.endpoint,
             ask.arguments,
             idempotent=ask.idempotent,
@@ -382,7 +382,7 @@ class Connection:
                 await self._send(_failure(request, error))
             else:
                 await self._send(Item(request.id, {"node": self._node.name}))
-            self._node.confirm_left()
+            self._node._confirm_left()
 
 
 def _check_may_leave(node: NodeView) -> None:

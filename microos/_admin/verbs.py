@@ -201,7 +201,7 @@ class Verbs:
 
     async def _status(self, _: Nothing, timeout: float) -> Any:
         found = msgspec.to_builtins(self._node.statistics())
-        found["readiness_probe"] = self._node.monitor.readiness().reason or "passing"
+        found["readiness_probe"] = self._node.monitor._readiness().reason or "passing"
         endpoints = msgspec.to_builtins(self._node.router.statistics().endpoints)
         found["calls"] = {
             key: sum(endpoint[key] for endpoint in endpoints)
@@ -425,7 +425,7 @@ class Verbs:
         names = {member.node: member.name for member in self._node.members()}
         store = self._node.kv
         lacking = store.statistics().under_replicated
-        return _ring(store.ring(), names, under_replicated=lacking, with_slots=ask.slots)
+        return _ring(store._ring(), names, under_replicated=lacking, with_slots=ask.slots)
 
     async def _health(self, ask: HealthShow, timeout: float) -> Any:
         monitor = self._node.monitor
@@ -486,7 +486,7 @@ class Verbs:
         return await self._node.history.read(is_live=True, timeout=min(timeout / 2, 0.8))
 
     async def _console(self, _: Nothing, timeout: float) -> Any:
-        return {"address": self._node.http_address, "token": self._node.http_token}
+        return {"address": self._node._http_address, "token": self._node.http_token}
 
     async def _ring_gone(self, ask: RingGone, timeout: float) -> Any:
         count = await self._node.kv.declare_gone(ask.node, timeout=timeout)

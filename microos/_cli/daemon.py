@@ -341,7 +341,7 @@ async def _answering(server: Any, node: Any, printer: Printer) -> AsyncIterator[
         return
     import trio
 
-    node.http_address = str(server.address)
+    node._http_address = str(server.address)
     server.start(node._for_threads)
     printer.line("info", "http.listening", {"address": str(server.address)})
     try:

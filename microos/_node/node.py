@@ -148,7 +148,7 @@ class Node(Handle):
         self.trace = Traces(lifecycle, self.kv, settings.trace, lifecycle.name, "".join(names[:1]))
         self.logs = Logs(lifecycle, lifecycle.name, self.discovery, self.config)
         self.history = History(lifecycle, self.statistics)
-        self.http_address = ""
+        self._http_address = ""
         """HOST:PORT of the HTTP server of `microos-node`."""
         self._services = (*services, node_service(self))
         self._has_left = trio.Event()
@@ -164,7 +164,7 @@ class Node(Handle):
             middleware=of_kind("handler", middleware),
             settings=settings.rpc,
             access=lifecycle.access,
-            instances=self.discovery.count_recent,
+            instances=self.discovery._count_recent,
         )
         endpoints = self._bind(self._services)
         self._handlers = Durations(
@@ -200,7 +200,7 @@ class Node(Handle):
             PlatformEvents(lifecycle, self.event, lifecycle.name)
         for service in self._services:
             for endpoint, durable in service.durable_subscribers:
-                self.event.groups_of_node.add(durable, subscriber(endpoint))
+                self.event._groups_of_node.add(durable, subscriber(endpoint))
         self.db = Databases(
             lifecycle,
             self.discovery,
@@ -221,7 +221,7 @@ class Node(Handle):
             self._lifecycle.serve(name, self._observed(name, handler))
         own = Runner(OwnLoop(), None)
         clock = self._lifecycle.runtime.clock
-        self.monitor.add(bind_checks([service], program=own, threads=own, clock=clock))
+        self.monitor._add_checks(bind_checks([service], program=own, threads=own, clock=clock))
         tasks = bind_leader_tasks([service], program=own, threads=own, clock=clock)
         LeaderTasks(self._lifecycle, self.sync, tasks)
 
@@ -337,7 +337,7 @@ class Node(Handle):
         values, stream = contract.without_stream(arguments)
         if timeout is None and contract.timeout is None and (stream is not None or contract.yields):
             timeout = math.inf
-        call: Callable[..., Any] = partial(self.router.call, timeout=timeout, key=key, only=only)
+        call: Callable[..., Any] = partial(self.router._call, timeout=timeout, key=key, only=only)
         if stream is not None:
             call = partial(call_with_arguments, contract.name, stream, contract.encode_item, call)
         if self._has_middleware:
@@ -365,7 +365,7 @@ class Node(Handle):
         return Stream(begin, results, self._lifecycle.spawn)
 
     @any_thread
-    def call_json(
+    def _call_json(
         self,
         endpoint: str,
         arguments: tuple[Any, ...],
@@ -385,8 +385,8 @@ class Node(Handle):
         yields = "yields" in (self.discovery.schema(service, function) or {})
         contract = JsonContract(endpoint, idempotent=idempotent, yields=yields)
         if not yields:
-            return self.router.call(contract, arguments, timeout=timeout, only=only)
-        call = partial(self.router.call, contract, arguments, timeout=lasts, only=only)
+            return self.router._call(contract, arguments, timeout=timeout, only=only)
+        call = partial(self.router._call, contract, arguments, timeout=lasts, only=only)
         return self._stream(endpoint, codec_of(bytes, endpoint), call)
 
     @in_caller
@@ -463,7 +463,7 @@ class Node(Handle):
         return self._lifecycle.settings.cluster
 
     @property
-    def has_secret(self) -> bool:
+    def _has_secret(self) -> bool:
         """Whether the cluster has a secret, so that all its traffic is encrypted."""
         return self._lifecycle.keyring is not None
 
@@ -490,10 +490,10 @@ class Node(Handle):
         deadline = clock.now() + timeout
         await self._lifecycle.wait_ready(timeout)
         with clock.timeout_at(deadline):
-            await self.event.groups_of_node.wait_joined()
+            await self.event._groups_of_node.wait_joined()
             await self._lifecycle.wait_data()
             await self.auth.has_tried.wait()
-        waiting = self.event.groups_of_node.waiting()
+        waiting = self.event._groups_of_node.waiting()
         if waiting:
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its group "
@@ -538,7 +538,7 @@ class Node(Handle):
         """Wait until `microos leave` has removed this node. The process should then exit."""
         await self._has_left.wait()
 
-    def confirm_left(self) -> None:
+    def _confirm_left(self) -> None:
         """Make `wait_left` return."""
         self._has_left.set()
 
@@ -593,7 +593,7 @@ class Node(Handle):
             )
         return log
 
-    def state(self) -> tuple[int, int] | None:
+    def _state(self) -> tuple[int, int] | None:
         """Return (applied index, digest of the replicated state), or None if nothing is applied.
 
         Two nodes with the same index have the same digest. Cost: O(state).

@@ -239,7 +239,7 @@ async def _open_system(  # det: closed by its own `async with`
             if settings.trace.zipkin or settings.trace.otlp:
                 from microos.trace._export import exporters_of  # Few programs need it.
 
-                node.trace.exporters = exporters_of(settings.trace, runtime.observe)
+                node.trace._exporters = exporters_of(settings.trace, runtime.observe)
             if not current.nodes:
                 names = [(service.name, service.version) for service in services]
                 identify(node.name, names[0] if names else None)
@@ -257,7 +257,7 @@ async def _open_system(  # det: closed by its own `async with`
                 registry.remove_source(metrics)
                 recorders.remove(node._lifecycle.recorder)
                 current.closed(node._for_program)
-                for exporter in node.trace.exporters:
+                for exporter in node.trace._exporters:
                     exporter.stop()
                 if sharing is not None:
                     await sharing.prepare_stop(node._lifecycle)

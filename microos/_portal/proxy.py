@@ -137,7 +137,7 @@ class Proxy:
         self._bridge = bridge
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
+        if name.startswith("__"):
             raise AttributeError(f"{type(self._handle).__name__!r} has no attribute {name!r}")
         self._bridge.check_process()
         value = getattr(self._handle, name)

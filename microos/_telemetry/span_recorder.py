@@ -111,44 +111,46 @@ class Durations(Protocol):
 class OpenSpan(msgspec.Struct, eq=False, gc=False):
     """A span that has not ended. `microos.span` returns it."""
 
-    trace: LocalTrace
-    parent: int
-    kind: str
+    _trace: LocalTrace
+    _parent: int
+    _kind: str
     name: str
-    fields: Mapping[str, Any]
-    durations: Durations | None
-    id: int
-    began: float
+    _fields: Mapping[str, Any]
+    _durations: Durations | None
+    _id: int
+    _began: float
     duration: float = 0.0
+    """Seconds from start to end; 0 while the span is open."""
     error: str = ""
-    events: tuple[Event, ...] = ()
-    node: str = ""
+    """The type and message of the exception that ended the span, or empty."""
+    _events: tuple[Event, ...] = ()
+    _node: str = ""
     """The node that answered, if the first attempt succeeded. It lasted as long as the call."""
-    attempts: tuple[Request, ...] = ()
+    _attempts: tuple[Request, ...] = ()
     """All attempts, if the first one failed or was hedged."""
-    token: Token[OpenSpan | None] | None = None
-    other_token: Any = None
+    _token: Token[OpenSpan | None] | None = None
+    _other_token: Any = None
 
     def __setitem__(self, name: str, value: Any) -> None:
         """Set a field. Values that are no text, number or boolean are converted to text."""
-        self.fields = {**self.fields, text_of(name): plain(value)}
+        self._fields = {**self._fields, text_of(name): plain(value)}
 
     def event(self, text: str) -> None:
         """Note that something has happened now."""
-        if len(self.events) < limits.SPAN_EVENTS_MAX:
-            now = self.trace.recorder.now() + self.trace.ahead
-            self.events = (*self.events, Event(now, text_of(text)[: limits.SPAN_TEXT_MAX]))
+        if len(self._events) < limits.SPAN_EVENTS_MAX:
+            now = self._trace.recorder.now() + self._trace.ahead
+            self._events = (*self._events, Event(now, text_of(text)[: limits.SPAN_TEXT_MAX]))
 
     def keep(self) -> None:
         """Keep this trace, whether or not it is slow or fails."""
-        self.trace.is_kept = True
+        self._trace.is_kept = True
 
-    def packed(self, attempt: int) -> bytes:
+    def _packed(self, attempt: int) -> bytes:
         """Return what a request to another node says about its caller."""
-        trace = self.trace
-        return _caller.pack(trace.id, self.id + attempt, trace.is_sampled)
+        trace = self._trace
+        return _caller.pack(trace.id, self._id + attempt, trace.is_sampled)
 
-    def attempted(self, number: int, node: str, took: float, error: str) -> None:
+    def _attempted(self, number: int, node: str, took: float, error: str) -> None:
         """Add an attempt that has ended. If the first one succeeds, setting `node` is enough.
 
         Args:
@@ -157,40 +159,40 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             took: Its duration [s].
             error: From `describe`, or empty.
         """
-        began = max(self.began, self.trace.recorder.now() - took)
-        self.attempts += (Request(self.id + number, node, began, took, error),)
+        began = max(self._began, self._trace.recorder.now() - took)
+        self._attempts += (Request(self._id + number, node, began, took, error),)
 
-    def end(self, error: BaseException | None = None) -> None:
+    def _end(self, error: BaseException | None = None) -> None:
         """End the span, unless its block does."""
-        trace = self.trace
+        trace = self._trace
         recorder = trace.recorder
-        took = self.duration = recorder.now() - self.began
+        took = self.duration = recorder.now() - self._began
         if error is not None:
-            self.error = self.describe(error)
+            self.error = self._describe(error)
         recorder.new.append(self)
         if len(recorder.new) >= BLOCK:
             recorder.complete_block()
-        if self.parent == trace.parent:
+        if self._parent == trace.parent:
             trace.passed_on = NOTHING  # It would stay in memory as long as the span.
             is_worth_it = trace.is_kept or took >= recorder.slow
-            if (is_worth_it or trace.is_sampled) and self.kind not in NO_REQUEST:
+            if (is_worth_it or trace.is_sampled) and self._kind not in NO_REQUEST:
                 recorder.keep(trace.id, is_sample=not is_worth_it)
-        if self.durations is not None:
-            self.durations.add(self.name, self.error, took)
+        if self._durations is not None:
+            self._durations.add(self.name, self.error, took)
 
-    def describe(self, error: BaseException) -> str:
+    def _describe(self, error: BaseException) -> str:
         """Return the type and the text of an error. Keep the trace because of it."""
         error = without_groups(error)
         if not isinstance(error, Exception):
             return CANCELLED  # Also by KeyboardInterrupt and SystemExit.
         if not isinstance(error, RejectedError):  # That is the fault of its caller.
-            self.trace.is_kept = True
+            self._trace.is_kept = True
         return f"{type(error).__name__}: {text_of(error)}"[: limits.SPAN_TEXT_MAX]
 
     def __enter__(self) -> Self:
-        self.token = _current.set(self)
+        self._token = _current.set(self)
         if joined is not None:
-            self.other_token = joined.enter(self)
+            self._other_token = joined.enter(self)
         return self
 
     def __exit__(
@@ -200,17 +202,17 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         traceback: TracebackType | None,
     ) -> None:
         if joined is not None:
-            joined.leave(self.other_token)
-        assert self.token is not None
+            joined.leave(self._other_token)
+        assert self._token is not None
         try:
-            _current.reset(self.token)
+            _current.reset(self._token)
         except ValueError:  # The block ends in another context, as in FastAPI's threads.
             pass
-        self.token = None  # It refers to the outer span.
-        self.end(error)
+        self._token = None  # It refers to the outer span.
+        self._end(error)
 
     @contextmanager
-    def as_current(self) -> Iterator[None]:
+    def _as_current(self) -> Iterator[None]:
         """Make it the current span of a block. It does not end with the block."""
         token = _current.set(self)
         try:
@@ -276,10 +278,10 @@ class Recorder:
         if outer is None:
             trace = self._trace(other)
             return OpenSpan(trace, trace.parent, kind, name, fields, durations, id, now)
-        parent = outer.id
-        if other is not None and other.trace == outer.trace.id:
+        parent = outer._id
+        if other is not None and other.trace == outer._trace.id:
             parent = other.span
-        return OpenSpan(outer.trace, parent, kind, name, fields, durations, id, now)
+        return OpenSpan(outer._trace, parent, kind, name, fields, durations, id, now)
 
     def received(
         self,
@@ -310,7 +312,7 @@ class Recorder:
         """Begin the span of a handler.
 
         Args:
-            caller: `OpenSpan.packed` of the caller.
+            caller: `OpenSpan._packed` of the caller.
             metadata: Of the call.
         """
         if len(caller) != _caller.size:
@@ -361,10 +363,10 @@ class Recorder:
             for known, spans in self._all_blocks()
             if not known.isdisjoint(ids)
             for span in spans
-            if span.trace.id in ids
+            if span._trace.id in ids
         ]
         if len(found) > limits.TRACE_SPANS_MAX:
-            found.sort(key=lambda span: (not span.error, span.parent != span.trace.parent))
+            found.sort(key=lambda span: (not span.error, span._parent != span._trace.parent))
         return [ended for span in found[: limits.TRACE_SPANS_MAX] for ended in self._ended(span)]
 
     def close(self) -> None:
@@ -380,7 +382,7 @@ class Recorder:
         """Delete the spans of a trace."""
         id = bytes.fromhex(trace)
         for _, spans in self._all_blocks():
-            for span in [span for span in spans if span.trace.id == id]:
+            for span in [span for span in spans if span._trace.id == id]:
                 spans.remove(span)
 
     def first_spans(self, accept: Callable[[OpenSpan], bool], limit: int) -> list[Span]:
@@ -390,8 +392,10 @@ class Recorder:
         """
         found: list[Span] = []
         for span in reversed(self.spans):
-            is_first = not span.parent or (span.kind == SERVER and span.parent == span.trace.parent)
-            if is_first and span.kind not in NO_REQUEST and accept(span):
+            is_first = not span._parent or (
+                span._kind == SERVER and span._parent == span._trace.parent
+            )
+            if is_first and span._kind not in NO_REQUEST and accept(span):
                 found.append(next(self._ended(span)))
                 if len(found) == limit:
                     break
@@ -401,13 +405,13 @@ class Recorder:
         """Return the span that has ended last of those that began directly within another one."""
         blocks = reversed(self._all_blocks())
         spans = (span for _, spans in blocks for span in reversed(spans))
-        return next((span for span in spans if span.parent == outer.id), None)
+        return next((span for span in spans if span._parent == outer._id), None)
 
     def _ended(self, span: OpenSpan) -> Iterator[Span]:
         """Yield a span, and its attempts."""
-        trace = span.trace
+        trace = span._trace
         service = self.service
-        if span.kind == "handler":
+        if span._kind == "handler":
             service = span.name.rpartition(".")[0]
 
         def span_of(
@@ -428,20 +432,20 @@ class Recorder:
             )
 
         yield span_of(
-            span.id,
-            span.parent,
-            span.kind,
-            span.began,
+            span._id,
+            span._parent,
+            span._kind,
+            span._began,
             span.duration,
             span.error,
-            fields=dict(span.fields),
-            events=list(span.events),
+            fields=dict(span._fields),
+            events=list(span._events),
         )
-        only = Request(span.id + 1, span.node, span.began, span.duration, "")
-        for each in (*([only] if span.node else []), *span.attempts):
+        only = Request(span._id + 1, span._node, span._began, span.duration, "")
+        for each in (*([only] if span._node else []), *span._attempts):
             fields = {"node": each.node}
             yield span_of(
-                each.id, span.id, "attempt", each.began, each.duration, each.error, fields=fields
+                each.id, span._id, "attempt", each.began, each.duration, each.error, fields=fields
             )
 
 
@@ -450,7 +454,7 @@ Block = tuple[set[bytes], list[OpenSpan]]
 
 
 def _block(spans: list[OpenSpan]) -> Block:
-    return {span.trace.id for span in spans}, spans
+    return {span._trace.id for span in spans}, spans
 
 
 class Joined(Protocol):
@@ -491,7 +495,7 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
     name = text_of(name)[: limits.SPAN_NAME_TEXT]
     outer = _current.get()
     if outer is not None:
-        recorder = outer.trace.recorder
+        recorder = outer._trace.recorder
     else:
         recorder = recorders[0] if recorders else _without_node
     if parent is not None:
@@ -508,7 +512,7 @@ def own_work() -> Iterator[None]:
     """
     outer = _current.get()
     if outer is not None:  # The program records its HTTP requests.
-        outer.kind = OWN
+        outer._kind = OWN
         yield
         return
     recorder = recorders[0] if recorders else _without_node
@@ -534,8 +538,8 @@ def headers() -> dict[str, str]:
     current = _current.get()
     if current is None:
         return {}
-    trace = current.trace
-    text = header_of(trace.id, current.id, is_sampled=trace.is_sampled)
+    trace = current._trace
+    text = header_of(trace.id, current._id, is_sampled=trace.is_sampled)
     return {"traceparent": text, **trace.passed_on}
 
 

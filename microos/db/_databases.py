@@ -135,7 +135,7 @@ class Databases(Handle):
             with acting:
                 while True:
                     try:
-                        result: T = await self._router.call(endpoint, arguments, timeout=timeout)
+                        result: T = await self._router._call(endpoint, arguments, timeout=timeout)
                         break
                     except NoMemberError as error:
                         if error.reason != "unknown_service" or self._clock.now() >= known_by:

@@ -77,7 +77,7 @@ async def publish_events(
 
     async def publish(records: Sequence[Record]) -> None:
         if records:
-            await events.store(records[0].topic, records, TIMEOUT)
+            await events._append(records[0].topic, records, TIMEOUT)
             # One after the other, each would wait behind the requests of users.
             ids = [record.id for record in records]
             await use(lambda database: database.backend.remove(SCHEMA.name, ids))

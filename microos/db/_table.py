@@ -292,8 +292,8 @@ class Table(Handle, Generic[T]):
 
     def _event(self, topic: str, value: Any, id: str) -> EventRecord:
         check_own_topic(topic)
-        self._events.require_write(topic)
-        return self._events.record(topic, value, id, "", {}, "")
+        self._events._require_write(topic)
+        return self._events._record(topic, value, id, "", {}, "")
 
     # Encoding.
 

@@ -32,7 +32,7 @@ from microos.errors import LimitError, RemoteProtocolError, UnauthorizedError
 from microos.gossip.members import Member, State, listed_members
 
 RECENT = 60.0
-"""How long `count_recent` includes the instances of a dead node [s]."""
+"""How long `_count_recent` includes the instances of a dead node [s]."""
 
 HISTORY_MAX = 3600.0
 """How long changes are kept [s]."""
@@ -179,14 +179,14 @@ class Discovery(Handle):
         self._snapshot: _Snapshot = MappingProxyType({})
         self._listed: Mapping[str, tuple[ServiceRecord, ...]] = {}
         self._recent: dict[str, tuple[int, float]] = {}
-        """By service: the result of `count_recent` for the current members, and when it expires."""
+        """By service: the result of `_count_recent` for the current members, and its expiry."""
         self._watches = Watches()
         self._history: deque[Change] = deque(maxlen=limits.CHANGES_KEPT)
         """The changes of the last hour, oldest first."""
         self._guard = Guard(kernel.settings.gossip)
         self._stop_timer: Callable[[], None] = _do_nothing
         """Cancels the next `_rebuild` without a change of the members."""
-        self.malformed = 0
+        self._malformed = 0
         """Number of unreadable records and schemas received from other nodes."""
         kernel.on_members(self._rebuild)
         kernel.add_queues(self._queues)
@@ -344,7 +344,7 @@ class Discovery(Handle):
                 try:
                     return _decode_schema.decode(record.schemas[endpoint])
                 except DECODE_ERRORS:
-                    self.malformed += 1
+                    self._malformed += 1
         return None
 
     @property
@@ -360,7 +360,7 @@ class Discovery(Handle):
         """Watch the instances of `service`: the current ones, then the newest at each change."""
         return self._watches.watch(service, lambda: self.instances(service))
 
-    def count_recent(self, service: str) -> int:
+    def _count_recent(self, service: str) -> int:
         """Return the number of instances, with those whose nodes have died in the last minute."""
         now = self._clock.now()
         count, expiry = self._recent.get(service, (0, -inf))
@@ -498,7 +498,7 @@ class Discovery(Handle):
                 try:
                     known = decode_record(data)
                 except RemoteProtocolError:
-                    self.malformed += 1
+                    self._malformed += 1
                     known = ()
             records[data] = known
         return records[data]

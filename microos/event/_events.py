@@ -104,9 +104,9 @@ class Events(Handle):
         # Members always have the machine of the log, because their snapshots may contain its state.
         self._log = None if kernel.settings.client else EventLog(kernel)
         self._store = _open_store(kernel, self._log)
-        self.groups_of_node = Groups(kernel, self._store, name, self._publish_dead_letter)
+        self._groups_of_node = Groups(kernel, self._store, name, self._publish_dead_letter)
         if isinstance(self._store, EventLog):
-            self._store.on_expired = self.groups_of_node.expired
+            self._store.on_expired = self._groups_of_node.expired
         self._durations = Durations(
             kernel.metrics,
             "microos_event_publish_duration_seconds",
@@ -135,11 +135,11 @@ class Events(Handle):
 
     # Publishing.
 
-    def require_write(self, topic: str) -> None:
+    def _require_write(self, topic: str) -> None:
         """Raise an UnauthorizedError if this program may not publish to a topic."""
         self._access.require("event.write", topic)
 
-    async def store(self, topic: str, records: Sequence[Record], timeout: float) -> list[str]:
+    async def _append(self, topic: str, records: Sequence[Record], timeout: float) -> list[str]:
         """Store records in this order; return the ids of the events.
 
         Args:
@@ -150,7 +150,7 @@ class Events(Handle):
         """
         ids: list[str] = []
         with self._kernel.recorder.span("publish", topic, durations=self._durations) as span:
-            packed = span.packed(0)
+            packed = span._packed(0)
             # A dead letter gets a new time, so that a search for the last minutes finds it.
             now = int(self._clock.wall() * 1e6)
             records = [msgspec.structs.replace(record, time=now, span=packed) for record in records]
@@ -173,7 +173,7 @@ class Events(Handle):
                         self._messages.send_copy(record.topic, _message_of(record), packed)
         return ids
 
-    def record(
+    def _record(
         self,
         topic: str,
         value: Any,
@@ -236,7 +236,7 @@ class Events(Handle):
     async def _publish_dead_letter(self, group: str, letter: DeadLetter) -> None:
         """Publish the dead letter of an event that a group could not handle."""
         record = letter.record(group)
-        await self.store(record.topic, [record], TIMEOUT)
+        await self._append(record.topic, [record], TIMEOUT)
 
     async def retry(self, topic: str, *, timeout: float = TIMEOUT) -> int:
         """Publish the dead letters of a topic again; return how many there were.
@@ -249,7 +249,7 @@ class Events(Handle):
         """
         check_topic(topic)
         topic = topic.removesuffix(DEAD_LETTERS)
-        self.require_write(topic)
+        self._require_write(topic)
         letters = Selection((topic + DEAD_LETTERS,))
         first = await self._store.search(letters, limit=1)
         if not first.events:
@@ -264,7 +264,7 @@ class Events(Handle):
         async for page in self._pages(letters):
             again = [_again(found, topic) for found in page]
             records = [record for record in again if record.id not in done]
-            count += len(await self.store(topic, records, timeout))
+            count += len(await self._append(topic, records, timeout))
         return count
 
     # Reading.
@@ -353,13 +353,13 @@ class Events(Handle):
         pages = self._pages(Selection(key=key))
         return [reader.event(found) async for page in pages for found in self._readable(page)]
 
-    async def begin(self, since: float | None, after: int | None) -> int:
+    async def _start_position(self, since: float | None, after: int | None) -> int:
         """Return the position after which a subscription begins."""
         if after is not None:
             return after
         return await self._store.end() if since is None else 0
 
-    async def next(self, after: int, selection: Selection) -> tuple[Sequence[Found], int]:
+    async def _read_after(self, after: int, selection: Selection) -> tuple[Sequence[Found], int]:
         """Wait for the next events of a subscription.
 
         Raises:
@@ -385,9 +385,9 @@ class Events(Handle):
     def _report_missing(self, page: Page, selection: Selection) -> None:
         if page.missing:
             why = "some older events are missing, because no node can send them now"
-            self.failed(selection.patterns[0], why)
+            self._report_failure(selection.patterns[0], why)
 
-    def failed(self, topic: str, why: str) -> None:
+    def _report_failure(self, topic: str, why: str) -> None:
         """Report an event that a subscription cannot return."""
         self._kernel.runtime.observe("messages", MessageFailed("node.event", topic, why))
 
@@ -395,7 +395,7 @@ class Events(Handle):
 
     async def groups(self) -> list[GroupInfo]:
         """Return the groups of durable subscribers, sorted by name."""
-        found = sorted(self.groups_of_node.machine.groups.items())
+        found = sorted(self._groups_of_node.machine.groups.items())
         return [await self._info(name, group) for name, group in found]
 
     async def _info(self, name: str, group: Group) -> GroupInfo:
@@ -548,7 +548,7 @@ class Topic(Handle, Generic[T]):
                     f"cannot publish to {self.name!r}: {len(values)} values and {len(given)} {name}"
                 )
         records = [
-            self._events.record(
+            self._events._record(
                 self.name,
                 value,
                 keys[i] if keys else "",
@@ -562,8 +562,8 @@ class Topic(Handle, Generic[T]):
         return await in_node(self._store(records, timeout))
 
     async def _store(self, records: Sequence[Record], timeout: float) -> list[str]:
-        self._events.require_write(self.name)
-        return await self._events.store(self.name, records, timeout)
+        self._events._require_write(self.name)
+        return await self._events._append(self.name, records, timeout)
 
     @any_thread
     def subscribe(
@@ -620,7 +620,7 @@ class EventReader(Handle, Generic[T]):
         self._next: deque[Found] = deque()
 
     async def __aenter__(self) -> EventReader[T]:
-        self._position = await self._events.begin(self._since, self._after)
+        self._position = await self._events._start_position(self._since, self._after)
         self._next.clear()
         return self
 
@@ -643,7 +643,9 @@ class EventReader(Handle, Generic[T]):
             try:
                 return self._reader.event(found)
             except RejectedError as error:
-                in_node_now(partial(self._events.failed, self._selection.patterns[0], str(error)))
+                in_node_now(
+                    partial(self._events._report_failure, self._selection.patterns[0], str(error))
+                )
 
     async def _receive(self) -> Found:
         if self._position is None:
@@ -651,7 +653,7 @@ class EventReader(Handle, Generic[T]):
                 "enter the subscription before reading: `async with`, or `with` in threads"
             )
         while not self._next:
-            found, self._position = await self._events.next(self._position, self._selection)
+            found, self._position = await self._events._read_after(self._position, self._selection)
             self._next.extend(found)
         return self._next.popleft()
 

@@ -215,7 +215,7 @@ class Messages:
         recorder = self._kernel.recorder
         if is_in_trace():
             with recorder.span("publish", topic, durations=self._durations) as span:
-                await self._send_to_all(topic, packed, receivers, span.packed(0))
+                await self._send_to_all(topic, packed, receivers, span._packed(0))
         else:
             # The spans of a loop that publishes messages would replace those of all requests.
             began = recorder.now()
@@ -362,8 +362,8 @@ class Messages:
             self._kernel.counters["messages.forbidden"] += 1
             return True
         # An earlier process of this node may have had another subscription of that name.
-        if reader is not None and reader.wants(sent.topic):
-            has_room = reader.put(sent)
+        if reader is not None and reader._wants(sent.topic):
+            has_room = reader._put(sent)
         elif subscriber is None:
             return False
         else:
@@ -436,7 +436,7 @@ class Messages:
             UnauthorizedError: This program may not read one of its topics.
             LimitError: This node has too many subscriptions.
         """
-        require_read(self.access, reader.subscription.patterns)
+        require_read(self.access, reader._subscription.patterns)
         if len(self._readers) >= limits.ENDPOINTS_PER_SERVICE:
             raise LimitError(
                 f"this node already has {len(self._readers)} subscriptions, which is the limit; "
@@ -444,22 +444,22 @@ class Messages:
                 reason="count",
             )
         # Announce it first: if that fails, nothing may be left that spoils the next announcement.
-        readers = {**self._readers, reader.subscription.name: reader}
+        readers = {**self._readers, reader._subscription.name: reader}
         self._announce(readers)
         self._readers = readers
 
     def end(self, reader: MessageReader[Any]) -> None:
         """Withdraw the subscription of a reader."""
-        del self._readers[reader.subscription.name]
+        del self._readers[reader._subscription.name]
         self._announce(self._readers)
 
     def _check_readers(self) -> None:
         for reader in self._readers.values():
-            reader.wake()
+            reader._wake()
 
     def _announce(self, readers: Mapping[str, MessageReader[Any]]) -> None:
         if readers:
-            subscriptions = tuple(reader.subscription for reader in readers.values())
+            subscriptions = tuple(reader._subscription for reader in readers.values())
             self._discovery.announce(SERVICE, subscriptions=subscriptions)
         else:
             self._discovery.withdraw(SERVICE)
@@ -469,7 +469,7 @@ class MessageReader(Handle, Generic[T]):
     """Receives messages while its block runs. An async context manager and an async iterator."""
 
     def __init__(self, messages: Messages, subscription: Subscription, type: Any) -> None:
-        self.subscription = subscription
+        self._subscription = subscription
         self._messages = messages
         self._access = messages.access
         self._type = type
@@ -496,11 +496,11 @@ class MessageReader(Handle, Generic[T]):
         self._has_ended = True
         self._changed.unpark_all()
 
-    def wants(self, topic: str) -> bool:
+    def _wants(self, topic: str) -> bool:
         """Return whether this reader has subscribed to a topic."""
-        return any(selects(pattern, topic) for pattern in self.subscription.patterns)
+        return any(selects(pattern, topic) for pattern in self._subscription.patterns)
 
-    def put(self, sent: Sent) -> bool:
+    def _put(self, sent: Sent) -> bool:
         """Add a message; return False if too many wait to be read."""
         size = len(sent.value)
         if (
@@ -514,7 +514,7 @@ class MessageReader(Handle, Generic[T]):
             self._changed.unpark_all()
         return True
 
-    def wake(self) -> None:
+    def _wake(self) -> None:
         """Check again whether this program may read the topics."""
         self._changed.unpark_all()
 
@@ -541,7 +541,7 @@ class MessageReader(Handle, Generic[T]):
             while not self._waiting:
                 if self._has_ended:
                     raise StopAsyncIteration
-                require_read(self._access, self.subscription.patterns)
+                require_read(self._access, self._subscription.patterns)
                 await self._changed.park()
             sent = self._waiting.popleft()
             self._waiting_bytes -= len(sent.value)

@@ -119,7 +119,7 @@ def create(node: Any = None) -> Starlette:
     def ready(request: Request) -> Response:
         try:
             found = find()
-            readiness = found.monitor.readiness()
+            readiness = found.monitor._readiness()
         except (MicroosError, RuntimeError) as error:
             return _health("", str(error))
         checks = msgspec.to_builtins(readiness.checks)

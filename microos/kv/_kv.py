@@ -193,7 +193,7 @@ class Kv(Handle):
         values, claims = self.bucket(name, bytes, evict=True), self.bucket(name, bytes)
         return Cache(self._kernel, name, values, claims, ttl, timeout)
 
-    async def wait_ready(self) -> None:
+    async def _wait_ready(self) -> None:
         """Wait until this node is in the ring and every slot of the store is fully replicated.
 
         Unlike `Node.wait_ready`, this describes the whole cluster and doesn't latch.
@@ -201,11 +201,11 @@ class Kv(Handle):
         await self._driver.wait_ready()
 
     @property
-    def is_ready(self) -> bool:
+    def _is_ready(self) -> bool:
         return self._driver.is_ready
 
     @any_thread
-    def ring(self) -> Ring:
+    def _ring(self) -> Ring:
         """Return the owners of all slots as this node knows them. Immutable. No I/O."""
         return self._kernel.ring()[0]
 
@@ -266,7 +266,7 @@ class Kv(Handle):
         """
         if timeout is not None:
             require_seconds("timeout", timeout)
-        members, holdings = self._kernel.members(), self.ring().holdings
+        members, holdings = self._kernel.members(), self._ring().holdings
         named = [member.node for member in members if node in (member.name, member.node)]
         if any(m.node in named and m.state in (State.ALIVE, State.SUSPECT) for m in members):
             former = {each.node for each in holdings} - {member.node for member in members}

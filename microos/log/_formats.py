@@ -50,7 +50,7 @@ def add_ids(record: logging.LogRecord) -> None:
     """Note the current span in a record that is written now."""
     span = current_span()
     if span is not None:
-        record.__dict__[SPAN] = span.trace.id, span.id
+        record.__dict__[SPAN] = span._trace.id, span._id
 
 
 def ids_of(record: logging.LogRecord) -> tuple[str, str]:

@@ -183,7 +183,7 @@ class Monitor(Handle):
         kernel.serve(USAGE, self._answer_usage)
         kernel.serve(REFUSALS, self._answer_refusals)
 
-    def add(self, checks: Sequence[BoundCheck]) -> None:
+    def _add_checks(self, checks: Sequence[BoundCheck]) -> None:
         """Begin to run further checks. The node must have started."""
         self._checks.add(checks)
 
@@ -269,7 +269,7 @@ class Monitor(Handle):
         ]
         return FoundRefusals(refusals, missing)
 
-    def readiness(self) -> Readiness:
+    def _readiness(self) -> Readiness:
         """Return whether this node should get requests, with the results of its checks. No I/O.
 
         A node is ready once it holds its data (`Node.wait_ready`), unless a check fails or it is

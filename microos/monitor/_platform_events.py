@@ -134,13 +134,13 @@ class PlatformEvents:
 
     async def _publish(self, facts: list[_Fact]) -> None:
         records = [
-            self._events.record(f.topic, f.value, f.key, f.id, {}, "", origin=self._name)
+            self._events._record(f.topic, f.value, f.key, f.id, {}, "", origin=self._name)
             for f in facts
         ]
         topic = facts[0].topic
         try:
             with self._kernel.recorder.span(OWN, topic):
-                await self._events.store(topic, records, KEPT)
+                await self._events._append(topic, records, KEPT)
         except MicroosError:
             self._kernel.counters["events.platform_lost"] += len(facts)
 

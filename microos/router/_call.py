@@ -28,7 +28,7 @@ from microos._security.access import actor
 from microos._telemetry.durations import Durations
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.router._hedges import Hedgeable, Hedges
-from microos.router._middleware import Call, CallMiddleware, Contract, compose, of_kind
+from microos.router._middleware import CallMiddleware, Contract, OutgoingCall, compose, of_kind
 from microos.router._retry import Tries, lacks_endpoint, never_started
 from microos.router._selection import Selection
 from microos.router._subclasses import has_application_errors, restore
@@ -113,24 +113,24 @@ class Caller:
         only: Selection | None,
         streams: CallerStreams | None,
     ) -> Any:
-        """Return the result. Arguments and errors are those of `Router.call`."""
+        """Return the result. Arguments and errors are those of `Router._call`."""
         now = self._clock.now()
         deadline = self._deadline(contract, timeout, now)
         endpoint = self._endpoint(contract.name)
         name = contract.name
         span = self._recorder.span("call", name, durations=self._durations)
-        call = Call(contract, endpoint.view.service, name, arguments, deadline, span, key)
+        call = OutgoingCall(contract, endpoint.view.service, name, arguments, deadline, span, key)
         if only is not None or streams is not None:
-            call.only, call.streams = only, streams
-        call.token = self._access.token_for(call.service)
+            call._only, call._streams = only, streams
+        call._token = self._access.token_for(call.service)
         # The rights of this node's service are not those of a command that runs here.
-        call.flags = contract.flags if actor.get() is None else contract.flags | COMMAND
+        call._flags = contract.flags if actor.get() is None else contract.flags | COMMAND
         endpoint.calls += 1
         endpoint.in_progress += 1
         failure: BaseException | None = None
         try:
             if self.has_middleware:
-                with span.as_current():
+                with span._as_current():
                     result = await self._bounded(call)
             else:
                 result = await self._run_attempts(call, endpoint, now)
@@ -141,7 +141,7 @@ class Caller:
             raise
         finally:
             endpoint.in_progress -= 1
-            span.end(failure)
+            span._end(failure)
         endpoint.successes += 1
         return result
 
@@ -167,13 +167,13 @@ class Caller:
                 )
         return now + timeout
 
-    async def _bounded(self, call: Call) -> Any:
+    async def _bounded(self, call: OutgoingCall) -> Any:
         """Run the middleware, and cancel it if it exceeds the deadline."""
         with self._clock.timeout_at(call.deadline + MIDDLEWARE_GRACE):
             try:
                 return await self._chain(call)
             except UnavailableError as error:
-                if call.started:
+                if call._started:
                     raise _interrupted(call, error) from error
                 raise
         message = (
@@ -184,21 +184,23 @@ class Caller:
             raise UncertainError(message, reason="deadline")
         raise UnavailableError(message, reason="deadline")
 
-    async def _innermost(self, call: Call) -> Any:
+    async def _innermost(self, call: OutgoingCall) -> Any:
         """Continue after the middleware, which may have taken time."""
         return await self._run_attempts(call, self._endpoint(call.endpoint), self._clock.now())
 
-    async def _run_attempts(self, call: Call, endpoint: EndpointView, now: float) -> Any:
+    async def _run_attempts(self, call: OutgoingCall, endpoint: EndpointView, now: float) -> Any:
         """Encode the arguments once, then make attempts until one succeeds or none is left."""
         if self.has_middleware:
-            body = await self._executor(partial(call.contract.encode, call.arguments))
+            body = await self._executor(partial(call._contract.encode, call.arguments))
         else:
-            body = call.contract.encode(call.arguments)
+            body = call._contract.encode(call.arguments)
         if endpoint.view.splits:
-            call.only = endpoint.view.select(call.only, call.key, call.metadata, self._random)
+            call._only = endpoint.view.select(call._only, call.key, call.metadata, self._random)
         budget = endpoint.view.budget
         deadline = call.deadline
-        tries = Tries(endpoint.policy.retry, idempotent=call.contract.idempotent, deadline=deadline)
+        tries = Tries(
+            endpoint.policy.retry, idempotent=call._contract.idempotent, deadline=deadline
+        )
         if now >= deadline:
             raise UnavailableError(
                 f"{call.endpoint!r} was not called: its deadline has passed; use a longer timeout",
@@ -209,7 +211,7 @@ class Caller:
         while True:
             try:
                 candidate = endpoint.choose(
-                    now, key=call.key, only=call.only, tried=tries.nodes, drained=tries.drained
+                    now, key=call.key, only=call._only, tried=tries.nodes, drained=tries.drained
                 )
             except MicroosError as error:
                 if tries.last is not None:
@@ -226,18 +228,18 @@ class Caller:
                     return await self._through_middleware(call, body, endpoint, tries, attempt)
                 return await self._attempt(call, body, endpoint, tries, attempt)
             except MicroosError as error:
-                if call.streams is not None and call.streams.have_begun:
+                if call._streams is not None and call._streams.have_begun:
                     raise tries.ending(error)  # noqa: B904
                 if not has_new_token and self._access.was_refused(call.endpoint, error):
-                    token = await self._access.renewed(call.token, deadline)
+                    token = await self._access.renewed(call._token, deadline)
                     if token:
-                        call.token, has_new_token, now = token, True, self._clock.now()
+                        call._token, has_new_token, now = token, True, self._clock.now()
                         continue
                 tries.failed(call.instance.node, error)
                 if lacks_endpoint(error) and endpoint.is_missing:
                     raise tries.ending(endpoint.missing())  # noqa: B904
                 now = self._clock.now()
-                has_others = any(c.node not in tries.nodes for c in endpoint.selected(call.only))
+                has_others = any(c.node not in tries.nodes for c in endpoint.selected(call._only))
                 pause = tries.pause(now, budget, self._random, has_others=has_others)
                 if pause is None:
                     raise tries.ending(error)  # noqa: B904
@@ -247,35 +249,45 @@ class Caller:
                 now = self._clock.now()
 
     async def _through_middleware(
-        self, call: Call, body: bytes, endpoint: EndpointView, tries: Tries, attempt: Attempt
+        self,
+        call: OutgoingCall,
+        body: bytes,
+        endpoint: EndpointView,
+        tries: Tries,
+        attempt: Attempt,
     ) -> Any:
         """Make one attempt through the middleware of attempts."""
 
-        async def innermost(call: Call) -> Any:
+        async def innermost(call: OutgoingCall) -> Any:
             return await self._attempt(call, body, endpoint, tries, attempt)
 
-        started = call.started
+        started = call._started
         try:
             return await compose(self._attempt_middleware, innermost)(call)
         except MicroosError as error:
-            if call.started > started and never_started(error):
+            if call._started > started and never_started(error):
                 raise _interrupted(call, error) from error
             raise
         finally:
             attempt.close()
 
     async def _attempt(
-        self, call: Call, body: bytes, endpoint: EndpointView, tries: Tries, attempt: Attempt
+        self,
+        call: OutgoingCall,
+        body: bytes,
+        endpoint: EndpointView,
+        tries: Tries,
+        attempt: Attempt,
     ) -> Any:
         """Send the request; report its outcome to the pick, the circuit breaker and the span.
 
         The duration of a stream says nothing about its instance, and neither does its end after the
         first item.
         """
-        number, streams, span = call.attempt, call.streams, call.span
+        number, streams, span = call.attempt, call._streams, call.span
         if streams is not None:
             attempt.close()
-        call.started += 1
+        call._started += 1
         try:
             if call.idempotent and streams is None:
                 answer = await self._hedged(call, body, endpoint, tries, attempt)
@@ -286,10 +298,12 @@ class Caller:
                     body,
                     call.deadline,
                     attempt=number,
-                    metadata=call.sent_metadata if span.trace.passed_on else call.metadata or None,
-                    flags=call.flags,
-                    span=span.packed(number),
-                    token=call.token,
+                    metadata=call._sent_metadata
+                    if span._trace.passed_on
+                    else call.metadata or None,
+                    flags=call._flags,
+                    span=span._packed(number),
+                    token=call._token,
                     streams=streams,
                     fail_if_peer_dead=(
                         partial(_can_move, call, endpoint, tries) if streams else False
@@ -300,9 +314,11 @@ class Caller:
                 attempt.answered(answer.load, now)
         except BaseException as error:
             now = self._clock.now()
-            call.started -= never_started(error)
+            call._started -= never_started(error)
             found = _reported(call, attempt, error, now)
-            span.attempted(number, attempt.instance.name, now - attempt.since, span.describe(found))
+            span._attempted(
+                number, attempt.instance.name, now - attempt.since, span._describe(found)
+            )
             if isinstance(found, MicroosError) and has_application_errors(found):
                 restored = await self._executor(partial(restore, found))
                 raise restored from restored.__cause__
@@ -312,17 +328,22 @@ class Caller:
         finally:
             attempt.close()
         if number == 1:
-            span.node = attempt.instance.name
+            span._node = attempt.instance.name
         else:
-            span.attempted(number, attempt.instance.name, now - attempt.since, "")
+            span._attempted(number, attempt.instance.name, now - attempt.since, "")
         if answer.metadata:
             call.reply_metadata = Metadata(answer.metadata)
         if self.has_middleware:
-            return await self._executor(partial(call.contract.decode, answer.body))
-        return call.contract.decode(answer.body)
+            return await self._executor(partial(call._contract.decode, answer.body))
+        return call._contract.decode(answer.body)
 
     async def _hedged(
-        self, call: Call, body: bytes, endpoint: EndpointView, tries: Tries, attempt: Attempt
+        self,
+        call: OutgoingCall,
+        body: bytes,
+        endpoint: EndpointView,
+        tries: Tries,
+        attempt: Attempt,
     ) -> Answer:
         """Send the request; hedge it if it is late."""
         waiter = Waiter()
@@ -334,10 +355,10 @@ class Caller:
             waiter.settle,
             fail_if_peer_dead=False,
             attempt=call.attempt,
-            metadata=call.sent_metadata,
-            flags=call.flags,
-            span=call.span.packed(call.attempt),
-            token=call.token,
+            metadata=call._sent_metadata,
+            flags=call._flags,
+            span=call.span._packed(call.attempt),
+            token=call._token,
             gather=True,
         )
         self._hedgeable[waiter] = Hedgeable(call, body, endpoint, tries, attempt, cancel)
@@ -381,17 +402,19 @@ class Caller:
                 hedges.send(now)
 
 
-def _can_move(call: Call, endpoint: EndpointView, tries: Tries) -> bool:
+def _can_move(call: OutgoingCall, endpoint: EndpointView, tries: Tries) -> bool:
     """Return whether a stream whose instance was declared dead can start again on another one."""
-    assert call.streams is not None
+    assert call._streams is not None
     assert call.instance is not None
-    others = (c.node != call.instance.node for c in endpoint.selected(call.only))
-    return tries.has_spare_attempt and not call.streams.have_begun and any(others)
+    others = (c.node != call.instance.node for c in endpoint.selected(call._only))
+    return tries.has_spare_attempt and not call._streams.have_begun and any(others)
 
 
-def _reported(call: Call, attempt: Attempt, error: BaseException, now: float) -> BaseException:
+def _reported(
+    call: OutgoingCall, attempt: Attempt, error: BaseException, now: float
+) -> BaseException:
     """Report that an attempt has failed; return the error for its caller."""
-    streams = call.streams
+    streams = call._streams
     if isinstance(error, MicroosError):
         if streams is None or not streams.have_begun:
             attempt.failed(error, now)
@@ -402,7 +425,7 @@ def _reported(call: Call, attempt: Attempt, error: BaseException, now: float) ->
     return error
 
 
-def _interrupted(call: Call, error: MicroosError) -> UncertainError:
+def _interrupted(call: OutgoingCall, error: MicroosError) -> UncertainError:
     """Return the error for middleware that reports "nothing happened" after a request was sent."""
     return UncertainError(
         f"{call.endpoint}: the handler may have run, so repeat the call only if it is idempotent; "
@@ -411,7 +434,7 @@ def _interrupted(call: Call, error: MicroosError) -> UncertainError:
     )
 
 
-def _unanswered(call: Call, timeout: float, error: UncertainError) -> UncertainError:
+def _unanswered(call: OutgoingCall, timeout: float, error: UncertainError) -> UncertainError:
     """Return `error`, which the link has raised, with the endpoint and the node in its message."""
     assert call.instance is not None
     node = call.instance.name

@@ -23,7 +23,7 @@ from microos._cluster.calls.driver import Outcome, Waiter
 from microos._cluster.kernel import Kernel
 from microos._telemetry.span_recorder import CANCELLED
 from microos.errors import MicroosError
-from microos.router._middleware import Call
+from microos.router._middleware import OutgoingCall
 from microos.router._retry import Tries, never_started
 from microos.router._view import Attempt, EndpointView
 from microos.rpc.messages import Answer
@@ -32,7 +32,7 @@ from microos.rpc.messages import Answer
 class Hedgeable(NamedTuple):
     """A request in flight that will be hedged if it is late."""
 
-    call: Call
+    call: OutgoingCall
     body: bytes
     """The encoded arguments."""
     endpoint: EndpointView
@@ -70,7 +70,7 @@ class Hedges:
             tried[attempt.node] = False
         try:
             candidate = endpoint.choose(
-                now, key=call.key, only=call.only, tried=tried, drained=tries.drained
+                now, key=call.key, only=call._only, tried=tried, drained=tries.drained
             )
         except MicroosError:
             return  # All circuit breakers are open.
@@ -93,10 +93,10 @@ class Hedges:
             partial(self._ended, hedge),
             fail_if_peer_dead=False,
             attempt=call.attempt,
-            metadata=call.sent_metadata,
-            flags=call.flags,
-            span=call.span.packed(call.attempt),
-            token=call.token,
+            metadata=call._sent_metadata,
+            flags=call._flags,
+            span=call.span._packed(call.attempt),
+            token=call._token,
             gather=True,
         )
         if hedge in self._in_flight:  # Else `_ended` has already been called.
@@ -116,13 +116,13 @@ class Hedges:
         else:
             hedge.answered(outcome.load, now)
         span = request.call.span
-        error = span.describe(outcome) if isinstance(outcome, MicroosError) else ""
+        error = span._describe(outcome) if isinstance(outcome, MicroosError) else ""
         self._close(hedge, number, error)
 
     def _close(self, hedge: Attempt, number: int, error: str) -> None:
         hedge.close()
         span = self._request.call.span
-        span.attempted(number, hedge.instance.name, self._clock.now() - hedge.since, error)
+        span._attempted(number, hedge.instance.name, self._clock.now() - hedge.since, error)
 
     def _defers_to_others(self, attempt: Attempt, outcome: Outcome) -> bool:
         """Return whether to ignore this failure because another request may still succeed."""

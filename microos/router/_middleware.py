@@ -1,6 +1,6 @@
 """Middleware: functions that wrap calls and handlers, the first one listed outermost.
 
-    async def timed(call: Call, proceed: Proceed) -> object:
+    async def timed(call: OutgoingCall, proceed: Proceed) -> object:
         call.metadata["began"] = ...            before
         try:
             return await proceed(call)          the rest of the chain, and the call itself
@@ -77,10 +77,10 @@ class Contract(Protocol):
         """
 
 
-class Call(msgspec.Struct, eq=False):
+class OutgoingCall(msgspec.Struct, eq=False):
     """A logical call, as its middleware sees it."""
 
-    contract: Contract
+    _contract: Contract
     service: str
     endpoint: str
     """`service.function`."""
@@ -99,25 +99,25 @@ class Call(msgspec.Struct, eq=False):
     """Number of the current attempt, from 1; 0 before the first."""
     instance: Instance | None = None
     """The instance of the current attempt; None before the first."""
-    only: Selection | None = None
+    _only: Selection | None = None
     """The instances that may be called; None: all."""
-    streams: CallerStreams | None = None
+    _streams: CallerStreams | None = None
     """If it has any. `proceed` returns when they have ended."""
-    token: str = ""
+    _token: str = ""
     """Of the account for which the call is made."""
-    flags: int = 0
+    _flags: int = 0
     """Sent with each attempt (`rpc/messages.py`)."""
-    started: int = 0
+    _started: int = 0
     """Number of attempts so far that may have started a handler."""
 
     @property
     def idempotent(self) -> bool:
-        return self.contract.idempotent
+        return self._contract.idempotent
 
     @property
-    def sent_metadata(self) -> Mapping[str, str] | None:
+    def _sent_metadata(self) -> Mapping[str, str] | None:
         """The metadata, and the headers of other programs that the trace passes on."""
-        metadata, passed_on = self.metadata, self.span.trace.passed_on
+        metadata, passed_on = self.metadata, self.span._trace.passed_on
         if passed_on:
             left = limits.RPC_METADATA_MAX - limits.TRACE_HEADERS_MAX - limits.KIB
             own = sum(
@@ -128,8 +128,8 @@ class Call(msgspec.Struct, eq=False):
         return metadata or None
 
 
-Proceed = Callable[[Call], Awaitable[Any]]
-CallMiddleware = Callable[[Call, Proceed], Awaitable[Any]]
+Proceed = Callable[[OutgoingCall], Awaitable[Any]]
+CallMiddleware = Callable[[OutgoingCall, Proceed], Awaitable[Any]]
 
 
 def middleware(*kinds: str) -> Callable[[F], F]:

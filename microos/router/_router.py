@@ -97,7 +97,7 @@ class Router(Handle):
         for endpoint in self._endpoints.values():
             endpoint.adopt(self._policy(endpoint.name))
 
-    def call(
+    def _call(
         self,
         contract: Contract,
         arguments: tuple[Any, ...],
@@ -200,7 +200,7 @@ class Router(Handle):
             ),
         )
 
-    def split(self, splits: Mapping[str, Mapping[str, float]]) -> None:
+    def _split(self, splits: Mapping[str, Mapping[str, float]]) -> None:
         """Split the calls of some services between their instances, and of no others.
 
         Args:
@@ -219,7 +219,7 @@ class Router(Handle):
         found = (split for split in self._splits.values() if split.service == service)
         return tuple(sorted(found, key=lambda split: split.priority))
 
-    def outcomes(self) -> dict[str, dict[str, Outcomes]]:
+    def _outcomes(self) -> dict[str, dict[str, Outcomes]]:
         """Return the recent attempts of this node by the name of a split, and by its rules."""
         return {name: split.outcomes for name, split in self._splits.items()}
 
@@ -300,7 +300,7 @@ class Router(Handle):
         patterns = (name, name.rpartition(".")[0] + ".*", "*")
         return next(self._policies[p] for p in patterns if p in self._policies)
 
-    def check(self) -> None:
+    def _check(self) -> None:
         """Assert all invariants."""
         assert len(self._endpoints) <= limits.ROUTER_ENDPOINTS
         assert len(self._known) <= limits.ROUTER_SERVICES

@@ -39,7 +39,7 @@ from microos.router._split import Outcomes
 DOCUMENT, NAMESPACE = "routes", "microos"
 
 OUTCOMES = "microos.outcomes"
-"""Endpoint of every node: returns `Router.outcomes()`."""
+"""Endpoint of every node: returns `Router._outcomes()`."""
 
 INTERVAL = 1.0
 """Time between two comparisons of the versions [s]."""
@@ -130,7 +130,7 @@ class Routes(Handle):
             while True:
                 wait = INTERVAL if self.all() else inf
                 with self._clock.timeout_at(self._clock.now() + wait):
-                    self._router.split(_splits_of((await anext(states)).value))
+                    self._router._split(_splits_of((await anext(states)).value))
                     continue
                 if self._decides():
                     await self._compare()
@@ -142,7 +142,7 @@ class Routes(Handle):
         return min(alive, default="") == self._kernel.node
 
     async def _answer(self, call: Incoming) -> bytes:
-        return encode(self._router.outcomes())
+        return encode(self._router._outcomes())
 
     async def _compare(self) -> None:
         """Ask all nodes for the outcomes of their calls; take back the versions that fail."""

@@ -148,7 +148,7 @@ class Sync(Handle):
         self._node = node
         self._machine = LockMachine()
         self._settings = settings
-        self.durations = Durations(
+        self._durations = Durations(
             kernel.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."
         )
         self._owners = count(1)
@@ -274,14 +274,14 @@ class Sync(Handle):
             case Grant():
                 lock = self._locks.get((event.session, event.owner))
                 if lock is not None:
-                    lock.granted(event.token)
+                    lock._on_granted(event.token)
             case Lost():
                 lock = self._locks.get((event.session, event.owner))
                 if lock is not None:
-                    lock.revoked()
+                    lock._on_revoked()
             case Restored():
                 for lock in list(self._locks.values()):
-                    lock.refresh(self._machine)
+                    lock._refresh(self._machine)
                 for name in self._watches:
                     self._watches.notify(name)
 
@@ -323,7 +323,7 @@ class Lock(Handle):
         if self._namespace == LEADERS:  # A candidate may wait for days, which is no slow request.
             lease = await self._acquire()
         else:
-            with self._kernel.recorder.span("lock", self._name, durations=self._sync.durations):
+            with self._kernel.recorder.span("lock", self._name, durations=self._sync._durations):
                 lease = await self._acquire()
         self._lease = lease
         self._scope.__enter__()
@@ -366,24 +366,24 @@ class Lock(Handle):
 
     # Events from the log for this owner.
 
-    def granted(self, token: FencingToken) -> None:
+    def _on_granted(self, token: FencingToken) -> None:
         self._token = token
         self._changed.set()
 
-    def revoked(self) -> None:
+    def _on_revoked(self) -> None:
         if self._lease is not None:
             self._lease._revoked = True
             self._scope.cancel()
         self._changed.set()
 
-    def refresh(self, machine: LockMachine) -> None:
+    def _refresh(self, machine: LockMachine) -> None:
         """Read this owner's state from the machine. A snapshot replaced the events of the log."""
         assert self._session is not None
         token = machine.token_of(self._namespace, self._name, self._session.id, self._owner)
         if token is not None:
-            self.granted(token)
+            self._on_granted(token)
         elif self._lease is not None:
-            self.revoked()
+            self._on_revoked()
 
     # Acquiring.
 

@@ -70,7 +70,7 @@ class _Joined:
 
     def enter(self, span: OpenSpan) -> Token[context.Context]:
         found = _context_of(
-            span.trace.id.hex(), f"{span.id:016x}", is_sampled=span.trace.is_sampled
+            span._trace.id.hex(), f"{span._id:016x}", is_sampled=span._trace.is_sampled
         )
         return context.attach(trace.set_span_in_context(trace.NonRecordingSpan(found)))
 
@@ -93,14 +93,14 @@ class _Processor(SpanProcessor):
         )
         fields = {name: recorder.plain(value) for name, value in (span.attributes or {}).items()}
         ours = recorder.recorders[0].received(span.kind.name.lower(), span.name, parent, fields)
-        ours.id = found.span_id
-        ours.began -= (span.end_time - span.start_time) / 1e9
-        ours.trace.ahead = span.start_time / 1e9 - ours.began
-        ours.events = tuple(Event(event.timestamp / 1e9, event.name) for event in span.events)
+        ours._id = found.span_id
+        ours._began -= (span.end_time - span.start_time) / 1e9
+        ours._trace.ahead = span.start_time / 1e9 - ours._began
+        ours._events = tuple(Event(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:
             ours.error = span.status.description or "error"
             ours.keep()
-        ours.end()
+        ours._end()
 
 
 def _context_of(trace_id: str, span_id: str, *, is_sampled: bool = True) -> SpanContext:

@@ -136,7 +136,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
         """Return whether a trace that begins with this span is selected."""
         services = (own_service, span.name.rpartition(".")[0])
         is_of_service = not self.service or self.service in services
-        return is_of_service and self._matches(span, span.began + span.trace.ahead)
+        return is_of_service and self._matches(span, span._began + span._trace.ahead)
 
     def _matches(self, found: TraceSummary | OpenSpan, time: float) -> bool:
         return (
@@ -179,7 +179,7 @@ class Traces(Handle):
         """Spans that other nodes have sent, by trace."""
         self._listed: dict[str, TraceSummary] = {}
         """Stored traces, the oldest first."""
-        self.exporters: Sequence[Exporter] = ()
+        self._exporters: Sequence[Exporter] = ()
         """They receive each trace that this node has stored."""
         kernel.serve(SPANS, self._answer_spans)
         kernel.serve(SEARCH, self._answer_search)
@@ -287,7 +287,7 @@ class Traces(Handle):
     async def _run(self) -> None:
         # The spans of this task belong to a trace that never ends. Otherwise, a failure to store
         # traces would be one more trace to store.
-        with self._recorder.span(OWN, BUCKET).as_current():
+        with self._recorder.span(OWN, BUCKET)._as_current():
             await self._store_worth_keeping()
 
     async def _store_worth_keeping(self) -> None:
@@ -389,7 +389,7 @@ class Traces(Handle):
                 first = next((span for span in merged if not span.parent), merged[0])
                 self._announce(_summary(first, merged))
                 known = {span.id for span in stored}
-                for exporter in self.exporters:
+                for exporter in self._exporters:
                     exporter.put([span for span in merged if span.id not in known])
 
     def _try_later(self, id: str, spans: list[Span]) -> None:

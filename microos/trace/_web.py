@@ -58,7 +58,7 @@ def hide_from_server(
 
 def _begin(method: str, path: str, parent: dict[str, str]) -> OpenSpan:
     found = span(f"{method} {path}", parent=parent, path=path[:PATH_TEXT])
-    found.kind = SERVER
+    found._kind = SERVER
     return found
 
 

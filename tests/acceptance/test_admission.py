@@ -555,7 +555,7 @@ def test_locks_of_an_excluded_machine_are_free_at_once() -> None:
                 assert cluster.now < begun + 2.0
             await cluster.wait_until(
                 lambda: all(
-                    cluster[thief].id not in {m.node for m in cluster[n].kv.ring().members}
+                    cluster[thief].id not in {m.node for m in cluster[n].kv._ring().members}
                     for n in others
                 ),
                 20.0,

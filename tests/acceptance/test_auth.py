@@ -31,7 +31,7 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.router._middleware import Call, Proceed, middleware
+from microos.router._middleware import OutgoingCall, Proceed, middleware
 from microos.service import _serving as serving
 from microos.service._service import Service
 from microos.settings import AuthSettings, Settings
@@ -406,7 +406,7 @@ def test_a_service_learns_why_it_has_no_token() -> None:
 
 
 @middleware("call")
-async def forge(call: Call, proceed: Proceed) -> Any:
+async def forge(call: OutgoingCall, proceed: Proceed) -> Any:
     """Claim to be another user and another service."""
     names = ("identity", "caller", "source", "sub", "user", "authorization", "token", "x-user")
     call.metadata = dict.fromkeys(names, "root")

@@ -62,7 +62,7 @@ def test_a_client_uses_everything_but_owns_nothing_and_never_votes() -> None:
         for node in cluster.nodes:
             statistics = node.statistics()
             assert client.name not in (*statistics.voters, *statistics.learners)
-            assert client.id not in {owner.node for owner in node.kv.ring().holdings}
+            assert client.id not in {owner.node for owner in node.kv._ring().holdings}
         assert client.statistics().role == "client"
 
     run_cluster(scenario, 4, seed=31, first=3, services=work)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 import microos
 from microos._cluster.membership.health import health_of
 from microos.errors import MicroosError
-from microos.router._middleware import Call, Proceed
+from microos.router._middleware import OutgoingCall, Proceed
 from microos.router._routes import VersionFailed
 from microos.service._service import Service
 from tests.acceptance.work import AGAIN, Calls, Work, fail_unavailable
@@ -238,7 +238,7 @@ def test_rules_apply_on_all_nodes_as_tabled_and_can_be_rolled_back() -> None:
         return (service,) if machine else ()
 
     @microos.middleware("call")
-    async def identify(call: Call, proceed: Proceed) -> object:
+    async def identify(call: OutgoingCall, proceed: Proceed) -> object:
         call.metadata.update(metadata)
         return await proceed(call)
 

@@ -30,7 +30,7 @@ from microos.errors import (
     UncertainError,
     root_cause,
 )
-from microos.router._middleware import Call
+from microos.router._middleware import OutgoingCall
 from microos.router._policy import Policy, Retry, RoundRobin
 from microos.router._selection import Selection
 from microos.service._current import current_call
@@ -279,7 +279,7 @@ def test_middleware_of_each_kind_runs_in_the_documented_order() -> None:
     work = Work(1, 2)
     seen: list[str] = []
 
-    def place(call: Call | HandlerCall) -> str:
+    def place(call: OutgoingCall | HandlerCall) -> str:
         if isinstance(call, HandlerCall):
             return f"handler {call.attempt}"
         return "call" if call.instance is None else f"attempt {call.attempt} {call.instance.name}"
@@ -680,7 +680,7 @@ def test_calls_may_be_json() -> None:
         await cluster.wait_until(lambda: names(cluster, 0, "shop") == {"n1"}, 5.0)
 
         def ask(endpoint: str, *arguments: object) -> Any:
-            return cluster[0].call_json(
+            return cluster[0]._call_json(
                 endpoint, arguments, idempotent=False, timeout=1.0, only=Selection()
             )
 

@@ -181,7 +181,7 @@ def test_a_command_does_not_get_the_rights_of_the_service_that_runs_it() -> None
 
         async def call(endpoint: str) -> object:
             options: dict[str, Any] = {"idempotent": True, "timeout": 5.0, "only": None}
-            answer = billing.call_json(endpoint, (), **options)
+            answer = billing._call_json(endpoint, (), **options)
             assert not isinstance(answer, Stream)
             return await answer
 

@@ -204,7 +204,7 @@ class FakeKv:
             raise ValueError("a bucket has a name")
         return self.buckets.setdefault(name, FakeBucket())
 
-    def ring(self) -> Ring:
+    def _ring(self) -> Ring:
         a, b, dead = (Owner(NodeId(letter * 32), BootId(1)) for letter in "abd")
         members = (Member(a.node, a.boot, weight=2, zone="z"), Member(b.node, b.boot))
         state = RingState(
@@ -239,7 +239,7 @@ class FakeMonitor:
 
     unready_reason = ""
 
-    def readiness(self) -> Readiness:
+    def _readiness(self) -> Readiness:
         return Readiness(self.unready_reason, [])
 
     def services(self) -> tuple[ServiceHealth, ...]:
@@ -324,7 +324,7 @@ class FakeNode:
     """A node with the attributes of `NodeView`."""
 
     name = "a"
-    http_address = ""
+    _http_address = ""
     http_token = "token"
     address = Address("127.0.0.1", 7946)
     """As its member table says."""
@@ -349,10 +349,10 @@ class FakeNode:
         await trio.sleep(0.1)
         self.life.append("left")
 
-    def confirm_left(self) -> None:
+    def _confirm_left(self) -> None:
         self.life.append("confirmed")
 
-    def call_json(
+    def _call_json(
         self,
         endpoint: str,
         arguments: tuple[Any, ...],

@@ -148,7 +148,7 @@ def test_a_node_that_starts_does_not_log_old_changes_as_news() -> None:
 def test_lost_copies_are_an_error_unless_the_node_has_always_been_alone(nodes: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].kv.wait_ready()
+        await cluster[0].kv._wait_ready()
         await cluster.sleep(11.0)  # By then, each node has saved the names of the others.
         for number in range(nodes):
             cluster.crash(number)
@@ -157,7 +157,7 @@ def test_lost_copies_are_an_error_unless_the_node_has_always_been_alone(nodes: i
             await opened(cluster, number)
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
 
         assert any(isinstance(n.what, CopiesLost) for n in cluster.notes) == (nodes > 1)
 

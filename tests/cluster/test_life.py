@@ -131,7 +131,7 @@ def test_a_lagging_node_catches_up_by_a_snapshot_that_wakes_its_watches_and_lock
         assert [n.node for n in restored] == [lagging]
         assert len(seen) < 60
         await cluster[lagging].config.set("counter", 60)
-        states = {node.state() for node in cluster.nodes}
+        states = {node._state() for node in cluster.nodes}
         await cluster.sleep(1.0)
         assert len(states) <= 2  # One may be an entry behind, none is ahead.
 
@@ -404,7 +404,7 @@ def test_nodes_that_leave_together_do_not_wait_for_each_other(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
         await cluster[0].kv.bucket("things", int).put("k", 1)
         begun = cluster.now
         async with trio.open_nursery() as nursery:
@@ -419,7 +419,7 @@ def test_nodes_that_leave_together_do_not_wait_for_each_other(
 def test_a_node_that_stops_hands_its_keys_to_one_that_has_just_joined(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].kv.wait_ready()
+        await cluster[0].kv._wait_ready()
         for number in range(20):
             await cluster[0].kv.bucket("carts", int).put(str(number), number)
         cluster.start(1)

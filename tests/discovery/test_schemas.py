@@ -60,7 +60,7 @@ def test_malformed_schema_is_counted_and_the_next_instance_is_used(schema: bytes
     members.set_record("b", record(schema=schema))
 
     assert members.discovery.schema("shop", "place") is None
-    assert members.discovery.malformed == 1
+    assert members.discovery._malformed == 1
     members.set_record("c", record(schema=b"{}"))
     assert members.discovery.schema("shop", "place") == {}
 

@@ -121,4 +121,4 @@ async def test_a_refusal_of_the_ring_is_raised() -> None:
 def test_the_ring_is_the_one_that_the_node_has_applied() -> None:
     kernel = FakeKernel()
 
-    assert kv_on(kernel).ring() == kernel.state.ring()
+    assert kv_on(kernel)._ring() == kernel.state.ring()

@@ -31,12 +31,12 @@ def test_all_who_wait_for_a_node_to_be_ready_go_on() -> None:
     went: list[int] = []
 
     async def wait(cluster: Cluster, number: int) -> None:
-        await cluster[0].kv.wait_ready()
+        await cluster[0].kv._wait_ready()
         went.append(number)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.wait_until(lambda: len(cluster.nodes) == 3, 5.0, "all have opened")
-        assert not cluster[0].kv.is_ready
+        assert not cluster[0].kv._is_ready
         async with trio.open_nursery() as nursery:
             for number in range(3):
                 nursery.start_soon(wait, cluster, number)
@@ -51,7 +51,7 @@ def test_a_cancelled_operation_leaves_nothing_waiting() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
         things = cluster[0].kv.bucket("things", int)
         cluster.partition([0], [1, 2])
         for attempt in (things.delete, things.get):
@@ -76,7 +76,7 @@ def test_an_exception_while_sending_costs_one_request(monkeypatch: pytest.Monkey
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
         things = cluster[0].kv.bucket("things", int)
         lifecycle, number = cluster[0]._lifecycle, 0
         post = lifecycle.post
@@ -122,7 +122,7 @@ def test_a_request_that_cannot_be_encoded_costs_no_other(monkeypatch: pytest.Mon
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
         things = cluster[0].kv.bucket("things", int)
         monkeypatch.setattr("microos.kv._driver.encode", fail)
 
@@ -146,7 +146,7 @@ def test_a_write_under_a_condition_may_wait_for_ever(timeout: float) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
             things = node.kv.bucket("things", int)
             with trio.fail_after(1.0):
                 await things.update("k", lambda value: value + 1, initial=0, timeout=timeout)
@@ -188,7 +188,7 @@ def test_operations_that_are_done_at_once_let_others_run_as_well() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].kv.wait_ready()
+        await cluster[0].kv._wait_ready()
         things = cluster[0].kv.bucket("things", int)
         turns = 0
 
@@ -227,7 +227,7 @@ def test_the_store_says_what_it_keeps() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
         things = cluster[0].kv.bucket("things", int)
         for number in range(20):
             await things.put(f"key {number}", number)
@@ -250,7 +250,7 @@ def test_what_is_put_on_a_leaving_node_is_not_lost() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
         put: dict[str, int] = {}
 
         async def write() -> None:
@@ -285,7 +285,7 @@ def test_operations_of_one_turn_travel_together_and_large_values_one_by_one() ->
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
         things = cluster[0].kv.bucket("things", bytes)
 
         got: dict[str, bytes | None] = {}
@@ -335,7 +335,7 @@ def test_a_refused_write_while_owners_change_leaves_the_value_its_version() -> N
     async def scenario(cluster: Cluster) -> None:
         nonlocal renewed
         await cluster.wait_until(lambda: len(cluster.nodes) == 1, 10.0, "the first has opened")
-        await cluster[0].kv.wait_ready()
+        await cluster[0].kv._wait_ready()
         things = cluster[0].kv.bucket("things", str)
         versions = {key: await things.put(key, key) for key in keys}
         cluster.start(1)

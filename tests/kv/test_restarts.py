@@ -129,7 +129,7 @@ def test_a_full_restart_is_logged_as_a_loss_only_if_data_was_in_memory(
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].kv.wait_ready()
+        await cluster[0].kv._wait_ready()
         await cluster[0].kv.bucket("stock", int, durable=durable).put("book", 1)
         await cluster.sleep(2.0)  # Owners report their data once per second.
         for number in range(3):
@@ -138,7 +138,7 @@ def test_a_full_restart_is_logged_as_a_loss_only_if_data_was_in_memory(
             cluster.restart(number)
         await cluster.ready()
         for node in cluster.nodes:
-            await node.kv.wait_ready()
+            await node.kv._wait_ready()
 
         notes = [n.what for n in cluster.notes if isinstance(n.what, CopiesLost | OwnersGone)]
         assert {type(note) for note in notes} == {CopiesLost, OwnersGone}

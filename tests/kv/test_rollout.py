@@ -78,7 +78,7 @@ def test_small_slots_move_concurrently() -> None:
         values = await fill(cluster, 3000, b"x")
         cluster.weather(latency=0.01)
         await start(cluster, 1)
-        await cluster.wait_until(lambda: len(cluster[1].kv.ring().members) == 2, 30.0)
+        await cluster.wait_until(lambda: len(cluster[1].kv._ring().members) == 2, 30.0)
 
         await cluster[1].wait_ready(2.5)
 
@@ -97,13 +97,13 @@ def test_readiness_waits_for_the_replicas_and_then_latches() -> None:
             await cluster[1].wait_ready(4.0)
         assert cluster[1].statistics().ready, "joining must not depend on readiness"
 
-        await cluster.wait_until(lambda: not cluster[1].monitor.readiness().reason, 30.0)
+        await cluster.wait_until(lambda: not cluster[1].monitor._readiness().reason, 30.0)
         assert cluster[1].kv.statistics().entries == len(values)
 
         cluster.crash(0)
         for _ in range(20):
             await cluster.sleep(1.0)
-            assert not cluster[1].monitor.readiness().reason
+            assert not cluster[1].monitor._readiness().reason
             await cluster[1].wait_ready(0.0)
 
     run_cluster(scenario, 3, first=1, seeds=1, settings=SLOW)
@@ -118,7 +118,7 @@ def test_a_node_that_starts_after_a_crash_waits_until_the_lost_replicas_are_repl
 
         await cluster[4].wait_ready(120.0)
 
-        assert all(owner.node != crashed for owner in cluster[4].kv.ring().holdings)
+        assert all(owner.node != crashed for owner in cluster[4].kv._ring().holdings)
 
     run_cluster(scenario, 5, first=4, settings=SLOW)
 
@@ -184,7 +184,7 @@ def test_one_node_without_room_does_not_hold_up_the_others() -> None:
         await cluster[0].wait_ready(30.0)
 
         assert await read(cluster, values) == values
-        assert "kv.memory is too small" in cluster[3].monitor.readiness().reason
+        assert "kv.memory is too small" in cluster[3].monitor._readiness().reason
 
     cluster = run_cluster(scenario, 4, first=3, settings=Settings.lan())
 

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 async def ready(cluster: Cluster) -> None:
     await cluster.ready()
     for node in cluster.nodes:
-        await node.kv.wait_ready()
+        await node.kv._wait_ready()
 
 
 @pytest.mark.parametrize("callers", [[0], [0, 1, 2]], ids=["one node", "all nodes"])

@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from microos.errors import UnavailableError
-from microos.router import Call, compose, middleware
+from microos.router import OutgoingCall, compose, middleware
 from microos.router._middleware import CallMiddleware, Proceed, of_kind
 from microos.rpc.messages import Answer
 from tests.router.fake import LOAD, Endpoint, FakeKernel, Sent, raises, refused, router_on
@@ -19,7 +19,7 @@ SHOP = Endpoint()
 
 
 def tracing(name: str, log: list[str]) -> CallMiddleware:
-    async def trace(call: Call, proceed: Proceed) -> Any:
+    async def trace(call: OutgoingCall, proceed: Proceed) -> Any:
         where = "none" if call.instance is None else call.instance.name
         log.append(f"{name} {call.attempt} {where}")
         try:
@@ -86,7 +86,7 @@ async def test_call_middleware_runs_once_and_attempt_middleware_per_attempt(
     attempt_level = [middleware("attempt")(tracing(name, log)) for name in ("first", "second")]
     router = router_on(kernel, *attempt_level, *call_level)
 
-    assert await router.call(SHOP, ("hat",)) == "hat"
+    assert await router._call(SHOP, ("hat",)) == "hat"
 
     one, two = (f"node-{int(sent.node, 16)}" for sent in kernel.sent)
     assert one != two
@@ -104,7 +104,7 @@ async def test_middleware_without_the_decorator_wraps_calls_and_attempts(
     kernel, log = FakeKernel(range(1, 2)), list[str]()
     router = router_on(kernel, tracing("both", log))
 
-    await router.call(SHOP, ("hat",))
+    await router._call(SHOP, ("hat",))
 
     assert log == ["both 0 none", "both 1 node-1", "both done", "both done"]
 
@@ -115,19 +115,19 @@ async def test_metadata_set_by_middleware_is_sent_with_its_call_only(
     kernel = FakeKernel(range(1, 2))
 
     @middleware("call")
-    async def tenant(call: Call, proceed: Proceed) -> Any:
+    async def tenant(call: OutgoingCall, proceed: Proceed) -> Any:
         if call.arguments == ("hat",):
             call.metadata["tenant"] = "7"
         return await proceed(call)
 
     @middleware("attempt")
-    async def numbered(call: Call, proceed: Proceed) -> Any:
+    async def numbered(call: OutgoingCall, proceed: Proceed) -> Any:
         call.metadata["attempt"] = str(call.attempt)
         return await proceed(call)
 
     router = router_on(kernel, tenant, numbered)
-    await router.call(SHOP, ("hat",))
-    await router.call(SHOP, ("tie",))
+    await router._call(SHOP, ("hat",))
+    await router._call(SHOP, ("tie",))
 
     assert [sent.metadata for sent in kernel.sent] == [
         {"tenant": "7", "attempt": "1"},
@@ -139,13 +139,13 @@ async def test_middleware_may_return_a_result_without_a_call(autojump_clock: Moc
     kernel = FakeKernel(range(0))
 
     @middleware("call")
-    async def cached(call: Call, proceed: Proceed) -> Any:
+    async def cached(call: OutgoingCall, proceed: Proceed) -> Any:
         return "from the cache"
 
     contract = Endpoint()
     router = router_on(kernel, cached)
 
-    assert await router.call(contract, ("hat",)) == "from the cache"
+    assert await router._call(contract, ("hat",)) == "from the cache"
     assert contract.encoded == 0
     assert kernel.sent == []
 
@@ -156,27 +156,27 @@ async def test_an_attempt_ended_by_middleware_leaves_no_state(
     kernel = FakeKernel(range(1, 2))
 
     @middleware("attempt")
-    async def canned(call: Call, proceed: Proceed) -> Any:
+    async def canned(call: OutgoingCall, proceed: Proceed) -> Any:
         return f"by {call.instance.name if call.instance else ''}"
 
     router = router_on(kernel, canned)
 
-    assert await router.call(SHOP, ("hat",)) == "by node-1"
+    assert await router._call(SHOP, ("hat",)) == "by node-1"
     assert router.statistics().instances[0].in_flight == 0
-    router.check()
+    router._check()
 
 
 async def test_an_exception_of_middleware_ends_the_call(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
 
     @middleware("call")
-    async def never(call: Call, proceed: Proceed) -> Any:
+    async def never(call: OutgoingCall, proceed: Proceed) -> Any:
         raise PermissionError("not on Sundays")
 
     router = router_on(kernel, never)
 
     with pytest.raises(PermissionError, match="not on Sundays"):
-        await router.call(SHOP, ("hat",))
+        await router._call(SHOP, ("hat",))
     assert kernel.sent == []
     assert router.statistics().endpoints[0].error == 1
 
@@ -185,12 +185,12 @@ async def test_middleware_may_proceed_twice(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 3))
 
     @middleware("call")
-    async def twice(call: Call, proceed: Proceed) -> Any:
+    async def twice(call: OutgoingCall, proceed: Proceed) -> Any:
         return await proceed(call), await proceed(call)
 
     router = router_on(kernel, twice)
 
-    assert await router.call(SHOP, ("hat",)) == ("hat", "hat")
+    assert await router._call(SHOP, ("hat",)) == ("hat", "hat")
     assert [sent.attempt for sent in kernel.sent] == [1, 2]
     assert router.statistics().endpoints[0].calls == 1
 
@@ -202,7 +202,7 @@ async def test_middleware_may_proceed_twice_concurrently(
     kernel = FakeKernel(range(1, 6))
 
     @middleware(kind)
-    async def both(call: Call, proceed: Proceed) -> Any:
+    async def both(call: OutgoingCall, proceed: Proceed) -> Any:
         results = []
 
         async def one() -> None:
@@ -215,9 +215,9 @@ async def test_middleware_may_proceed_twice_concurrently(
 
     router = router_on(kernel, both)
 
-    assert await router.call(SHOP, ("hat",)) == ["hat", "hat"]
+    assert await router._call(SHOP, ("hat",)) == ["hat", "hat"]
     assert sum(instance.in_flight for instance in router.statistics().instances) == 0
-    router.check()
+    router._check()
 
 
 async def test_concurrent_attempts_go_to_the_instances_picked_for_them(
@@ -226,17 +226,17 @@ async def test_concurrent_attempts_go_to_the_instances_picked_for_them(
     kernel = FakeKernel(range(1, 3))
 
     @middleware("call")
-    async def both(call: Call, proceed: Proceed) -> Any:
+    async def both(call: OutgoingCall, proceed: Proceed) -> Any:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(proceed, call)
             nursery.start_soon(proceed, call)
 
     @middleware("attempt")
-    async def slowly(call: Call, proceed: Proceed) -> Any:
+    async def slowly(call: OutgoingCall, proceed: Proceed) -> Any:
         await trio.sleep(0.1)
         return await proceed(call)
 
-    await router_on(kernel, both, slowly).call(SHOP, ("hat",))
+    await router_on(kernel, both, slowly)._call(SHOP, ("hat",))
 
     assert len({sent.node for sent in kernel.sent}) == 2
 
@@ -253,7 +253,7 @@ async def test_middleware_may_replace_the_error_at_the_deadline(
     kernel.default = late
 
     @middleware("call")
-    async def fallback(call: Call, proceed: Proceed) -> Any:
+    async def fallback(call: OutgoingCall, proceed: Proceed) -> Any:
         try:
             return await proceed(call)
         except UnavailableError:
@@ -261,7 +261,7 @@ async def test_middleware_may_replace_the_error_at_the_deadline(
 
     router = router_on(kernel, fallback)
 
-    assert await router.call(SHOP, ("hat",), timeout=1.0) == "stale"
+    assert await router._call(SHOP, ("hat",), timeout=1.0) == "stale"
 
 
 @pytest.mark.parametrize(("kind", "error"), [("call", "Unavailable"), ("attempt", "Uncertain")])
@@ -271,18 +271,18 @@ async def test_middleware_that_does_not_end_is_cancelled_at_the_deadline(
     kernel = FakeKernel(range(1, 2))
 
     @middleware(kind)
-    async def stuck(call: Call, proceed: Proceed) -> Any:
+    async def stuck(call: OutgoingCall, proceed: Proceed) -> Any:
         await trio.sleep_forever()
 
     router = router_on(kernel, stuck)
     began = trio.current_time()
 
     with pytest.raises(Exception, match="middleware did not end") as caught:
-        await router.call(SHOP, ("hat",), timeout=1.0)
+        await router._call(SHOP, ("hat",), timeout=1.0)
 
     assert type(caught.value).__name__ == f"{error}Error"
     assert trio.current_time() - began <= 1.021
-    router.check()
+    router._check()
 
 
 async def test_the_breaker_counts_errors_that_middleware_hides(
@@ -292,7 +292,7 @@ async def test_the_breaker_counts_errors_that_middleware_hides(
     kernel.default = raises(refused)
 
     @middleware("attempt")
-    async def hide(call: Call, proceed: Proceed) -> Any:
+    async def hide(call: OutgoingCall, proceed: Proceed) -> Any:
         try:
             return await proceed(call)
         except UnavailableError:
@@ -300,6 +300,6 @@ async def test_the_breaker_counts_errors_that_middleware_hides(
 
     router = router_on(kernel, hide)
     for _ in range(5):
-        assert await router.call(SHOP, ("hat",)) == "fine"
+        assert await router._call(SHOP, ("hat",)) == "fine"
 
     assert router.statistics().instances[0].breakers == {"shop.buy": "open"}

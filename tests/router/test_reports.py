@@ -33,7 +33,7 @@ async def test_a_report_ends_after_the_last_failure(autojump_clock: MockClock) -
     kernel.scripts[node(1)] = raises(refused)
     router = router_on(kernel)
     while not kernel.health.failing:
-        await router.call(BUY, ("book",))
+        await router._call(BUY, ("book",))
 
     # The caller makes no more calls, so it cannot learn that the instance has recovered.
     await trio.sleep(60.0)
@@ -46,12 +46,12 @@ async def test_a_report_ends_with_a_success(autojump_clock: MockClock) -> None:
     kernel.default = raises(refused)
     router = router_on(kernel)
     with pytest.raises(Exception, match="refused"):
-        await router.call(BUY, ("book",))
+        await router._call(BUY, ("book",))
     await trio.sleep(0.1)
     assert len(kernel.health.failing) == 1
 
     kernel.default = FakeKernel(range(0)).default
-    await router.call(BUY, ("book",))
+    await router._call(BUY, ("book",))
     await trio.sleep(10.1)
 
     assert kernel.health.failing == []

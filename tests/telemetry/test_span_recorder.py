@@ -31,14 +31,14 @@ def test_the_share_of_sampled_traces_is_right(share: float) -> None:
 
     spans = [recorder.span("span", "work") for _ in range(count)]
 
-    sampled = sum(span.trace.is_sampled for span in spans)
+    sampled = sum(span._trace.is_sampled for span in spans)
     assert abs(sampled - share * count) <= 3 * sqrt(count * share * (1 - share))
 
 
 def end_within(recorder: Recorder, *, is_sampled: bool, error: Exception | None = None) -> None:
     """End a handler whose caller has decided whether its trace is sampled."""
     caller = Parent(bytes(15) + b"\1", 1, is_sampled)
-    recorder.received("handler", "shop.order", caller).end(error)
+    recorder.received("handler", "shop.order", caller)._end(error)
 
 
 def test_the_caller_decides_and_failures_are_kept_in_any_case() -> None:
@@ -62,17 +62,17 @@ def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) 
     recorder._counted_at = 0.0
 
     for _ in range(limits.SPANS_MAX + 10):
-        recorder.span("span", "work").end()
+        recorder.span("span", "work")._end()
 
     assert limits.SPANS_MAX - BLOCK <= len(recorder.spans) <= limits.SPANS_MAX
     assert len(recorder.kept) == 5  # The other half is for failures.
     for _ in range(10):
-        recorder.span("span", "work").end(OSError("the disk is full"))
+        recorder.span("span", "work")._end(OSError("the disk is full"))
     assert len(recorder.kept) == 10
     monkeypatch.setattr(recorder, "now", lambda: 1.0)
     recorder._allowed = 1e9
     for _ in range(limits.TRACES_WAITING):
-        recorder.span("span", "work").end(OSError("the disk is full"))
+        recorder.span("span", "work")._end(OSError("the disk is full"))
         recorder._allowed = 1e9
     assert len(recorder.kept) == limits.TRACES_WAITING
 
@@ -80,10 +80,10 @@ def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) 
 def test_a_commit_of_the_node_itself_stores_no_trace() -> None:
     recorder = new_recorder(sample=1.0)
 
-    recorder.span("commit", "commit").end(OSError("there is no leader"))
+    recorder.span("commit", "commit")._end(OSError("there is no leader"))
     assert recorder.kept == {}
     with recorder.span("span", "work"):
-        recorder.span("commit", "commit").end(OSError("there is no leader"))
+        recorder.span("commit", "commit")._end(OSError("there is no leader"))
     assert len(recorder.kept) == 1
 
 
@@ -109,11 +109,11 @@ async def test_tasks_inherit_the_span_and_never_mix_it(autojump_clock: trio.abc.
     finally:
         recorders.remove(recorder)
 
-    works = {span.id: span for span in recorder.spans if span.name == "work"}
+    works = {span._id: span for span in recorder.spans if span.name == "work"}
     steps = [span for span in recorder.spans if span.name == "step"]
-    assert Counter(step.parent for step in steps) == dict.fromkeys(works, 2)
-    assert all(works[step.parent].fields == step.fields for step in steps)
-    assert len({span.trace.id for span in works.values()}) == 1000
+    assert Counter(step._parent for step in steps) == dict.fromkeys(works, 2)
+    assert all(works[step._parent]._fields == step._fields for step in steps)
+    assert len({span._trace.id for span in works.values()}) == 1000
     assert current_span() is None
 
 
@@ -130,7 +130,7 @@ def test_fields_and_events_are_plain_and_bounded() -> None:
         recorders.remove(recorder)
 
     recorder.node, recorder.service = "shop-1", "shop"
-    (found,) = recorder.read([span.trace.id.hex()])
+    (found,) = recorder.read([span._trace.id.hex()])
     assert found.fields == {"items": "['book']", "big": str(1 << 70), "note": "x" * 1000}
     assert len(found.events) == limits.SPAN_EVENTS_MAX
     assert (found.error, found.node, found.service) == ("KeyError: 'book'", "shop-1", "shop")
@@ -172,10 +172,10 @@ def test_the_most_important_spans_of_a_long_trace_are_read() -> None:
     recorder = new_recorder()
     with recorder.span("span", "work") as first:
         for _ in range(limits.TRACE_SPANS_MAX + 100):
-            recorder.span("span", "step").end()
-        recorder.span("span", "last").end(OSError("the disk is full"))
+            recorder.span("span", "step")._end()
+        recorder.span("span", "last")._end(OSError("the disk is full"))
 
-    found = recorder.read([first.trace.id.hex()])
+    found = recorder.read([first._trace.id.hex()])
 
     assert len(found) == limits.TRACE_SPANS_MAX
     assert {"work", "last"} < {span.name for span in found}
@@ -190,7 +190,7 @@ def test_names_with_invalid_characters_can_be_sent() -> None:
     finally:
         recorders.remove(recorder)
 
-    msgspec.msgpack.encode(recorder.read([span.trace.id.hex()]))
+    msgspec.msgpack.encode(recorder.read([span._trace.id.hex()]))
 
 
 def test_a_trace_without_its_first_span_is_shown() -> None:
@@ -211,7 +211,7 @@ def test_a_block_may_end_in_another_context() -> None:
 
 def test_an_ended_node_frees_its_spans() -> None:
     recorder = new_recorder()
-    recorder.span("span", "work").end()
+    recorder.span("span", "work")._end()
     freed = weakref.ref(recorder)
 
     recorder.close()

@@ -278,7 +278,7 @@ def test_spans_of_opentelemetry_join_the_trace(monkeypatch: pytest.MonkeyPatch) 
             with microos.span("checkout") as span, tracer.start_as_current_span("SELECT"):
                 node.call(order, "book")
             assert get_current_span() is outer
-        trace = node.trace.read(span.trace.id.hex())
+        trace = node.trace.read(span._trace.id.hex())
 
     names = {span.id: span.name for span in trace.spans}
     assert [(span.kind, span.name, names.get(span.parent)) for span in trace.spans] == [
@@ -334,7 +334,7 @@ def test_the_spans_of_a_short_script_are_stored(tmp_path: Path) -> None:
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
             with microos.span("job") as span:
                 node.kv.bucket("carts").put("ann", 1)
-        id = span.trace.id.hex()
+        id = span._trace.id.hex()
 
         found = eventually(lambda: nodes.all[0].ask("trace", id=id)["spans"], "it is stored")
 

@@ -95,7 +95,7 @@ def test_other_traces_are_neither_stored_nor_exported() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            node.trace.exporters = [exported]
+            node.trace._exporters = [exported]
         await cluster[3].call(shop.order, "ann")
         (before,) = (await cluster[4].trace.search(text="order")).traces
         await trio.sleep(4.0)
@@ -137,7 +137,7 @@ def test_each_operation_is_a_span_and_is_counted() -> None:
             await node.config.set("limits", 7)
             async with node.sync.lock("nightly"):
                 await node.kv.bucket("carts", int).put("ann", 1)
-        trace = await cluster[2].trace.read(span.trace.id.hex())
+        trace = await cluster[2].trace.read(span._trace.id.hex())
 
         found = {f"{span.kind} {span.name}": span.error.partition(":")[0] for span in trace.spans}
         assert found == {
@@ -302,14 +302,14 @@ def test_a_trace_that_goes_on_is_stored_meanwhile() -> None:
         await cluster[3].wait_ready()
         recorders = [node._lifecycle.recorder for node in cluster.nodes]
         worker = recorders[0].span("span", "worker")
-        caller = Parent(worker.trace.id, worker.id, is_sampled=False)
+        caller = Parent(worker._trace.id, worker._id, is_sampled=False)
         for number in range(50):  # Every node asks for it in turn.
             with suppress(OSError), recorders[number % 5].received("span", "job", caller):
                 raise OSError("the disk is full")
             await trio.sleep(0.2)
         cluster.crash(0)
 
-        assert len((await cluster[4].trace.read(worker.trace.id.hex())).spans) > 45
+        assert len((await cluster[4].trace.read(worker._trace.id.hex())).spans) > 45
 
     run_cluster(scenario, 5, seed=71, services=shop)
 
