@@ -1,1 +1,1 @@
-"""The connection between the command line and a node."""
+"""Admin operations: their registry, their declarations, and the control socket."""

@@ -1,0 +1,216 @@
+"""Operations on the keys of the replicated store."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec import Meta, Struct
+
+from microos._admin.output import json_text, value_only
+from microos._admin.parameters import Cli, Json, Ttl
+from microos._admin.registry import GROUPS, Arguments, operation
+from microos._base import limits
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.kv._bucket import Item
+
+GROUPS["kv"] = "Read and change keys of the replicated store."
+
+BucketName = Annotated[
+    str, Meta(min_length=1, max_length=limits.KV_BUCKET_TEXT), Cli(complete="buckets")
+]
+Key = Annotated[str, Meta(min_length=1, max_length=limits.KV_KEY_MAX)]
+KeyVersion = Annotated[str, Meta(pattern=r"^[0-9]{1,39}$"), Cli(metavar="VERSION")]
+"""Decimal digits, because neither MessagePack nor JavaScript has 128-bit integers."""
+
+WRITTEN = "{bucket} {key} is at version {version}"
+
+
+class KeyValue(Struct):
+    key: str
+    value: Any
+
+
+class KeyState(Struct):
+    """The value of a key. The version is "0" if it has none."""
+
+    bucket: str
+    key: str
+    value: Any = None
+    version: str = "0"
+    expires: float | None = None
+
+
+class KeyWritten(Struct):
+    bucket: str
+    key: str
+    version: str
+
+
+class KeyIncremented(Struct):
+    bucket: str
+    key: str
+    value: int
+
+
+def _state(bucket: str, key: str, item: Item[Any] | None) -> KeyState:
+    if item is None:
+        return KeyState(bucket, key)
+    return KeyState(bucket, key, item.value, str(item.version), item.expires)
+
+
+def _check_condition(arguments: Arguments) -> None:
+    if_absent, if_version = arguments.get("if_absent"), arguments["if_version"]
+    version = int(if_version or 0)
+    if if_absent and version:
+        raise ValueError("--if-absent and --if-version exclude each other; give one of them")
+    if arguments["one"] and (if_absent or if_version):
+        raise ValueError("a conditional write needs a majority and excludes one; remove --one")
+    if version >= 1 << 128:
+        raise ValueError(f"a version has at most 128 bits, found {version}; use one from `kv get`")
+
+
+@operation("kv.list", scope="kv:read", show=lambda names, _: names or ["there are no buckets"])
+async def list_buckets(node: Node, *, timeout: float) -> list[str]:
+    """List the names of all buckets that have values."""
+    return list(await node.kv.buckets(timeout=timeout))
+
+
+@operation(
+    "kv.scan", scope="kv:read", show=lambda item, _: [f"{item['key']} {json_text(item['value'])}"]
+)
+async def scan(
+    node: Node, bucket: BucketName, prefix: Annotated[str, Meta(max_length=limits.KV_KEY_MAX)] = ""
+) -> AsyncIterator[KeyValue]:
+    """Print the keys of BUCKET that begin with PREFIX, and their values, sorted by key.
+
+    Examples:
+        microos kv scan carts
+        microos kv scan sessions ann: --json
+    """
+    async for key, value in node.kv.existing_bucket(bucket).scan(prefix):
+        yield KeyValue(key, value)
+
+
+@operation(
+    "kv.get",
+    scope="kv:read",
+    show=lambda state, arguments: [] if state["version"] == "0" else value_only(state, arguments),
+)
+async def get(
+    node: Node, bucket: BucketName, key: Key, *, one: bool = False, timeout: float
+) -> KeyState:
+    """Print the value of KEY as JSON, or nothing if there is none. The exit code is 0 either way.
+
+    With --json the version and the remaining lifetime in seconds are printed as well. The version
+    is a text because it has 128 bits. It is "0" if there is no value.
+
+    Args:
+        one: Wait for one replica instead of a majority: faster, but less consistent.
+
+    Example:
+        microos kv get carts ann
+    """
+    handle = node.kv.existing_bucket(bucket)
+    item = await handle.read(key, consistency="one" if one else "quorum", timeout=timeout)
+    return _state(bucket, key, item)
+
+
+@operation("kv.watch", scope="kv:read", show=value_only)
+async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeyState]:
+    """Print the value of KEY now and after each change, until Ctrl-C; `null` if there is none.
+
+    Values that change quickly may be skipped. The newest value is always printed.
+    """
+    async for item in node.kv.existing_bucket(bucket).watch(key):
+        yield _state(bucket, key, item)
+
+
+@operation("kv.put", scope="kv:write", show=WRITTEN, check=_check_condition)
+async def put(
+    node: Node,
+    bucket: BucketName,
+    key: Key,
+    value: Json,
+    *,
+    ttl: Ttl | None = None,
+    if_absent: bool = False,
+    if_version: KeyVersion | None = None,
+    one: bool = False,
+    timeout: float,
+) -> KeyWritten:
+    """Write VALUE to KEY. VALUE is JSON, so a text needs double quotes.
+
+    Args:
+        ttl: Lifetime of the value. Default: until it is deleted.
+        if_absent: Only if the key has no value.
+        if_version: Only if the key has this version; 0 means that it does not exist.
+        one: Wait for one replica instead of a majority: faster, but less consistent.
+
+    Examples:
+        microos kv put carts ann '["book"]' --ttl 3600
+        microos kv put carts ann '["pen"]' --if-absent
+        microos kv put names ann '"Ann"'
+        microos kv put names ann Ann --text
+    """
+    version = await node.kv.existing_bucket(bucket).put(
+        key,
+        value,
+        ttl=ttl,
+        if_version=int(if_version or 0) if if_absent or if_version else None,
+        consistency="one" if one else None,
+        timeout=timeout,
+    )
+    return KeyWritten(bucket, key, str(version))
+
+
+@operation("kv.incr", scope="kv:write", show="{value}")
+async def increment(
+    node: Node,
+    bucket: BucketName,
+    key: Key,
+    amount: Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] = 1,
+    *,
+    ttl: Ttl | None = None,
+    timeout: float,
+) -> KeyIncremented:
+    """Add AMOUNT, by default 1, to the number of KEY, and print the new number.
+
+    Concurrent commands count correctly. Without a value the number is 0. Put -- before a negative
+    AMOUNT.
+
+    Args:
+        ttl: Lifetime of the number from now on. Default: it keeps its own.
+
+    Example:
+        microos kv incr visits home
+    """
+    handle = node.kv.existing_bucket(bucket, int)
+    return KeyIncremented(bucket, key, await handle.incr(key, amount, ttl=ttl, timeout=timeout))
+
+
+@operation("kv.delete", scope="kv:write", show=WRITTEN, check=_check_condition)
+async def delete(
+    node: Node,
+    bucket: BucketName,
+    key: Key,
+    *,
+    if_version: KeyVersion | None = None,
+    one: bool = False,
+    timeout: float,
+) -> KeyWritten:
+    """Delete KEY, whether or not it exists.
+
+    Args:
+        if_version: Only if the key has this version; 0 means that it does not exist.
+        one: Wait for one replica instead of a majority: faster, but less consistent.
+    """
+    version = await node.kv.existing_bucket(bucket).delete(
+        key,
+        if_version=int(if_version) if if_version else None,
+        consistency="one" if one else None,
+        timeout=timeout,
+    )
+    return KeyWritten(bucket, key, str(version))

@@ -1,0 +1,94 @@
+"""Parameter types that several admin operations share, and their syntax on the command line."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from microos._base import limits
+
+WAIT_MAX = 1e9
+"""The longest timeout or TTL, in seconds."""
+
+
+@dataclass(frozen=True)
+class Cli:
+    """Annotates a parameter whose type alone doesn't determine its syntax on the command line."""
+
+    flag: str = ""
+    """The name of the option, if it differs from that of the parameter."""
+    metavar: str = ""
+    parse: Callable[[str], Any] | None = None
+    """Converts one word, or raises ValueError. For a dict it returns a key and a value."""
+    complete: str = ""
+    """The function of `_cli/completion.py` that suggests values."""
+    prompt: str = ""
+    """Read the value from the terminal or standard input, because other users can see arguments."""
+    hidden: bool = False
+    """Leave the parameter out of the command."""
+
+
+def parse_label(text: str) -> tuple[str, str]:
+    name, equals, value = text.partition("=")
+    if not name or not equals:
+        raise ValueError(f"expected NAME=VALUE, found {text!r}")
+    return name, value
+
+
+def parse_endpoint(text: str) -> str:
+    service, _, function = text.rpartition(".")
+    if not service or not function:
+        raise ValueError(f"expected SERVICE.FUNCTION, found {text!r}")
+    return text
+
+
+def parse_duration(text: str) -> float:
+    from microos.config._typed import seconds_of  # Few commands need this slow import.
+
+    seconds = seconds_of(text)
+    if seconds is None:
+        raise ValueError(f"expected a duration such as 48h or 1h30m, found {text!r}")
+    return seconds
+
+
+def parse_time(text: str) -> float:
+    """Return the Unix time for an ISO 8601 time, or for a duration before now."""
+    try:
+        return time.time() - parse_duration(text)
+    except ValueError:
+        try:
+            return datetime.fromisoformat(text).timestamp()
+        except ValueError:
+            raise ValueError(
+                "expected a duration such as 10m, or a time such as 2026-12-31T18:00, found "
+                f"{text!r}"
+            ) from None
+
+
+HIDDEN = Cli(hidden=True)
+DURATION = Cli("--for", "TIME", parse_duration)
+
+Json = Any
+"""An application value. The command line parses it as JSON, or with `--text` takes it literally."""
+Ttl = Annotated[float, Meta(gt=0.0, le=WAIT_MAX)]
+UnixTime = Annotated[float, Cli(metavar="TIME", parse=parse_time)]
+Version = Annotated[int, Meta(ge=0, le=(1 << 63) - 1), Cli(metavar="VERSION")]
+AuditLimit = Annotated[int, Meta(ge=1, le=1000)]
+"""The reasons of this many audit records still fit into one response."""
+ServiceName = Annotated[
+    str, Meta(max_length=limits.SERVICE_NAME_TEXT), Cli(metavar="SERVICE", complete="services")
+]
+EndpointName = Annotated[
+    str,
+    Meta(max_length=limits.ENDPOINT_TEXT),
+    Cli(metavar="SERVICE.FUNCTION", parse=parse_endpoint, complete="endpoints"),
+]
+MemberName = Annotated[
+    str, Meta(min_length=1, max_length=limits.NAME_TEXT), Cli(complete="members")
+]
+"""The name or id of a node."""

@@ -1,0 +1,270 @@
+"""The registry of admin operations. Each operation is declared once, as a typed function.
+
+    @operation("kv.put", scope="kv:write", show="{bucket} {key} is at version {version}")
+    async def put(node: Node, bucket: Bucket, key: Key, value: Json, *, timeout: float) -> Written:
+
+                  ┌─▶ command line (`_cli/derived.py`) ─▶ control socket (`server.py`) ─┐
+    declaration ──┤                                                                     ├─▶ invoke
+                  └─▶ HTTP route and OpenAPI schema, if it declares `http` ─────────────┘
+
+The signature is the schema. Positional parameters become arguments of the command, keyword-only
+parameters become options, and the docstring becomes its help, with `Args:` describing the options.
+An async generator declares a stream. The first parameter receives the node, and the parameters
+`timeout` (in seconds) and `caller` are injected rather than sent by the client.
+
+The command line imports every module of `operations/`, so these modules must not import trio. They
+import the types of a node's features under `if TYPE_CHECKING:`, and `Operation.result` runs those
+imports when a schema needs them. The types of parameters must be imported normally.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cache, cached_property
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, get_args
+
+import msgspec
+
+from microos._admin.output import Renderer
+from microos._security.access import ADMIN, LEARNING, Access, Actor, Identity, acting_as, actor
+from microos.errors import MicroosError, RejectedError
+
+if TYPE_CHECKING:
+    import trio
+
+    from microos._base.clock import Clock
+    from microos._node.node import Node
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+Arguments = Mapping[str, Any]
+
+INJECTED = ("timeout", "caller")
+REQUIRED = inspect.Parameter.empty
+
+GROUPS: dict[str, str] = {}
+"""The help of each command group, by name."""
+
+_operations: dict[str, Operation] = {}
+
+
+class OperationParameter(NamedTuple):
+    """A parameter that the client supplies."""
+
+    name: str
+    type: Any
+    default: Any
+    """`REQUIRED` if there is none."""
+    is_positional: bool
+    help: str
+
+
+@dataclass(frozen=True)
+class Operation:
+    """An admin operation. All fields but `function` are arguments of `@operation`."""
+
+    function: Callable[..., Any]
+    name: str
+    scope: str
+    """The scope that an account needs. Empty if the operation checks a credential itself."""
+    http: str | None = None
+    """The method and path, such as `PUT /store/{bucket}/{key}`. By default it isn't exposed."""
+    command: str | None = ""
+    """The words of its command. Defaults to the parts of `name`; None generates no command."""
+    show: Renderer | str | None = None
+    """How the command prints a result (`output.py`)."""
+    confirm: str = ""
+    """A warning, formatted with the arguments, that the command's `--yes` must acknowledge."""
+    check: Callable[[Arguments], None] | None = None
+    """Raises ValueError if arguments contradict each other. The command runs it, too."""
+    resource: str = ""
+    """The name under which policy rules know the operation, if that isn't `name`."""
+    scope_for: Callable[[Arguments], str] | None = None
+    """Returns the scope for the unvalidated arguments of one request, if it depends on them."""
+    anonymous: bool = False
+    """Whether the control socket requires no token, which can't be issued without a quorum."""
+    before_join: bool = False
+    """Whether it runs on a node that hasn't received the cluster's policy yet."""
+    mutates: bool | None = None
+    """Whether a lost response leaves the outcome uncertain. By default the scope decides."""
+    binary: bool = False
+    """Whether the control socket sends results as they are, rather than converted for JSON."""
+
+    @property
+    def is_stream(self) -> bool:
+        return inspect.isasyncgenfunction(self.function)
+
+    @property
+    def is_mutation(self) -> bool:
+        by_scope = self.scope.endswith(":write") or self.scope == ADMIN
+        return by_scope if self.mutates is None else self.mutates
+
+    @property
+    def description(self) -> str:
+        """The docstring without its `Args:` section."""
+        return "\n\n".join(each for each in self._paragraphs if not each.startswith("Args:"))
+
+    @cached_property
+    def parameters(self) -> tuple[OperationParameter, ...]:
+        section = "".join(each for each in self._paragraphs if each.startswith("Args:"))
+        entries = section.replace("\n        ", " ").split("\n    ")[1:]
+        helps = dict(entry.split(": ", 1) for entry in entries)
+        return tuple(
+            OperationParameter(
+                name,
+                self._evaluate(each.annotation),
+                each.default,
+                each.kind is not each.KEYWORD_ONLY,
+                helps.get(name, ""),
+            )
+            for name, each in list(self._signature.parameters.items())[1:]
+            if name not in INJECTED
+        )
+
+    @cached_property
+    def arguments(self) -> type[msgspec.Struct]:
+        """A struct with one field per parameter, for validation and JSON schemas."""
+        fields: list[Any] = [
+            (each.name, each.type) + (() if each.default is REQUIRED else (each.default,))
+            for each in self.parameters
+        ]
+        name = self.name.title().replace(".", "") + "Arguments"
+        return msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=True)
+
+    @cached_property
+    def result(self) -> Any:
+        """The type of the result, or of each item of a stream."""
+        _run_typing_imports(self.function.__module__)
+        returned = self._evaluate(self._signature.return_annotation)
+        return get_args(returned)[0] if self.is_stream else returned
+
+    async def invoke(self, caller: Caller, arguments: Arguments) -> Any:
+        """Authorize a request, validate its arguments, and run the operation for its account.
+
+        Returns:
+            The result. A stream passes its items to `caller.send` and returns None.
+
+        Raises:
+            UnauthorizedError: If the caller may not run the operation.
+            RejectedError: If the arguments are invalid.
+            MicroosError: Whatever the operation raises.
+        """
+        identity = await caller.authorize(self, arguments)
+        previous = actor.set(Actor(identity))
+        try:
+            values = msgspec.structs.asdict(msgspec.convert(arguments, self.arguments))
+            if self.check is not None:
+                self.check(values)
+            injected = {"timeout": caller.timeout, "caller": caller}
+            values |= {
+                name: injected[name] for name in self._signature.parameters.keys() & INJECTED
+            }
+            with acting_as(identity):
+                running = self.function(caller.node, **values)
+                return await (_forward(running, caller) if self.is_stream else running)
+        except MicroosError:
+            raise
+        except ImportError as error:  # The node lacks an extra, which the message names.
+            raise RejectedError(f"node {caller.node.name!r}: {error}") from error
+        except (msgspec.ValidationError, TypeError, OverflowError, RecursionError) as error:
+            raise RejectedError(f"{self.name}: {error}") from error
+        except ValueError as error:
+            raise RejectedError(str(error)) from error
+        finally:
+            actor.reset(previous)
+
+    @cached_property
+    def _signature(self) -> inspect.Signature:
+        return inspect.signature(self.function)
+
+    @property
+    def _paragraphs(self) -> list[str]:
+        return inspect.cleandoc(self.function.__doc__ or "").split("\n\n")
+
+    def _evaluate(self, annotation: Any) -> Any:
+        is_deferred = isinstance(annotation, str)
+        return eval(annotation, self.function.__globals__) if is_deferred else annotation
+
+
+@dataclass
+class Caller:
+    """The origin of one request. A transport with other credentials overrides `authorize`."""
+
+    node: Node
+    clock: Clock
+    access: Access
+    timeout: float
+    """Seconds until the result, or until the first item of a stream."""
+    token: str = ""
+    send: Callable[[Any], Awaitable[None]] | None = None
+    """Receives each item of a stream."""
+    upload: bytearray = field(default_factory=bytearray)
+    """Data that earlier requests on the same connection have uploaded."""
+    on_cancel: trio.Event | None = None
+    """An event that the operation wants to be set in place of being cancelled by the client."""
+    after_response: Callable[[], None] | None = None
+    """A function that the operation wants to be called once its response has been sent."""
+
+    async def authorize(self, operation: Operation, arguments: Arguments) -> Identity | None:
+        """Return the account that the token names, or raise UnauthorizedError."""
+        access = self.access
+        scope = operation.scope_for(arguments) if operation.scope_for else operation.scope
+        if operation.anonymous:
+            scope = ""
+        # A node that has missed newer rules would otherwise let anyone change them.
+        if scope == ADMIN or (scope and not access.is_known and not operation.before_join):
+            await access.learn(min(self.timeout, LEARNING))
+        identity, fault = await access.identify(self.token)
+        if scope:
+            access.check_command(operation.resource or operation.name, identity, scope, fault=fault)
+        return identity
+
+
+def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], Function]:
+    """Register a function as an admin operation. The options are the fields of `Operation`."""
+
+    def register(function: Function) -> Function:
+        if name in _operations:
+            raise ValueError(f"the admin operation {name!r} is declared twice; rename one of them")
+        _operations[name] = Operation(function, name, scope, **options)
+        return function
+
+    return register
+
+
+@cache
+def operations() -> Mapping[str, Operation]:
+    """Return all operations by name. The first call imports the modules that declare them."""
+    for path in sorted(Path(__file__).with_name("operations").glob("[!_]*.py")):
+        import_module(f"{__package__}.operations.{path.stem}")
+    return _operations
+
+
+async def _forward(items: Any, caller: Caller) -> None:
+    """Pass the items of an async generator to the caller."""
+    assert caller.send is not None, "this transport doesn't support streams"
+    async for item in items:
+        try:
+            await caller.send(item)
+        except BaseException as error:
+            # The generator may be suspended inside a cancel scope, such as that of a lease. Only
+            # that scope can absorb its own cancellation, so the exception must pass through it.
+            try:
+                await items.athrow(error)
+            except StopAsyncIteration:
+                return
+
+
+@cache
+def _run_typing_imports(module_name: str) -> None:
+    """Run a module's `if TYPE_CHECKING:` block, so that its annotations can be evaluated."""
+    import ast  # The command line never needs it.
+
+    module = sys.modules[module_name]
+    for statement in ast.parse(inspect.getsource(module)).body:
+        if isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING":
+            exec(compile(ast.Module(statement.body, []), module_name, "exec"), vars(module))
