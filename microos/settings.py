@@ -466,8 +466,7 @@ class Settings(Section, frozen=True, kw_only=True):
     bootstrap: Literal["seeds", "solo", "join", "tokens"] = "seeds"
     """How a new cluster is created if none exists: by a majority of the seeds (`seeds`), by this
     node alone (`solo`), or never by this node (`join`). `tokens`: by this node alone, and other
-    machines join with a `join_token`. They need no secret. A member of a cluster that has a secret
-    prepares for join tokens."""
+    machines join with a `join_token`. They need no secret."""
 
     cluster: str = DEFAULT_CLUSTER
     """Label of the cluster. Nodes with different labels ignore each other."""
@@ -864,7 +863,7 @@ def _faults_of_node(settings: Settings) -> Iterator[str]:
         yield "bootstrap: join needs seeds to find a cluster by, found none; set seeds"
     if settings.raft.observer and (settings.data_dir or not settings.seeds):
         yield "raft.observer: an observer follows other nodes; set seeds, and remove data_dir"
-    if settings.bootstrap == "tokens" and settings.seeds and settings.secret is None:
+    if settings.bootstrap == "tokens" and settings.seeds:
         yield "bootstrap: `tokens` creates a new cluster, which has no seeds; remove the seeds"
     if settings.join_token is not None:
         if settings.secret is not None:

@@ -449,7 +449,7 @@ def _links(seen: Picture) -> Found:
 
 def _versions(seen: Picture) -> Found:
     own = seen.own
-    versions = {node.usage.version or "an older one" for node in seen.nodes if node.usage}
+    versions = {node.usage.version for node in seen.nodes if node.usage}
     # The version of a node that has not been heard is unknown. `_dead` reports it.
     heard = {node.name for node in seen.nodes if node.state != "dead"}
     held_by = [name for name in own.level_held_by if name in heard]

@@ -750,7 +750,7 @@ def _member(member: Member, now: float) -> dict[str, Any]:
         "name": member.name,
         "address": str(member.address),
         "state": member.state.name.lower(),
-        # None: the node is older than this announcement.
+        # None until the node has announced its health.
         "ready": health.phase == "ready" if is_alive and health.since else None,
         "seconds": round(max(0.0, now - member.since), 3),
         "incarnation": member.incarnation,

@@ -21,7 +21,6 @@ from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, Index, NodeId, parse_address
 from microos._cluster.admission.admission import Admission, Credentials, obtain
 from microos._cluster.admission.registry import NUMBER as MEMBERS
-from microos._cluster.admission.registry import Registry
 from microos._cluster.calls.driver import Calls, Incoming
 from microos._cluster.consensus.disk_retry import retry_while_full
 from microos._cluster.consensus.driver import Consensus, Storage
@@ -153,7 +152,12 @@ class Lifecycle(Kernel):
         address, node = _reached_at(listener.address, settings), files.identity.node
         try:
             credentials = await obtain(
-                runtime, settings, node, name_of(settings, node), address, is_member=log is not None
+                runtime,
+                settings,
+                node,
+                name_of(settings, node),
+                address,
+                is_member=bool(files.identity.cluster),
             )
             local = listen_locally(address)
         except BaseException:
@@ -240,7 +244,6 @@ class Lifecycle(Kernel):
                 hears_leader=self._hears_leader,
                 gone=self._gone,
                 keeps_majority=self._keeps_majority,
-                present=self._present,
                 shut_out=self._shut_out,
                 seal_again=self._seal_values,
                 addresses=self._known_addresses,
@@ -249,9 +252,6 @@ class Lifecycle(Kernel):
             self._traffic, self.keyring = self.admission.traffic, self.admission.secrets
             self.register(self.admission.registry, self._members_registered)
             self.on_start(self.admission.run)
-        else:
-            # Others may prepare for join tokens before this node does.
-            self.register(Registry(), lambda event: None)
         self._listeners = listeners
         self._udp = udp
         self._members_told_at = -inf
@@ -325,7 +325,7 @@ class Lifecycle(Kernel):
             clock=self._clock,
             settings=settings.ring,
             state=lambda: self._ownership.state,
-            seen=lambda: self._ring_membership.table(self.level),
+            seen=self._ring_membership.table,
             leads=self.leads,
             submit=lambda command: self.submit(RING, command, timeout=RING_TIMEOUT),
             observe=self._ring_event,
@@ -486,21 +486,14 @@ class Lifecycle(Kernel):
         return 2 * len(alive) > len(voters)
 
     async def _submit_members(self, command: bytes, timeout: float) -> bytes:
-        assert self.admission is not None
-        if self.admission.is_open:
-            self.require_level(3, "the way to join tokens")
         return await self.submit(MEMBERS, command, timeout=timeout)
 
     def _members_registered(self, event: object) -> None:
         assert self.admission is not None
         version = self.admission.secrets.version
         self.admission.on_event(event)
-        self._membership.ask(lambda gossip, now: gossip.announce_again(now))
         if self.admission.secrets.version > version:
             self._secret_replaced()
-
-    def _present(self) -> set[NodeId]:
-        return {m.node for m in self.members() if m.node != self.node and m.state <= State.SUSPECT}
 
     def _shut_out(self, node: NodeId) -> None:
         self._links.close(node, "revoked")

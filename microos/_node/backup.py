@@ -23,7 +23,6 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._cluster.lifecycle import Lifecycle
 from microos._security.keyring import SealError
-from microos._storage.files import DamagedError
 from microos._storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos.auth import _machine as accounts
 from microos.config import _machine as config
@@ -149,7 +148,7 @@ async def restore(node: Lifecycle, events: EventLog, data: bytes, *, timeout: fl
             timeout=timeout,
         )
     except (StorageError, RemoteProtocolError) as error:
-        why = "it is damaged; use another one" if isinstance(error, DamagedError) else error
+        why = "it is damaged; use another one" if error.reason == "damaged" else error
         raise RejectedError(f"the backup cannot be restored; nothing was changed: {why}") from error
 
 

@@ -42,7 +42,7 @@ TEMPORARY_SUFFIX = ".new"
 IDENTITY = "identity"
 QUARANTINE = "quarantine"
 SMALL_MAX = 4 * limits.MIB
-FORMAT = 1
+FORMAT = 2
 
 _HEAD = struct.Struct("<8sI")
 _CRC = struct.Struct("<I")
@@ -76,7 +76,7 @@ async def load_identity(disk: Disk) -> Identity | None:
     """Return the identity saved in the directory, or None in a new directory.
 
     Raises:
-        StorageError: `damaged`, `failed`; `foreign`: written by a newer version.
+        StorageError: `damaged`, `failed`; `foreign`: written in another format.
     """
     data = await read_small(disk, IDENTITY)
     if data is None:
@@ -91,8 +91,8 @@ async def load_identity(disk: Disk) -> Identity | None:
         ) from error
     if identity.format != FORMAT:
         raise StorageError(
-            f"expected files of format {FORMAT}, found {identity.format}: "
-            "run the version that wrote them",
+            f"the data directory has format {identity.format}, but this version of microos reads "
+            f"format {FORMAT}; run the version that wrote it, or use an empty data directory",
             reason="foreign",
         )
     return identity

@@ -7,7 +7,7 @@ number with 16 hexadecimal digits. Format, little-endian:
 | offset | size | field |
 |---|---|---|
 | 0 | 8 | magic `MICROSNP` |
-| 8 | 2 | version, 1 |
+| 8 | 2 | version, 2 |
 | 10 | 2 | size of this header, 32 |
 | 12 | 4 | zero |
 | 16 | 8 | index |
@@ -56,7 +56,7 @@ from microos.raft.entry import SnapshotMark
 
 MAGIC = b"MICROSNP"
 DONE = b"SNAPDONE"
-VERSION = 1
+VERSION = 2
 HEAD_SIZE = 32
 TRAILER_SIZE = 32
 CHUNK_MAX = 4 * limits.MIB
@@ -92,15 +92,21 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
         name: The file name to use in errors.
 
     Raises:
-        DamagedError: The file is incomplete or damaged.
+        DamagedError: The file is incomplete or damaged, or has another format (`foreign`).
     """
     end = len(data) - TRAILER_SIZE
     head = data[: _HEAD.size]
     if end < HEAD_SIZE or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(crc32(head)):
         raise _damaged(name, 0, "an intact head")
     magic, version, size, _, index, _ = _HEAD.unpack(head)
-    if (magic, version, size) != (MAGIC, VERSION, HEAD_SIZE):
-        raise _damaged(name, 0, f"a snapshot of version {VERSION}")
+    if (magic, size) != (MAGIC, HEAD_SIZE):
+        raise _damaged(name, 0, "the head of a snapshot")
+    if version != VERSION:
+        raise DamagedError(
+            f"{name} has format {version}, but this version of microos reads format {VERSION}; "
+            "use the version that wrote it",
+            reason="foreign",
+        )
     payloads = _payloads(data, name)
     if not payloads:
         raise _damaged(name, end, "the mark of a snapshot")

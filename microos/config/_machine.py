@@ -63,9 +63,9 @@ class _FrozenDocument(msgspec.Struct, frozen=True, array_like=True):
     """None: deleted, and only the version is remembered."""
     version: Version
     revision: Revision
-    author: str = ""
-    hlc: int = 0
-    reason: str = ""
+    author: str
+    hlc: int
+    reason: str
 
 
 class _State(msgspec.Struct, frozen=True, array_like=True):
@@ -74,7 +74,7 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     chain_start: bytes
     """Hash before the first audit record."""
     audit: tuple[AuditRecord, ...]
-    earlier: tuple[_FrozenDocument, ...] = ()
+    earlier: tuple[_FrozenDocument, ...]
     """Earlier versions, in the order in which they were replaced."""
 
 
@@ -277,7 +277,7 @@ class ConfigMachine:
             RemoteProtocolError: The data is not a state of this machine, or its audit chain is
                 broken.
         """
-        state = _decode_state(data) if data else _State((), _NO_CHAIN, ())
+        state = _decode_state(data) if data else _State((), _NO_CHAIN, (), ())
         broken = _first_broken(state.chain_start, state.audit)
         if broken is not None:
             raise RemoteProtocolError(
@@ -494,9 +494,7 @@ def is_plain(value: Any, depth: int = limits.DOCUMENT_DEPTH_MAX) -> bool:
 
 
 def _chained(chain: bytes, record: AuditRecord) -> bytes:
-    # The reason is hashed separately, so that records of earlier versions of microos stay valid.
-    plain = (*msgspec.structs.astuple(record)[:7], b"")
-    return sha256(chain + encode(plain) + record.reason.encode()).digest()
+    return sha256(chain + encode(msgspec.structs.replace(record, chain=b""))).digest()
 
 
 def _first_broken(chain: bytes, records: Iterable[AuditRecord]) -> Revision | None:

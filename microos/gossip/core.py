@@ -296,10 +296,6 @@ class Gossip:
         if not self._state.has_left and self._state.me.incarnation <= incarnation < 1 << 62:
             self._state.raise_incarnation(incarnation + 1, now)
 
-    def announce_again(self, now: float) -> None:
-        """Announce the same record again if its hash is now computed in another way."""
-        self.announce(self._state.me.body, now)
-
     def set_state(self, kind: int, body: bytes, now: float) -> None:
         """Replace this node's user state of `kind` on all members.
 

@@ -37,8 +37,7 @@ def record_hash(body: bytes, prover: Prover | None = None) -> int:
         prover: Its proofs cover only the hash. So it must be hard to find another record with the
             same hash.
     """
-    is_plain = prover is None or prover.is_open
-    return (u64(body) if is_plain else secure_u64(body)) or 1 if body else 0
+    return (u64(body) if prover is None else secure_u64(body)) or 1 if body else 0
 
 
 class Pull(msgspec.Struct):

@@ -70,10 +70,6 @@ BOUNDED_MAX = 1024
 class Prover(Protocol):
     """Proves which member has made an announcement."""
 
-    @property
-    def is_open(self) -> bool:
-        """Whether some members cannot prove theirs yet."""
-
     def sign(self, announcement: bytes) -> bytes:
         """Return this node's proof."""
 

@@ -117,7 +117,6 @@ class Usage(msgspec.Struct, frozen=True):
     """Total duration of all garbage collections [s]."""
     handlers: list[HandlerUsage]
     """By endpoint."""
-    # Nodes of older versions do not send the following fields.
     files_max: int = 0
     """Most files that the process may open."""
     disk_free: float = 0.0

@@ -55,9 +55,6 @@ LEARNERS_PER_CHANGE = 64
 STAYING_HOLDERS_MIN = 3
 """Observers become learners, even beyond `copies`, until this many holders aren't stopping."""
 
-OBSERVERS = 3
-"""The feature level from which on a node can do without a log."""
-
 STABILIZATION_RATIO = 1 / 3
 """Steps 5 to 7 wait for this × `dead_after` of stability; 10 s by default."""
 
@@ -243,10 +240,8 @@ def _best_learners(
     if len(nodes) <= room:
         return nodes
     members = view.members
-    # Older versions cannot do without a log.
-    old = [node for node in nodes if node in members and members[node].level < OBSERVERS]
-    others = sorted(
-        (node for node in nodes if node not in old),
+    ranked = sorted(
+        nodes,
         key=lambda node: (
             node not in learners,
             members[node].since if node in members else inf,
@@ -259,12 +254,12 @@ def _best_learners(
         place = {node: place_of(zone) for node, zone in zones.items()}
         count = Counter(place.get(node, "") for node in view.configuration.voters)
         order: dict[NodeId, int] = {}
-        for node in others:
+        for node in ranked:
             order[node] = count[place.get(node, "")]
             count[place.get(node, "")] += 1
-        others.sort(key=order.__getitem__)
-    others.sort(key=lambda node: node in members and members[node].durable is False)
-    return old + others[: max(0, room - len(old))]
+        ranked.sort(key=order.__getitem__)
+    ranked.sort(key=lambda node: node in members and members[node].durable is False)
+    return ranked[:room]
 
 
 # Voters.

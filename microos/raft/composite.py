@@ -89,7 +89,7 @@ class _System(msgspec.Struct, frozen=True, array_like=True):
     time: int
     configuration: Configuration
     sessions: tuple[FrozenSession, ...]
-    level: int = 1
+    level: int
 
 
 _decode_chunk: Decoder[_Chunk] = Decoder(_Chunk)

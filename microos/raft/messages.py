@@ -254,7 +254,7 @@ def _check_append(message: Append) -> None:
                 f"expected entry {index} of a term within {term}..{message.term}, "
                 f"found entry {entry.index} of term {entry.term}"
             )
-        # A time before that of the entry before it is accepted: an older log may contain one.
+        # A time before that of the entry before it is accepted, and clamped when it is applied.
         if not 0 <= entry.time <= TIME_MAX or len(entry.data) > limits.COMMAND_MAX:
             raise RemoteProtocolError(
                 f"expected an entry of time 0..{TIME_MAX} with at most {limits.COMMAND_MAX} bytes, "
@@ -293,20 +293,16 @@ def _check_configuration(configuration: Configuration) -> None:
 def pack_for_epoch(epoch: int, message: bytes) -> bytes:
     """Return an encoded message as a frame of one cluster epoch.
 
-    The groups of two epochs may have the same members, but nothing else in common. The frames of
-    the first epoch begin with the message. Those of later ones begin with a MessagePack uint32.
+    The groups of two epochs may have the same members but nothing else in common, so every frame
+    starts with its epoch as a big-endian 32-bit integer.
     """
-    return message if epoch == 1 else _UINT32 + epoch.to_bytes(4, "big") + message
+    return epoch.to_bytes(4, "big") + message
 
 
-def unpack_epoch(frame: bytes) -> tuple[int, bytes]:
+def unpack_epoch(frame: bytes) -> tuple[int, memoryview]:
     """Return the cluster epoch of a frame, and its encoded message."""
-    if frame[:1] != _UINT32:
-        return 1, frame
-    return int.from_bytes(frame[1:5], "big"), frame[5:]
+    return int.from_bytes(frame[:4], "big"), memoryview(frame)[4:]
 
-
-_UINT32 = b"\xce"
 
 decode_message: Decoder[Message] = MessageDecoder()
 """Decodes one message. `codec.encode` is the inverse."""

@@ -30,17 +30,10 @@ from microos.errors import RemoteProtocolError
 from microos.raft.entry import Command, Stamp, decode_command
 from microos.raft.machine import Refused, refused
 
-LEVEL = 4
+LEVEL = 1
 """The newest feature level that this version supports.
 
-| level | what came with it |
-|---|---|
-| 1 | all versions before there were levels |
-| 2 | cluster epochs: Raft frames that name their epoch (`messages.py`) |
-| 3 | registered members (`_cluster/admission/registry.py`) |
-| 3 | observers: nodes without a log (`_cluster/consensus/role.py`) |
-| 4 | regions in ring epochs (`ring/placement.py`) |
-
+Raise it with any change that adds a command, a message or a field that older nodes must understand.
 Before a node uses a command or a message of a new level, it calls `Kernel.require_level` or checks
 `Kernel.level`.
 """

@@ -106,8 +106,6 @@ class MemberTable(msgspec.Struct, frozen=True):
     members: tuple[View, ...]
     score: int
     """The leader's own health score; 0 is healthy."""
-    has_regions: bool = True
-    """Whether all nodes of the cluster know regions."""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True):
@@ -146,7 +144,6 @@ class Planner:
         self._state = RingState()
         self._views: dict[NodeId, View] = {}
         self._score = 0
-        self._has_regions = True
         self._missing: dict[NodeId, float] = {}
         """Members of the ring that gossip does not know, and since when."""
         self._owners: dict[Owner, None] = {}
@@ -184,7 +181,6 @@ class Planner:
             case MemberTable():
                 self._views = {view.node: view for view in message.members}
                 self._score = message.score
-                self._has_regions = message.has_regions
             case Report():
                 self._on_report(message)
             case Answered():
@@ -359,7 +355,7 @@ class Planner:
             incarnation = view.incarnation
             if before is not None and before.boot == view.boot:
                 incarnation = before.incarnation
-            region = region_of(view.zone) if self._has_regions and "/" in view.zone else ""
+            region = region_of(view.zone) if "/" in view.zone else ""
             member = Member(view.node, view.boot, view.weight, view.zone, incarnation, region)
             if (
                 view.participate

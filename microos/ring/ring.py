@@ -53,8 +53,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A gossip incarnation of this boot. Of two boots of a node, the newer one has the higher
     incarnation."""
     region: str = ""
-    """The region that the zone names. Empty if it names none, or if older nodes in the cluster
-    would compute other owners."""
+    """The region that the zone names. Empty if it names none."""
 
     @property
     def owner(self) -> Owner:

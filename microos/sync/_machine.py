@@ -30,7 +30,6 @@ the state machine instead of watched keys as in etcd.
 """
 
 from collections import OrderedDict
-from itertools import starmap
 
 import msgspec
 
@@ -73,11 +72,11 @@ class _Claim(msgspec.Struct, frozen=True, array_like=True):
     owner: int
     number: int
     """The fencing token of an owner, or the index of the entry that queued a waiter."""
-    limit: int = 1
+    limit: int
     """Most owners of the lock, this one included, while this one holds it."""
-    node: str = ""
+    node: str
     """The name of its node."""
-    clock: int = 0
+    clock: int
     """The wall clock of its node at log time 0 [µs since 1970]."""
     granted: int = 0
     """Log time of the grant [µs]."""
@@ -92,14 +91,8 @@ class _Lock(msgspec.Struct):
 class _FrozenLock(msgspec.Struct, frozen=True, array_like=True):
     namespace: str
     name: str
-    owner: _Owner
-    """The first owner. Older nodes read this field and the next four, and not the last two."""
-    token: FencingToken
-    last: _Owner
-    free_at: int
-    waiters: tuple[tuple[SessionId, int, int], ...]
-    owners: tuple[_Claim, ...] = ()
-    queue: tuple[_Claim, ...] = ()
+    owners: tuple[_Claim, ...]
+    waiters: tuple[_Claim, ...]
 
 
 class _Frozen(msgspec.Struct, frozen=True, array_like=True):
@@ -322,13 +315,10 @@ class LockMachine:
     # Snapshots and invariants.
 
     def freeze(self) -> bytes:
-        locks = []
-        for key, lock in self._locks.items():
-            owners, queue = tuple(lock.owners.values()), tuple(lock.waiters.values())
-            waiters = tuple((each.session, each.owner, each.number) for each in queue)
-            first = (owners[0].session, owners[0].owner)
-            token = FencingToken(owners[0].number)
-            locks.append(_FrozenLock(*key, first, token, first, -1, waiters, owners, queue))
+        locks = (
+            _FrozenLock(*key, tuple(lock.owners.values()), tuple(lock.waiters.values()))
+            for key, lock in self._locks.items()
+        )
         return encode(_Frozen(self._last_token, tuple(locks)))
 
     def restore(self, data: bytes) -> None:
@@ -338,9 +328,9 @@ class LockMachine:
         for frozen in state.locks:
             key = (frozen.namespace, frozen.name)
             lock = self._locks[key] = _Lock()
-            for owner in frozen.owners or (_Claim(*frozen.owner, frozen.token),):
+            for owner in frozen.owners:
                 lock.owners[owner.session, owner.owner] = owner
-            for waiter in frozen.queue or starmap(_Claim, frozen.waiters):
+            for waiter in frozen.waiters:
                 lock.waiters[waiter.session, waiter.owner] = waiter
             for me in (*lock.owners, *lock.waiters):
                 self._remember(key, me)

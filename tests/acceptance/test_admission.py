@@ -43,10 +43,10 @@ from microos.gossip.broadcast import pack
 from microos.gossip.messages import UserState
 from microos.gossip.state import proven_part
 from microos.raft.entry import Command
-from microos.raft.sessions import LEVEL, Close
+from microos.raft.sessions import Close
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
-from tests.acceptance.work import Calls, Work, names
+from tests.acceptance.work import Calls, Work
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -425,50 +425,54 @@ def test_no_call_fails_while_keys_are_replaced_and_machines_join_and_are_exclude
     assert len(calls.took) > 200
 
 
-def test_a_cluster_with_a_secret_changes_to_join_tokens_without_a_stop() -> None:
-    work, calls, stop = Work(0, 1, 2), Calls(), trio.Event()
-    secret, callers = key_text(b"a" * 32), [0, 1, 2]
+def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
+    secret = key_text(b"a" * 32)
+
+    async def assert_cannot_open(host: Any, old: Any, problem: str, **changes: Any) -> None:
+        """Open a copy of the data directory of machine `old` in the runtime of a running node."""
+        disk = MemoryDisk()
+        disk.restore(old.platter.seen())
+        network = old.cluster.outside_host()
+        runtime = replace(host._lifecycle.runtime, network=network, disk=disk.attach())
+        settings = Settings.local(cluster="shop", bind="10.0.9.9:0", **changes)
+        with pytest.raises(StorageError, match=f"{problem}.*restore a backup"):
+            await lifecycle.Lifecycle.open(runtime, settings)
 
     async def scenario(cluster: Cluster) -> None:
-        for number in range(3):
-            cluster.start(number)
-        await work.wait_until_known(cluster)
-        await cluster[0].config.set("limits", 1)
-        async with trio.open_nursery() as nursery:
-            make = partial(calls.make, cluster, lambda: callers, rate=50, until=stop)
-            nursery.start_soon(make)
-            for number in range(3):
-                if number == 1:
-                    with pytest.raises(UnavailableError, match="restart the other nodes"):
-                        await cluster[0].auth.rotate_keys()
-                callers.remove(number)
-                await cluster.stop(number)
-                cluster.start(number, bootstrap="tokens")
-                await cluster.ready()
-                callers.append(number)
-            await cluster.wait_until(
-                lambda: len(cluster[0].auth.machines()) == 3, 10.0, "all nodes were registered"
-            )
-            await cluster[0].auth.rotate_keys()
-            await cluster.sleep(3.0)
-            stop.set()
-        await join(cluster, 3, secret=None)
-        await cluster.ready()
+        cluster.start(0, seeds=(), secret=secret, bootstrap="solo")
+        await cluster.wait_until(lambda: is_ready(cluster, 0), 10.0, "the old cluster was ready")
+        await cluster[0].config.set("password", "hidden", secret=True)
+        saved = await cluster[0].backup()
+        old = cluster.machines[0]
+        await assert_cannot_open(cluster[0], old, "without join tokens", secret=secret, **FOUNDER)
+        await cluster.stop(0)
 
-        # The secret alone is not enough any more.
-        cluster.start(4)
+        cluster.start(1, secret=secret, **FOUNDER)
+        await cluster.wait_until(lambda: is_ready(cluster, 1), 10.0, "the new cluster was ready")
+        await cluster[1].restore(saved)
+        await cluster[1].auth.rotate_keys()
+        token = await cluster[1].auth.create_join_token()
+        cluster.start(2, seeds=(), bootstrap="seeds", cluster="local", join_token=token)
+        await cluster.wait_until(lambda: is_ready(cluster, 2), 10.0, "n2 was ready")
+        assert cluster[2].config.get("password") == "hidden"
+
+        # The old secret admits nobody.
+        cluster.start(3, seeds=(str(cluster[1].address),), bootstrap="join", secret=secret)
         await cluster.sleep(5.0)
-        assert cluster[4].statistics().members_alive == 1
-        for number in range(4):
-            members = cluster[number]._lifecycle.admission
-            assert members is not None and not members.is_open
-            assert names(cluster, number) == {"n0", "n1", "n2"}
-            assert cluster[number].statistics().members_alive == 4
+        assert cluster[3].statistics().members_alive == 1
+        assert "requires a join token" in cluster[3].statistics().reason
+        assert cluster[1].statistics().members_alive == 2
+        await cluster.stop(3)
 
-    settings = Settings.local(cluster="shop", secret=secret)
-    run_cluster(scenario, 5, seed=6, first=0, settings=settings, services=work)
+        saved, exported = await cluster[1].backup(), cluster[1].auth.secret()
+        for old in cluster.machines[1:3]:
+            await assert_cannot_open(cluster[1], old, "with join tokens", secret=exported)
+        cluster.start(4, seeds=(), secret=exported, bootstrap="solo")
+        await cluster.wait_until(lambda: is_ready(cluster, 4), 10.0, "the third cluster was ready")
+        await cluster[4].restore(saved)
+        assert cluster[4].config.get("password") == "hidden"
 
-    assert calls.errors == []
+    run_cluster(scenario, 5, seed=6, first=0, settings=SETTINGS)
 
 
 def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -502,9 +506,6 @@ def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.M
         saved, secret = await cluster[0].backup(), cluster[0].auth.secret()
         cluster.start(3, seeds=(), bootstrap="tokens", secret=secret)
         await cluster.wait_until(lambda: is_ready(cluster, 3), 10.0, "another cluster was ready")
-        await cluster.wait_until(
-            lambda: cluster[3].statistics().feature_level == LEVEL, 10.0, "backups were allowed"
-        )
         await cluster[3].restore(saved)
         assert cluster[3].config.get("db") == {"password": "hidden", "port": 1}
         assert first != secret

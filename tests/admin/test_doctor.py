@@ -85,7 +85,9 @@ DAMAGES: dict[str, Damage] = {
     "warning: the clock of b is 3.0 s behind": changed("b", ahead=-3.0),
     "warning: the connection between b and c fails": used("c", unheard=("b",)),
     "warning: z (host-z:1) has the same label": own(other_clusters=("z (host-z:1)",)),
-    "warning: new features are refused, because c": own(level_held_by=("c",)),
+    "warning: new features are refused, because c": own(
+        level_held_by=("c",), feature_level=LEVEL - 1
+    ),
     "warning: a has opened 900 of at most 1024": used("a", open_files=900),
     "warning: the store is nearly full: a uses 95%": lambda seen: replace(seen, memory=0.95),
     "warning: shop has started 7 times in the last 10 minutes": lambda seen: replace(
@@ -196,7 +198,9 @@ def test_the_missing_voter_is_named() -> None:
 
 
 def test_a_lost_node_is_not_said_to_run_an_older_version() -> None:
-    found = only_finding(changed("d", state="dead", usage=None), own(level_held_by=("d",)))
+    found = only_finding(
+        changed("d", state="dead", usage=None), own(level_held_by=("d",), feature_level=LEVEL - 1)
+    )
 
     assert found.problem == "d is dead and has copies of keys"
 

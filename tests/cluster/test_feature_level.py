@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from microos._cluster.consensus import driver as consensus
-from microos._cluster.membership import ring_membership
 from microos.errors import UnavailableError
 from microos.raft.sessions import LEVEL
 from tests.cluster.load import disturb
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+NEXT_LEVEL = LEVEL + 1
+
+
+def install_next_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make nodes that start from now on announce support for the next feature level."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith("microos._cluster.") and hasattr(module, "LEVEL"):
+            monkeypatch.setattr(module, "LEVEL", NEXT_LEVEL)
 
 
 @pytest.mark.operations
@@ -22,12 +32,11 @@ def test_a_rolling_upgrade_enables_new_features_with_the_last_node(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         disturb(cluster)
-        saved = await cluster[0].backup()
-        monkeypatch.setattr(ring_membership, "LEVEL", LEVEL)
+        install_next_version(monkeypatch)
         for number in range(3):
-            assert cluster[number].statistics().feature_level == 1
+            assert cluster[number].statistics().feature_level == LEVEL
             with pytest.raises(UnavailableError, match=f"upgrade these nodes first: .*n{number}"):
-                await cluster[number].restore(saved)
+                cluster[number]._lifecycle.require_level(NEXT_LEVEL, "a new feature")
             await cluster.stop(number)
             cluster.start(number)
             await cluster.machines[number].opened.wait()
@@ -36,14 +45,12 @@ def test_a_rolling_upgrade_enables_new_features_with_the_last_node(
             assert sorted(cluster[number].statistics().level_held_by) == older
 
         await cluster.wait_until(
-            lambda: all(node.statistics().feature_level == LEVEL for node in cluster.nodes),
+            lambda: all(node.statistics().feature_level == NEXT_LEVEL for node in cluster.nodes),
             5.0,
             "the level was raised",
         )
-        await cluster[0].restore(saved)
+        cluster[0]._lifecycle.require_level(NEXT_LEVEL, "a new feature")
 
-    # Level 2 is the one that `restore` needs.
-    monkeypatch.setattr(ring_membership, "LEVEL", 1)
     run_cluster(scenario, 3, seed=seed)
 
 
@@ -53,16 +60,17 @@ def test_a_node_that_is_too_old_for_the_log_ends_and_says_so(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(
-            lambda: cluster[0].statistics().feature_level == LEVEL, 5.0, "the level was raised"
+            lambda: cluster[0].statistics().feature_level == NEXT_LEVEL, 5.0, "the level was raised"
         )
         cluster.crash(0)
-        monkeypatch.setattr(consensus, "LEVEL", LEVEL - 1)
+        monkeypatch.setattr(consensus, "LEVEL", LEVEL)
         cluster.start(0)
         await cluster.machines[0].opened.wait()
 
         reason = await cluster[0].wait_failed()
 
-        assert f"uses feature level {LEVEL}" in reason
+        assert f"uses feature level {NEXT_LEVEL}" in reason
         assert "upgrade this node" in reason
 
+    install_next_version(monkeypatch)
     run_cluster(scenario, 1)

@@ -35,7 +35,7 @@ from microos.gossip.messages import Alive, LinkMessage, Sender
 from microos.metrics._history import Query as LogQuery
 from microos.raft import bootstrap
 from microos.raft.entry import Command, Configuration, SnapshotMark
-from microos.raft.messages import Message, Propose, Snapshot
+from microos.raft.messages import Message, Propose, Snapshot, pack_for_epoch
 from microos.raft.sessions import Expire
 from microos.ring.core import RingChanged
 from microos.ring.messages import AnyRequest, Many
@@ -90,7 +90,7 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
             foreign = encode(Command(1, sessions[0], most, most - 1, b""))
             with pytest.raises(RejectedError, match="session"):
                 await faulty.calls.attempt(leader.node, SUBMIT, foreign, deadline)
-            proposal = encode(Propose(Term(1), (command,)))
+            proposal = pack_for_epoch(1, encode(Propose(Term(1), (command,))))
             with pytest.raises(RemoteProtocolError):
                 leader._frame(Channel.RAFT, faulty.node, faulty.boot, proposal)
 
@@ -278,7 +278,8 @@ def test_a_node_survives_nonsense_on_every_channel(seed: int) -> None:
                     calls.receive(stranger, boot, [encode(call)])
                 else:
                     body = encode(nonsense.of(CHANNELS[channel]))
-                    lifecycle._frame(channel, stranger, boot, body)
+                    frame = pack_for_epoch(1, body) if channel is Channel.RAFT else body
+                    lifecycle._frame(channel, stranger, boot, frame)
             except RemoteProtocolError:
                 pass
             if number % 50 == 0:

@@ -293,26 +293,6 @@ def test_an_altered_audit_record_is_detected_and_named(monkeypatch: pytest.Monke
         ConfigMachine().restore(encode(state))
 
 
-def test_a_snapshot_without_a_history_is_restored() -> None:
-    log = Log()
-    log.put(1)
-    log.put(2)
-    log.delete()
-    log.put(3, name="e")
-    documents, chain_start, audit, _ = msgspec.msgpack.decode(log.machine.freeze())
-    # Versions before the history had these fields.
-    earlier = encode(([d[:5] for d in documents], chain_start, [record[:8] for record in audit]))
-    restored = ConfigMachine()
-
-    restored.restore(earlier)
-
-    assert restored.names("") == ("e",)
-    assert restored.version_of("", "d") == 3
-    assert [item.version for item in restored.history("", "d")] == [3]
-    assert restored.audit() == log.machine.audit()
-    restored.check()
-
-
 _values = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.text(max_size=3),
     lambda inner: st.lists(inner, max_size=2) | st.dictionaries(st.sampled_from("abc"), inner),

@@ -93,7 +93,7 @@ def test_record_that_other_nodes_could_not_read_is_refused(wrong: dict[str, Any]
     assert members.discovery.services() == ("shop",)
 
 
-def test_records_of_older_and_newer_versions_are_readable() -> None:
+def test_records_with_fewer_or_more_fields_are_readable() -> None:
     old = encode([["shop", "1", 0, {}, ["place"]]])
     new = encode([["shop", "1", 0, {}, ["place"], {"place": b"{}"}, [], "more"]])
 

@@ -91,9 +91,6 @@ def test_a_full_group_takes_another_node_only_for_a_lost_one() -> None:
     assert full("d", c=DEAD, e=ALIVE) == change(learn="e"), "a learner can then replace the voter"
     assert full("d", d=MemberView("alive", LONG_AGO, durable=False), e=ALIVE) == change(learn="e")
     assert full("de") == change(remove="e")
-    assert full("de", e=MemberView("alive", LONG_AGO, level=2)) == change(remove="d"), (
-        "older versions cannot be observers"
-    )
 
 
 def test_learners_that_left_or_are_dead_for_long_are_removed() -> None:

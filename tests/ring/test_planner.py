@@ -57,7 +57,6 @@ class Leader:
         self.commands: list[tuple[float, Command]] = []
         self.notes: list[PlannerNote] = []
         self.answering = True
-        self.has_regions = True
         for name in names:
             self.see(name)
 
@@ -92,7 +91,7 @@ class Leader:
 
     def tell(self) -> None:
         views = tuple(self.views.values())
-        self.planner.receive(MemberTable(views, self.score, self.has_regions), self.now)
+        self.planner.receive(MemberTable(views, self.score), self.now)
         self.step()
 
     def report(self, of: Owner, slots: bytes | None = None, revision: int | None = None) -> None:
@@ -190,16 +189,10 @@ def test_epochs_are_two_seconds_apart() -> None:
     assert times[1] - times[0] == pytest.approx(2.0)
 
 
-def test_regions_count_once_all_nodes_know_them() -> None:
+def test_the_region_of_a_member_is_taken_from_its_zone() -> None:
     leader = Leader()
-    leader.has_regions = False
     for name, zone in (("a", "eu/a"), ("b", "us/a"), ("c", "rack")):
         leader.see(name, zone=zone)
-    leader.run(10.0)
-    assert {member.region for member in leader.state.members} == {""}
-
-    leader.has_regions = True
-    leader.tell()
     leader.run(10.0)
 
     assert [member.region for member in leader.state.members] == ["eu", "us", ""]

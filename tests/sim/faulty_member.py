@@ -29,7 +29,7 @@ from microos.gossip.messages import DatagramMessage, LinkMessage
 from microos.kv._driver import ENDPOINT as STORE
 from microos.raft.core import Raft
 from microos.raft.entry import Command
-from microos.raft.messages import Message
+from microos.raft.messages import Message, pack_for_epoch
 from microos.raft.sessions import SystemCommand
 from microos.ring.core import StoreCore
 from microos.ring.messages import AnyAnswer, AnyRequest, Many
@@ -133,7 +133,8 @@ class FaultyMember:
             calls.post(to, endpoint, self._body(), calls._clock.now() + 1.0, _ignore)
         else:
             channel = rng.choice(list(CHANNELS))
-            self._send(to, channel, encode(nonsense.of(CHANNELS[channel])))
+            body = encode(nonsense.of(CHANNELS[channel]))
+            self._send(to, channel, pack_for_epoch(1, body) if channel is Channel.RAFT else body)
 
     def _endpoints(self) -> list[str]:
         """Return the endpoints of microos itself."""

@@ -9,6 +9,7 @@ import pytest
 
 from microos._base.codec import encode
 from microos._storage.files import (
+    FORMAT,
     DamagedError,
     Identity,
     is_quarantined,
@@ -97,7 +98,8 @@ async def test_identity_round_trips() -> None:
     [
         (b"no identity", "damaged"),
         (encode(msgspec.structs.replace(IDENTITY, node="short")), "damaged"),
-        (encode(msgspec.structs.replace(IDENTITY, format=2)), "foreign"),
+        (encode(msgspec.structs.replace(IDENTITY, format=FORMAT - 1)), "foreign"),
+        (encode(msgspec.structs.replace(IDENTITY, format=FORMAT + 1)), "foreign"),
     ],
 )
 async def test_invalid_identity_is_rejected(content: bytes, reason: str) -> None:

@@ -35,6 +35,16 @@ def test_snapshot_round_trips(chunks: list[bytes]) -> None:
     assert decode_snapshot(encode_snapshot(MARK, chunks)) == (MARK, tuple(chunks))
 
 
+def test_a_snapshot_of_another_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("microos._storage.snapshot.VERSION", 1)
+        data = encode_snapshot(MARK, [b"state"])
+
+    with pytest.raises(DamagedError, match="has format 1, but this version") as caught:
+        decode_snapshot(data)
+    assert caught.value.reason == "foreign"
+
+
 def test_any_changed_byte_is_detected() -> None:
     good = encode_snapshot(MARK, CHUNKS)
 

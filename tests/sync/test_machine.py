@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
-import msgspec
 import pytest
 
 from microos._base import limits
@@ -227,32 +226,6 @@ def test_readers_share_a_lock_and_do_not_overtake_a_writer() -> None:
     log.do(B, Cancel("", "x", 1))  # The readers behind the writer can go on.
 
     assert [owner.session for owner in log.machine.owners()] == [A, C]
-
-
-def test_snapshots_and_commands_of_an_older_version_are_understood() -> None:
-    log = Log()
-    waiter = (B, 1, Index(7))
-    old = encode((9, [("", "x", (A, 1), 9, (A, 1), -1, [waiter])]))
-
-    log.machine.restore(old)
-    log.index = 20
-
-    assert log.token(A) == 9
-    log.end(A)
-    assert log.token(B) == packed(1, 21)
-    acquire = encode((1, "", "x", 1, True))
-    assert decode_answer(log.machine.apply(C, acquire, log.step()).result) == Queued(1)
-
-
-def test_older_nodes_understand_snapshots_during_an_upgrade() -> None:
-    log = Log()
-    for session in (A, B):
-        log.machine.apply(session, encode((1, "", "x", 1, True)), log.step())
-
-    _, ((*known, _, _),) = msgspec.msgpack.decode(log.machine.freeze())
-
-    token, place = known[3], known[6][0][2]
-    assert known == ["", "x", [A, 1], token, [A, 1], -1, [[B, 1, place]]]
 
 
 class Model:

@@ -142,22 +142,26 @@ async def obtain(
     """Return the keys of this node: from its file, for its join token, or for a new cluster.
 
     Args:
-        is_member: The node belongs to a cluster already. Its traffic key is then the secret, until
-            that is replaced.
+        is_member: Whether the data directory already belongs to a cluster.
 
     Returns:
         None if the cluster has no join tokens.
 
     Raises:
+        StorageError: The data directory belongs to a cluster with the other admission mode.
         UnauthorizedError: The join token was refused.
         UnavailableError: The node that has created the token does not answer.
     """
     data = await read_small(runtime.disk, FILE)
     saved = Credentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
     if saved.cluster.number:
+        if settings.secret is not None and not settings.uses_tokens:
+            raise _mode_mismatch("with join tokens", "remove the secret")
         return saved
     if not settings.uses_tokens:
         return None
+    if is_member:
+        raise _mode_mismatch("without join tokens", "remove bootstrap=tokens or the join token")
     from microos._net.identity import MemberKey
 
     # Before the request: without an answer, it is repeated with the same key.
@@ -165,8 +169,7 @@ async def obtain(
     me = Registered(node, name, MemberKey(saved.private).public, address)
     if settings.join_token is None:
         secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
-        traffic = secrets[0] if is_member else runtime.entropy(32)
-        cluster = Admitted(secrets, 1, traffic, 0, (me,))
+        cluster = Admitted(secrets, 1, runtime.entropy(32), 0, (me,))
     else:
         token = parse_token(settings.join_token)
         runtime.observe("node", Admitting(token.address))
@@ -182,6 +185,14 @@ async def obtain(
     credentials = Credentials(saved.private, cluster)
     await write_small(runtime.disk, FILE, encode(credentials))
     return credentials
+
+
+def _mode_mismatch(mode: str, remedy: str) -> StorageError:
+    return StorageError(
+        f"the data directory belongs to a cluster {mode}, and a cluster can't change its admission "
+        f"mode; {remedy}, or restore a backup into a new cluster with empty data directories",
+        reason="foreign",
+    )
 
 
 async def ask_for_admission(
@@ -274,7 +285,6 @@ class Admission:
         hears_leader: Returns whether it leads, or has heard its leader just now.
         gone: Returns nodes that cannot return, because they had no data directory.
         keeps_majority: Returns whether the living voters among some nodes are a majority.
-        present: Returns the ids of all other living members of gossip.
         shut_out: Ends the link to a node, and marks it as left.
         seal_again: Seals all stored values with the newest secret.
         addresses: Returns where other members may be.
@@ -297,7 +307,6 @@ class Admission:
         hears_leader: Callable[[], bool],
         gone: Callable[[], set[NodeId]],
         keeps_majority: Callable[[Collection[NodeId]], bool],
-        present: Callable[[], set[NodeId]],
         shut_out: Callable[[NodeId], None],
         seal_again: Callable[[], Awaitable[None]],
         addresses: Callable[[], Iterable[Address]],
@@ -315,7 +324,6 @@ class Admission:
         self._hears_leader = hears_leader
         self._gone = gone
         self._keeps_majority = keeps_majority
-        self._present = present
         self._shut_out = shut_out
         self._seal_again = seal_again
         self._addresses = addresses
@@ -346,11 +354,6 @@ class Admission:
         """When the present certificates of all members end at the latest [s since 1970]."""
         return self.registry.key_time + KEY_LIFETIME
 
-    @property
-    def is_open(self) -> bool:
-        """Whether the traffic key is still a shared secret, so that not all nodes are members."""
-        return self._credentials.cluster.traffic in self._credentials.cluster.secrets
-
     def _learn_members(self) -> None:
         """Update `members` from the log, or from what another member has told if that is newer."""
         told, changes = self._credentials.cluster, self.registry.changes
@@ -368,7 +371,7 @@ class Admission:
         """
         member = self.members.get(hello.node)
         if member is None:
-            return "" if self.is_open else "unregistered"
+            return "unregistered"
         if member.revoked:
             return "revoked"
         if member.key[:32] != key:
@@ -381,7 +384,7 @@ class Admission:
         """Return whether the join token of a member allows it to announce a service."""
         member = self.members.get(node)
         if member is None:
-            return self.is_open
+            return False
         return not member.services or service in member.services
 
     def sign(self, announcement: bytes) -> bytes:
@@ -393,8 +396,6 @@ class Admission:
         from microos._net.identity import is_signed
 
         member = self.members.get(node)
-        if self.is_open:
-            return True
         if member is None or member.revoked:
             self._runtime.counters["admission.announced_by_others"] += 1
             return False
@@ -421,9 +422,6 @@ class Admission:
             except SealError:
                 self._runtime.counters["admission.unreadable_key"] += 1
         self._learn_members()
-        if not self.is_open:
-            for node in self._present() - self.members.keys():
-                self._shut_out(node)  # It has only the shared secret.
         for member in self.members.values():
             if member.revoked and member.node == self._node:
                 self.fault = REFUSALS["revoked"]
@@ -513,8 +511,11 @@ class Admission:
             present = self._credentials.cluster
             remaining, key = self.registry.remaining(without=excluded), self._new_key()
             # In each attempt, because another request may just have excluded a voter.
-            if excluded or self.is_open:
-                self._require_majority(remaining.keys())
+            if excluded and not self._keeps_majority(remaining.keys()):
+                raise UnavailableError(
+                    "the cluster would lose its majority of voters; first start the voters that "
+                    "are down, or wait until others have replaced them"
+                )
             secrets = present.secrets
             if with_secret:
                 secrets = (self._new_key(), *secrets)[:KEYS_MAX]
@@ -531,17 +532,6 @@ class Admission:
             except ConflictError as error:
                 if error.reason != "version" or self._clock.now() >= deadline:
                     raise  # Otherwise a machine has just joined.
-
-    def _require_majority(self, nodes: Collection[NodeId]) -> None:
-        if not self._keeps_majority(nodes):
-            way_out = (
-                "restart the other nodes with bootstrap=tokens"
-                if self.is_open
-                else "start the voters that are down, or wait until others have replaced them"
-            )
-            raise UnavailableError(
-                f"the cluster would lose its majority of voters; first {way_out}"
-            )
 
     def _new_key(self) -> bytes:
         """Return a random key whose id differs from those of the present ones."""
@@ -632,9 +622,8 @@ class Admission:
                 await self._awake.wait()
 
     def _is_key_old(self) -> bool:
-        # A shared secret stays until all nodes were restarted. A wrong clock may have given another
-        # key a time in the future.
-        return not self.is_open and abs(self._clock.wall() - self.registry.key_time) > KEY_LIFETIME
+        # A node with a wrong clock may have dated the key in the future.
+        return abs(self._clock.wall() - self.registry.key_time) > KEY_LIFETIME
 
     async def _save(self) -> None:
         """Save the keys. If that fails, `run` tries it again: the disk may be full."""
@@ -646,14 +635,11 @@ class Admission:
             self._runtime.counters["admission.failures"] += 1
 
     def _must_register(self) -> bool:
-        """Return whether this node has created the cluster, or has its shared secret.
+        """Return whether this node bootstrapped the cluster and isn't registered yet.
 
         All others were registered when they were admitted, even if the log has not arrived yet.
         """
-        registry = self.registry
-        if self._node in registry.members or (registry.key_number and not registry.is_open):
-            return False
-        return self.is_open or [*self.members] == [self._node]
+        return not self.registry.key_number and [*self.members] == [self._node]
 
     async def _register(self) -> None:
         """Register this node with its own key."""
@@ -661,8 +647,7 @@ class Admission:
 
         me, key = self._me, self._credentials.cluster.traffic
         copy = sealed_for(me.key, key, self._runtime.entropy(32))
-        found = Found(self._about(), me, copy, self.is_open)
-        await self._submit(found, COMMIT_TIMEOUT)
+        await self._submit(Found(self._about(), me, copy), COMMIT_TIMEOUT)
 
     async def _ask_members(self) -> None:
         """Get the present traffic key, because this node may have missed its replacement."""

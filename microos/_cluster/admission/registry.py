@@ -57,14 +57,12 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Register the first member, or any member of a cluster that still has a shared secret."""
+    """Register the first member."""
 
     about: About
     member: Registered
     sealed: bytes
     """The traffic key, sealed for this member."""
-    is_open: bool = False
-    """The traffic key is a shared secret. So nodes register themselves until it is replaced."""
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -133,7 +131,6 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     copies: dict[NodeId, bytes]
     secrets: bytes
     changes: int
-    is_open: bool
     audit: tuple[AuditRecord, ...]
 
 
@@ -153,7 +150,7 @@ class Registry:
         self.tokens: dict[bytes, Token] = {}
         """By digest. Used and expired ones remain for a while, for the same reason."""
         self.key_number = 0
-        """Counts the traffic keys from 1; 0: the cluster has no join tokens."""
+        """Counts the traffic keys from 1; 0 until the first member is registered."""
         self.key_time = 0
         """When the present key was made, on the clock of a node [s since 1970]."""
         self.copies: dict[NodeId, bytes] = {}
@@ -163,8 +160,6 @@ class Registry:
         """Counts the applied commands."""
         self.time = 0
         """Log time of the last command that this node has applied [µs]."""
-        self.is_open = False
-        """Whether nodes with the shared secret can still register themselves."""
         self.audit: deque[AuditRecord] = deque(maxlen=limits.MEMBER_CHANGES)
         """The last created tokens, admitted and excluded machines, and replaced keys."""
 
@@ -194,12 +189,11 @@ class Registry:
 
     def _apply(self, command: Command, now: int) -> None:
         match command:
-            case Found(about, member, sealed, is_open):
-                if self.members and (not self.is_open or member.node in self.members):
+            case Found(about, member, sealed):
+                if self.members:
                     return
                 self._add(member, about)
-                if not self.key_number:
-                    self.key_number, self.key_time, self.is_open = 1, _seconds(about), is_open
+                self.key_number, self.key_time = 1, _seconds(about)
                 self.copies[member.node] = sealed
             case Offer() if not self.members:
                 raise RefusedError("RejectedError", "bad_request", "the cluster has no members yet")
@@ -276,7 +270,7 @@ class Registry:
             if not (member.revoked or node in remaining):
                 self.members[node] = msgspec.structs.replace(member, revoked=_seconds(about))
         self.key_number, self.key_time = command.number, _seconds(about)
-        self.copies, self.secrets, self.is_open = command.copies, command.secrets, False
+        self.copies, self.secrets = command.copies, command.secrets
 
     def _log(self, about: About, action: str, target: str = "", details: str = "") -> None:
         self.audit.append(AuditRecord(about, action, target, details))
@@ -287,11 +281,9 @@ class Registry:
     # Snapshots and invariants.
 
     def freeze(self) -> bytes:
-        if not self.key_number:
-            return b""  # Nodes of older versions do not know this machine.
         members, tokens = tuple(self.members.values()), tuple(self.tokens.values())
         key = self.key_number, self.key_time, self.copies, self.secrets
-        return encode(_State(members, tokens, *key, self.changes, self.is_open, tuple(self.audit)))
+        return encode(_State(members, tokens, *key, self.changes, tuple(self.audit)))
 
     def restore(self, data: bytes) -> None:
         """Replace the state.
@@ -299,12 +291,12 @@ class Registry:
         Raises:
             RemoteProtocolError: The data is not a state of this machine.
         """
-        state = _decode_state(data) if data else _State((), (), 0, 0, {}, b"", 0, False, ())
+        state = _decode_state(data) if data else _State((), (), 0, 0, {}, b"", 0, ())
         self.members = {member.node: member for member in state.members}
         self.tokens = {token.digest: token for token in state.tokens}
         self.key_number, self.key_time = state.number, state.time
         self.copies, self.secrets = state.copies, state.secrets
-        self.changes, self.is_open = state.changes, state.is_open
+        self.changes = state.changes
         self.audit = deque(state.audit, limits.MEMBER_CHANGES)
 
     def check(self) -> None:

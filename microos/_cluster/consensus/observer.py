@@ -491,8 +491,6 @@ class ClientGroup:
 
     def _explained(self, member: NodeId, error: MicroosError) -> str:
         name = next((m.name for m in self._members() if m.node == member), member)
-        if error.reason == "unknown_endpoint":
-            return f"{name} runs a version of microos without clients; upgrade the members first"
         return f"{name}: {error}"
 
     def problems(self) -> list[str]:

@@ -81,4 +81,4 @@ class Place:
                 if not _decode(reply.body):
                     return
             except MicroosError:
-                pass  # Versions before observers do not know the endpoint.
+                pass  # The next round asks another member.

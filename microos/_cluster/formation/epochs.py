@@ -181,7 +181,6 @@ class Epochs:
         """
         deadline = self._clock.now() + timeout
         group = await self._wait_member(deadline)
-        self._kernel.require_level(2, "restoring a backup")
         await group.barrier(deadline)
         machines = group.machines
         voters = all_voters(machines.configuration)

@@ -29,9 +29,6 @@ from microos.raft.sessions import LEVEL
 from microos.ring.planner import MemberTable, View
 from microos.settings import RingSettings
 
-REGIONS = 4
-"""The feature level from which on all nodes know regions."""
-
 STATE_RING = 2
 """Kind of the user state that holds a `RingAdvert`."""
 
@@ -182,13 +179,9 @@ class RingMembership:
             health_of(member).phase == "draining",
         )
 
-    def table(self, level: int) -> MemberTable:
-        """Return the members and this node's own health score, for the planner of the ring.
-
-        Args:
-            level: The feature level of the cluster.
-        """
-        return MemberTable(self.views(), self._membership.score, has_regions=level >= REGIONS)
+    def table(self) -> MemberTable:
+        """Return the members and this node's own health score, for the planner of the ring."""
+        return MemberTable(self.views(), self._membership.score)
 
     def views(self) -> tuple[View, ...]:
         """Return all members as the planner of the ring sees them.

@@ -147,9 +147,15 @@ class Seeds:
             case "rejected:cluster":
                 return f"the node there has another cluster label than {label!r}"
             case "rejected:unauthenticated":
-                return f"the node there has another secret, or another cluster label than {label!r}"
+                return (
+                    f"the node there has another secret, or another cluster label than {label!r}, "
+                    "or it requires a join token"
+                )
             case "rejected:plain":
-                return "the node there requires the cluster secret; set MICROOS_SECRET"
+                return (
+                    "the node there requires the cluster secret; set MICROOS_SECRET, or "
+                    "MICROOS_JOIN_TOKEN if its cluster uses join tokens"
+                )
             case "rejected:other_cluster":
                 return (
                     "the node there belongs to another cluster, which was created separately; keep "
