@@ -208,7 +208,7 @@ async def calls() -> str:
         microos.open(settings=settings, seeds=[callee.address]) as caller,
     ):
         await caller.wait_ready()
-        secret = await caller.auth.create("ann", scopes=["read"])
+        secret = await caller.auth.accounts.create("ann", scopes=["read"])
         token = await caller.auth.issue("ann", secret)
         identity = await caller.auth.verify(token.access_token)
         for number in range(2 * CALL_ROUNDS + 2):

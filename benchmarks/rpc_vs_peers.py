@@ -105,7 +105,7 @@ def ours_server(port: str, *, tokens: bool = False) -> None:
         async with microos.open(echo, settings=settings) as node:
             await node.wait_ready(60.0)
             if tokens:
-                token_file(port).write_text(await node.auth.create_join_token())
+                token_file(port).write_text(await node.auth.cluster.create_join_token())
             print("ready", flush=True)
             await trio.sleep_forever()
 

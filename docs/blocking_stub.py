@@ -32,7 +32,7 @@ S = TypeVar("S")
 Arguments = TypeVarTuple("Arguments")
 """
 
-INTERNAL = {"Auth": ("admit",), "Watch": ("notify", "is_behind")}
+INTERNAL = {"Watch": ("notify", "is_behind")}
 
 RENAMED = {
     "__aenter__": "__enter__",

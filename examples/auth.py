@@ -25,7 +25,7 @@ async def main() -> None:
         microos.aio.open(seeds=[a.address], settings=own) as b,
     ):
         await b.wait_ready()
-        secret = await a.auth.create("ann", scopes=["stock:write"])
+        secret = await a.auth.accounts.create("ann", scopes=["stock:write"])
         try:
             await b.call(take, "book")
         except microos.UnauthorizedError as error:

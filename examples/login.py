@@ -50,8 +50,10 @@ def create(url: str) -> FastAPI:
         settings = microos.Settings.load(secret=key_text(token_bytes(32)))
         async with microos.aio.open(stock, settings=settings) as node:
             scopes = ["stock:write"]
-            await node.auth.create("ann", secret="correct horse", scopes=scopes, user=True)
-            await node.auth.create("shop", secret=secret, scopes=scopes, redirects=[callback])
+            await node.auth.accounts.create("ann", secret="correct horse", scopes=scopes, user=True)
+            await node.auth.accounts.create(
+                "shop", secret=secret, scopes=scopes, redirects=[callback]
+            )
             yield
 
     app = FastAPI(lifespan=lifespan)

@@ -182,7 +182,7 @@ async def look(node: NodeView, clock: Clock, timeout: float) -> Picture:
         node.monitor.services(),
         groups,
         fault,
-        bool(node.auth.machines()),
+        bool(node.auth.cluster.machines()),
         memory,
         tuple(line for (_, event), line in logged.items() if event in LOGGED),
         dict(starts),

@@ -37,7 +37,7 @@ from microos._admin.http_view import (
 from microos._base.limits import LOG_RECENT_MAX, RING_SLOTS, TRACES_FOUND_MAX
 from microos._security.access import user
 from microos._telemetry.span import Span
-from microos.auth._auth import Machine
+from microos.auth._cluster import AdmittedMachine
 from microos.discovery._discovery import Instance
 from microos.errors import RejectedError
 from microos.gossip.members import Member, State
@@ -229,7 +229,7 @@ def nodes(view: View) -> Any:
     slots: Counter[str] = Counter()
     for owner, own in ring.holdings.items():
         slots[owner.node] += len(own)
-    machines = {machine.node: machine for machine in view.node.auth.machines()}
+    machines = {machine.node: machine for machine in view.node.auth.cluster.machines()}
     excluded = [machine for machine in machines.values() if machine.is_excluded]
     gone = {machine.node for machine in excluded}
     rows: list[dict[str, Any]] = []
@@ -275,7 +275,7 @@ def nodes(view: View) -> Any:
     ]
 
 
-def _rights(machine: Machine | None) -> str:
+def _rights(machine: AdmittedMachine | None) -> str:
     """Describe what a machine may do, and until when. Empty: the cluster has no join tokens."""
     if machine is None:
         return ""
@@ -687,7 +687,7 @@ def _events(view: View) -> list[dict[str, Any]]:
 def _annotations(view: View) -> list[dict[str, Any]]:
     """Return the changes of the config in the period, to find out what has changed the figures."""
     changes = view.node.config.audit(since=time.time() - view.period, limit=ANNOTATIONS)
-    return [{"time": int(1000 * each.time), "label": f"config {each.name}"} for each in changes]
+    return [{"time": int(1000 * each.time), "label": f"config {each.target}"} for each in changes]
 
 
 def _called_by(span: Span | TraceSummary) -> dict[str, str]:

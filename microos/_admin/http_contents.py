@@ -32,14 +32,14 @@ WAIT = 2.0
 
 
 def documents(view: View) -> Any:
-    last = {change.name: change for change in reversed(view.node.config.audit(limit=CHANGES))}
+    last = {change.target: change for change in reversed(view.node.config.audit(limit=CHANGES))}
     return [
         {
             "name": name,
             "version": view.node.config.read(name, secrets="masked").version,
             # Null: the last change is old, or the document is not in the cluster.
             "time": _milliseconds(last[name].time) if name in last else None,
-            "author": last[name].author if name in last else None,
+            "author": f"{last[name].actor}@{last[name].node}".lstrip("@") if name in last else None,
         }
         for name in view.node.config.paths()
     ]
@@ -247,7 +247,7 @@ def table(view: View, name: str, table: str) -> Any:
 def access(view: View) -> Any:
     auth = view.node.auth
     return {
-        "mode": auth.mode,
+        "mode": auth.policy.mode,
         "accounts": [
             {
                 "name": account.name,
@@ -255,7 +255,7 @@ def access(view: View) -> Any:
                 "scopes": list(account.scopes),
                 "disabled": account.is_disabled,
             }
-            for account in auth.accounts()
+            for account in auth.accounts.list()
         ],
         "rules": [
             {
@@ -266,7 +266,7 @@ def access(view: View) -> Any:
                 "source": rule.source,
                 "priority": rule.priority,
             }
-            for rule in auth.rules()
+            for rule in auth.policy.rules()
         ],
     }
 

@@ -84,7 +84,7 @@ from microos._security.access import (
 )
 from microos.auth._auth import Auth
 from microos.auth._messages import Account
-from microos.config._config import CHECK_TIMEOUT, DEFAULT, ConfigChange, ConfigItem
+from microos.config._config import CHECK_TIMEOUT, DEFAULT, ConfigItem
 from microos.config._secrets import Secrets
 from microos.errors import ConflictError, LimitError, MicroosError, NoQuorumError, RejectedError
 from microos.gossip.members import Member, State, listed_members
@@ -495,23 +495,25 @@ class Verbs:
     # Access.
 
     async def _account_list(self, _: Nothing, timeout: float) -> Any:
-        return [_account(account) for account in self._node.auth.accounts()]
+        return [_account(account) for account in self._node.auth.accounts.list()]
 
     async def _account_create(self, ask: AccountCreate, timeout: float) -> Any:
-        secret = await self._node.auth.create(**msgspec.structs.asdict(ask), timeout=timeout)
+        secret = await self._node.auth.accounts.create(
+            **msgspec.structs.asdict(ask), timeout=timeout
+        )
         return {"name": ask.name, "secret": secret if ask.secret is None else None}
 
     async def _account_update(self, ask: AccountUpdate, timeout: float) -> Any:
-        await self._node.auth.update(**msgspec.structs.asdict(ask), timeout=timeout)
+        await self._node.auth.accounts.update(**msgspec.structs.asdict(ask), timeout=timeout)
         return {"name": ask.name}
 
     async def _account_delete(self, ask: OfAccount, timeout: float) -> Any:
-        await self._node.auth.delete(ask.name, timeout=timeout)
+        await self._node.auth.accounts.delete(ask.name, timeout=timeout)
         return {"name": ask.name}
 
     async def _account_recover(self, ask: AccountRecover, timeout: float) -> Any:
         actor.set(Actor(Identity("(cluster secret)", frozenset())))  # For the audit.
-        secret = await self._node.auth.recover(ask.name, ask.proof, timeout=timeout)
+        secret = await self._node.auth.accounts.recover(ask.name, ask.proof, timeout=timeout)
         return {"name": ask.name, "secret": secret}
 
     async def _token_issue(self, ask: TokenIssue, timeout: float) -> Any:
@@ -539,39 +541,42 @@ class Verbs:
         return {}
 
     async def _cluster_list(self, _: Nothing, timeout: float) -> Any:
-        return [msgspec.structs.asdict(machine) for machine in self._node.auth.machines()]
+        return [msgspec.structs.asdict(machine) for machine in self._node.auth.cluster.machines()]
 
     async def _cluster_token(self, ask: ClusterToken, timeout: float) -> Any:
         given = msgspec.structs.asdict(ask)
-        return {"token": await self._node.auth.create_join_token(**given, timeout=timeout)}
+        return {"token": await self._node.auth.cluster.create_join_token(**given, timeout=timeout)}
 
     async def _cluster_revoke(self, ask: ClusterRevoke, timeout: float) -> Any:
-        await self._node.auth.revoke_member(ask.node, timeout=timeout)
+        await self._node.auth.cluster.revoke_member(ask.node, timeout=timeout)
         return {"node": ask.node}
 
     async def _cluster_secret(self, _: Nothing, timeout: float) -> Any:
-        return {"secret": self._node.auth.secret()}
+        return {"secret": self._node.auth.cluster.secret()}
 
     async def _cluster_rotate(self, _: Nothing, timeout: float) -> Any:
-        await self._node.auth.rotate_keys(timeout=timeout)
+        await self._node.auth.cluster.rotate_keys(timeout=timeout)
         return {}
 
     async def _policy_list(self, _: Nothing, timeout: float) -> Any:
         auth = self._node.auth
-        return {"mode": auth.mode, "rules": [msgspec.structs.asdict(r) for r in auth.rules()]}
+        return {
+            "mode": auth.policy.mode,
+            "rules": [msgspec.structs.asdict(r) for r in auth.policy.rules()],
+        }
 
     async def _policy_add(self, ask: PolicyAdd, timeout: float) -> Any:
         auth, given = self._node.auth, msgspec.structs.asdict(ask)
-        add = auth.allow if given.pop("allow") else auth.deny
+        add = auth.policy.allow if given.pop("allow") else auth.policy.deny
         rule = await add(**given, timeout=timeout)
         return {**msgspec.structs.asdict(rule), "text": str(rule)}
 
     async def _policy_remove(self, ask: PolicyRemove, timeout: float) -> Any:
-        await self._node.auth.remove_rule(ask.number, timeout=timeout)
+        await self._node.auth.policy.remove_rule(ask.number, timeout=timeout)
         return {"number": ask.number}
 
     async def _policy_mode(self, ask: PolicyMode, timeout: float) -> Any:
-        await self._node.auth.set_mode(ask.mode, timeout=timeout)
+        await self._node.auth.policy.set_mode(ask.mode, timeout=timeout)
         return {"mode": ask.mode}
 
     async def _policy_explain(self, ask: PolicyExplain, timeout: float) -> Any:
@@ -594,16 +599,13 @@ class Verbs:
 
     async def _audit(self, ask: AuditShow, timeout: float) -> Any:
         """Return the changes of accounts, rules and config in one list, newest first."""
-        rows = [
-            msgspec.structs.asdict(change)
-            for change in self._node.auth.audit(limit=ask.limit)
-            if change.time >= ask.since
-        ]
+        records = [r for r in self._node.auth.audit(limit=ask.limit) if r.time >= ask.since]
         for namespace in (DEFAULT, OWN):
-            changes = self._node.config.audit(since=ask.since, limit=ask.limit, namespace=namespace)
-            rows += [_config_change(change) for change in changes]
-        rows.sort(key=lambda row: row["time"], reverse=True)
-        return rows[: ask.limit]
+            records += self._node.config.audit(
+                since=ask.since, limit=ask.limit, namespace=namespace
+            )
+        records.sort(key=lambda record: record.revision, reverse=True)
+        return plain(records[: ask.limit])
 
 
 def decide(
@@ -612,9 +614,9 @@ def decide(
     """Return what the rules decide. A command needs its scope, too."""
     verb = resource.removeprefix(COMMAND)
     if verb != resource and SCOPES.get(verb):
-        scopes = auth.account(account).scopes if account else ()
+        scopes = auth.accounts.get(account).scopes if account else ()
         scope = command_scope(SCOPES[verb], scopes)
-    return auth.explain(resource, account=account, source=source, scope=scope)
+    return auth.policy.explain(resource, account=account, source=source, scope=scope)
 
 
 def _account(account: Account) -> dict[str, Any]:
@@ -626,19 +628,6 @@ def _account(account: Account) -> dict[str, Any]:
         "disabled": account.is_disabled,
         "redirects": account.redirects,
         "metadata": account.metadata,
-    }
-
-
-def _config_change(change: ConfigChange) -> dict[str, Any]:
-    """Return a change of the config in the form of an `AccessChange`."""
-    account, _, node = change.author.rpartition("@")
-    return {
-        "time": change.time,
-        "by": account,
-        "node": node,
-        "action": "delete config" if change.is_deleted else "set config",
-        "target": change.name,
-        "details": change.reason,
     }
 
 

@@ -296,7 +296,7 @@ REVOKED_MAX = 100_000
 its account."""
 
 ACCOUNT_CHANGES = 10_000
-"""Changes of accounts and rules that the cluster remembers."""
+"""Audit records retained for changes to accounts and rules, and separately for logins."""
 
 REFUSALS_KEPT = 1000
 """Kinds of refusals that a node counts."""

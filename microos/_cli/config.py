@@ -265,7 +265,9 @@ def config_audit(target: Target, last: float | None, **query: Any) -> None:
     """List the last changes of all documents, newest first."""
     since = 0.0 if last is None else time.time() - last
     found = target.ask("config.audit", since=since, **query)
-    _show_changes(target, found, ("time", "name", "version", "author", "deleted", "reason"))
+    _show_changes(
+        target, found, ("time", "actor", "node", "action", "target", "version", "details")
+    )
 
 
 def _show_changes(target: Target, found: list[dict[str, Any]], columns: tuple[str, ...]) -> None:
@@ -274,7 +276,7 @@ def _show_changes(target: Target, found: list[dict[str, Any]], columns: tuple[st
         return
     for row in found:
         row["time"] = local_time(row["time"])
-        row["deleted"] = row["is_deleted"]
+        row["deleted"] = row.get("is_deleted")
     target.show_table(found, columns)
 
 

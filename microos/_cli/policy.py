@@ -218,7 +218,7 @@ def policy_explain(target: Target, **question: Any) -> None:
 def audit(target: Target, since: float | None, limit: int) -> None:
     """List who has changed accounts, rules and config, and who has logged in, newest first.
 
-    BY is an account, or the service whose program did it.
+    ACTOR is an account, or the service whose program did it.
 
     \b
     Example:
@@ -228,4 +228,4 @@ def audit(target: Target, since: float | None, limit: int) -> None:
     if not target.as_json:
         for row in found:
             row["time"] = local_time(row["time"])
-    target.show_table(found, ("time", "by", "node", "action", "target", "details"))
+    target.show_table(found, ("time", "actor", "node", "action", "target", "details"))

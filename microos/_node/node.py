@@ -32,6 +32,7 @@ from microos._portal.threads import ThreadBridge
 from microos._telemetry.durations import Durations
 from microos._values import UNTYPED, Codec, codec_of
 from microos.auth._auth import Auth
+from microos.auth._driver import AuthDriver
 from microos.config._config import Config
 from microos.db._databases import Databases
 from microos.discovery._discovery import Discovery
@@ -194,7 +195,8 @@ class Node(Handle):
         }
         self._messages = Messages(lifecycle, self.discovery, subscribers)
         origin = names[0] if names else lifecycle.name
-        self.auth = Auth(lifecycle, settings.auth, lifecycle.name, names)
+        self._auth = AuthDriver(lifecycle, settings.auth, lifecycle.name, names)
+        self.auth = Auth(lifecycle, self._auth)
         self.event = Events(lifecycle, self._messages, name=lifecycle.name, origin=origin)
         if settings.event.platform and not settings.client:
             PlatformEvents(lifecycle, self.event, lifecycle.name)
@@ -492,7 +494,7 @@ class Node(Handle):
         with clock.timeout_at(deadline):
             await self.event._groups_of_node.wait_joined()
             await self._lifecycle.wait_data()
-            await self.auth.has_tried.wait()
+            await self._auth.own_token.has_tried.wait()
         waiting = self.event._groups_of_node.waiting()
         if waiting:
             raise NoQuorumError(

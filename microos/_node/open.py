@@ -335,7 +335,7 @@ async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> Non
     try:
         await node._lifecycle.wait_ready(CONNECT_TIMEOUT)
         with clock.timeout_at(deadline):
-            await node.auth.has_tried.wait()
+            await node._auth.own_token.has_tried.wait()
     except NoQuorumError as error:
         if must_connect:
             start = "run `microos-node`, or " if settings.seeds == (DEFAULT_NODE,) else ""

@@ -38,6 +38,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
+from microos._security.audit import AuditRecord
 from microos.errors import MicroosError, UnauthorizedError
 
 Mode = Literal["off", "permissive", "enforce"]
@@ -131,15 +132,9 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     node: Text
     """Name of the node."""
 
-
-class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
-    """One change of an account, a rule, a key, a login or a member."""
-
-    about: About
-    action: str
-    """Such as `create account`."""
-    target: str
-    details: str = ""
+    def record(self, revision: int, action: str, target: str, details: str) -> AuditRecord:
+        """Return the audit record of a change with this origin."""
+        return AuditRecord(self.time / 1000, self.by, self.node, action, target, details, revision)
 
 
 class Decision(msgspec.Struct, frozen=True):

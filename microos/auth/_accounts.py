@@ -1,4 +1,4 @@
-"""Checks the names and properties of accounts before they are stored."""
+"""`node.auth.accounts`: the accounts of users and services, and their validation."""
 
 from __future__ import annotations
 
@@ -9,13 +9,185 @@ from urllib.parse import urlsplit
 import msgspec
 
 from microos._base import limits
+from microos._base.handle import Handle, any_thread
 from microos._security.access import ADMIN
-from microos.auth._messages import Account
-from microos.errors import require_text
+from microos.auth import _passwords as passwords
+from microos.auth._driver import AuthDriver
+from microos.auth._log import TIMEOUT
+from microos.auth._messages import Account, Create, Delete, Update
+from microos.errors import ConflictError, RejectedError, UnauthorizedError, require_text
+
+PASSWORD_MIN = 8
+"""The minimum number of characters in a user's password."""
 
 NAME = re.compile(r"[A-Za-z0-9._@-]{1,255}")
 SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
 """As in RFC 6749."""
+
+
+class Accounts(Handle):
+    """The cluster's accounts, available as `node.auth.accounts`.
+
+    Every node holds a replica, so reads need no I/O. A change waits up to `timeout` seconds for its
+    commit, and otherwise raises `NoQuorumError`, `UncertainError` or `OverloadedError`.
+    """
+
+    def __init__(self, driver: AuthDriver) -> None:
+        self._driver = driver
+        self._log = driver.log
+        self._machine = driver.log.machine
+
+    @any_thread
+    def list(self) -> tuple[Account, ...]:
+        """Return all accounts, sorted by name. No I/O."""
+        accounts = tuple(self._machine.accounts.values())
+        return tuple(sorted(accounts, key=lambda account: account.name))
+
+    @any_thread
+    def get(self, name: str) -> Account:
+        """Return the account called `name`. No I/O.
+
+        Raises:
+            ConflictError: If there is no such account (`absent`).
+        """
+        account = self._machine.accounts.get(checked_name(name))
+        if account is None:
+            raise ConflictError(f"there is no account {name!r}", reason="absent")
+        return account
+
+    async def create(
+        self,
+        name: str,
+        *,
+        secret: str | None = None,
+        scopes: Collection[str] = (),
+        user: bool = False,
+        redirects: Collection[str] = (),
+        metadata: Mapping[str, str] | None = None,
+        timeout: float = TIMEOUT,
+    ) -> str:
+        """Create an account and return its secret, of which the cluster keeps only a hash.
+
+        Args:
+            name: Unique in the cluster, and case-insensitive.
+            secret: The password or client secret; random by default. An empty string creates a
+                public client, such as a single-page application, through which users can log in.
+            scopes: The scopes that its tokens may carry. `admin` grants every admin operation.
+            user: Whether the account belongs to a person who uses the login page.
+            redirects: The redirect URIs that this client may use: HTTPS, or HTTP on localhost.
+            metadata: Claims to copy into its tokens.
+
+        Raises:
+            ConflictError: If the name is taken (`exists`).
+            ValueError: If an argument is invalid.
+        """
+        account = Account(checked_name(name), is_user=user)
+        account = with_properties(account, scopes, redirects, metadata)
+        chosen = self._driver.new_secret() if secret is None else secret
+        account = await self._with_secret(account, chosen)
+        await self._log.submit(Create(self._log.about(), account), timeout)
+        return chosen
+
+    async def update(
+        self,
+        name: str,
+        *,
+        secret: str | None = None,
+        scopes: Collection[str] | None = None,
+        redirects: Collection[str] | None = None,
+        metadata: Mapping[str, str] | None = None,
+        disabled: bool | None = None,
+        timeout: float = TIMEOUT,
+    ) -> None:
+        """Change an account. Properties that you leave at None keep their values.
+
+        Changing the secret, removing a scope or disabling the account immediately invalidates its
+        tokens.
+
+        Raises:
+            ConflictError: If there is no such account (`absent`), or it was changed concurrently.
+            RejectedError: If the change would leave an enforced policy without an administrator.
+        """
+        present = self.get(name)
+        account = with_properties(
+            present,
+            present.scopes if scopes is None else scopes,
+            present.redirects if redirects is None else redirects,
+            present.metadata if metadata is None else metadata,
+        )
+        if disabled is not None:
+            account = msgspec.structs.replace(account, is_disabled=disabled)
+        if secret is not None:
+            account = await self._with_secret(account, secret)
+        if can_administrate(present) and not can_administrate(account):
+            self._expect_other_admin(present.name)
+        ends = bool(secret is not None or disabled or set(present.scopes) - set(account.scopes))
+        await self._log.submit(Update(self._log.about(), account, ends), timeout)
+
+    async def delete(self, name: str, *, timeout: float = TIMEOUT) -> None:
+        """Delete an account and invalidate its tokens.
+
+        Raises:
+            ConflictError: If there is no such account (`absent`).
+            RejectedError: If this would leave an enforced policy without an administrator.
+        """
+        name = checked_name(name)
+        self._expect_other_admin(name)
+        await self._log.submit(Delete(self._log.about(), name), timeout)
+
+    async def authenticate(self, name: str, secret: str, *, address: str | None = None) -> Account:
+        """Return the account if `secret` is correct. An unknown name takes as long to reject.
+
+        Args:
+            address: The address of the client that sent the secret, or an empty string for a local
+                process. After ten failures for an account, that client is limited to one attempt
+                every ten seconds. By default, attempts are not rate-limited.
+
+        Raises:
+            UnauthorizedError: If the name or the secret is wrong (`invalid_client`).
+            OverloadedError: If `address` has sent too many wrong secrets (`rate_limit`).
+        """
+        return await self._driver.secrets.authenticate(name, secret, address)
+
+    async def recover(self, name: str, proof: bytes, *, timeout: float = TIMEOUT) -> str:
+        """Give an account the scope `admin` and a new secret, and return that secret.
+
+        This restores access after all administrators' secrets have been lost. The account is
+        created if it doesn't exist.
+
+        Args:
+            proof: Proves knowledge of the cluster secret. `microos account recover` computes it.
+
+        Raises:
+            UnauthorizedError: If the proof is wrong (`unauthenticated`).
+        """
+        if not passwords.proves(self._driver.issuer.keyring(), name, proof):
+            raise UnauthorizedError(
+                f"account {name!r}: the cluster secret is wrong; pass that of this cluster",
+                reason="unauthenticated",
+            )
+        present = self._machine.accounts.get(checked_name(name))
+        if present is None:
+            return await self.create(name, scopes=[ADMIN], timeout=timeout)
+        secret, scopes = self._driver.new_secret(), {*present.scopes, ADMIN}
+        await self.update(name, secret=secret, scopes=scopes, disabled=False, timeout=timeout)
+        return secret
+
+    def _expect_other_admin(self, name: str) -> None:
+        """Raise a RejectedError if only this account can change the enforced rules."""
+        admins = [a.name for a in self._machine.accounts.values() if can_administrate(a)]
+        if self._machine.mode == "enforce" and admins == [name]:
+            raise RejectedError(
+                f"the account {name!r} is the last one with the scope 'admin', so no command could "
+                "change the rules later; give another account this scope first"
+            )
+
+    async def _with_secret(self, account: Account, secret: str) -> Account:
+        """Return the account with the hash of a secret."""
+        if account.is_user and len(secret) < PASSWORD_MIN:
+            raise ValueError(f"a password needs at least {PASSWORD_MIN} characters")
+        hash = await self._driver.secrets.hashed(secret) if secret else ""
+        return msgspec.structs.replace(account, secret=hash)
 
 
 def checked_name(name: str) -> str:

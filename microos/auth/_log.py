@@ -14,6 +14,9 @@ from microos.auth._messages import Command, Done, Granted, decode_answer
 from microos.errors import MicroosError, by_name, require_seconds
 from microos.raft.machine import Refused
 
+TIMEOUT = 5.0
+"""Seconds that a change waits for its commit by default."""
+
 BARRIER = 1.0
 """Longest wait for changes that another node has just made [s]."""
 

@@ -17,7 +17,7 @@ Source: RFC 9700 (OAuth 2.0 Security Best Current Practice), §4.14 on refresh t
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Iterable
 
 import msgspec
@@ -25,7 +25,8 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import SessionId, packed
-from microos._security.access import LEEWAY, AuditRecord, Mode, Rule
+from microos._security.access import LEEWAY, Mode, Rule
+from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.auth._messages import (
     Account,
     AddKey,
@@ -77,8 +78,8 @@ REPETITION = 10
 LOGINS_OF_ONE = 100
 """If there are too many logins, those of an account with more than this end first."""
 
-FREQUENT = ("log in", "end login", "revoke token")
-"""Actions that the audit forgets first."""
+LOGIN_ACTIONS = ("log in", "end login", "revoke token")
+"""Any user can cause these, so they have their own trail and cannot evict other records."""
 
 
 class _State(msgspec.Struct, frozen=True, array_like=True):
@@ -91,7 +92,8 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     codes: tuple[Code, ...] = ()
     logins: tuple[Login, ...] = ()
     revoked: tuple[tuple[str, int], ...] = ()
-    audit: tuple[AuditRecord, ...] = ()
+    audit: AuditSnapshot | None = None
+    login_audit: AuditSnapshot | None = None
 
 
 _decode_state: Decoder[_State] = Decoder(_State)
@@ -122,8 +124,8 @@ class AuthMachine:
         """The one that was used last comes last."""
         self.revoked = dict(state.revoked)
         """When access tokens and ended logins can be forgotten, by id [µs]. Oldest first."""
-        self.audit = deque(state.audit, limits.ACCOUNT_CHANGES)
-        """Oldest first."""
+        self.audit = AuditTrail(limits.ACCOUNT_CHANGES, state.audit)
+        self.login_audit = AuditTrail(limits.ACCOUNT_CHANGES, state.login_audit)
 
     # The interface of a replicated state machine.
 
@@ -376,11 +378,8 @@ class AuthMachine:
             )
 
     def _log(self, command: Command, action: str, target: str, details: str = "") -> None:
-        if len(self.audit) >= limits.ACCOUNT_CHANGES:
-            # Any user can cause many of these, and must not remove the others by it.
-            found = (n for n, record in enumerate(self.audit) if record.action in FREQUENT)
-            del self.audit[next(found, 0)]
-        self.audit.append(AuditRecord(command.about, action, target, details))
+        trail = self.login_audit if action in LOGIN_ACTIONS else self.audit
+        trail.append(command.about.record(self.revision, action, target, details))
 
     # Snapshots and invariants.
 
@@ -396,7 +395,8 @@ class AuthMachine:
                 tuple(self.codes.values()),
                 tuple(self.logins.values()),
                 tuple(self.revoked.items()),
-                tuple(self.audit),
+                self.audit.snapshot(),
+                self.login_audit.snapshot(),
             )
         )
 

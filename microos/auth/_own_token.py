@@ -6,14 +6,16 @@ that were refused meanwhile wait for the next token, and are repeated with it.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 import msgspec
 import trio
 
-from microos._base.clock import Clock
-from microos._security.access import Access, Identity, actor, user
-from microos.errors import MicroosError
+from microos._cluster.kernel import Kernel
+from microos._security.access import Identity, actor, user
+from microos.auth._issuer import Issuer
+from microos.auth._log import AuthLog
+from microos.auth._secrets import SecretChecker
+from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
+from microos.settings import AuthSettings
 
 RENEW_AFTER = 0.8
 """The part of its lifetime after which the token is renewed."""
@@ -33,34 +35,29 @@ class NoToken(msgspec.Struct, frozen=True):
 
 
 class OwnToken:
-    """Keeps `Access.own` valid.
-
-    Args:
-        issue: Returns the identity of a new token.
-        catch_up: Applies the changes that other nodes have just made.
-        report: Called with the reason if there is no new token.
-    """
+    """Keeps `Access.own` valid."""
 
     def __init__(
         self,
-        access: Access,
-        clock: Clock,
-        *,
-        issue: Callable[[], Awaitable[Identity]],
-        catch_up: Callable[[], Awaitable[object]],
-        report: Callable[[str], None],
+        kernel: Kernel,
+        settings: AuthSettings,
+        log: AuthLog,
+        issuer: Issuer,
+        secrets: SecretChecker,
     ) -> None:
-        self._access = access
-        self._clock = clock
-        self._issue = issue
-        self._catch_up = catch_up
-        self._report = report
+        self._kernel = kernel
+        self._access = kernel.access
+        self._clock = kernel.runtime.clock
+        self._settings = settings
+        self._log = log
+        self._issuer = issuer
+        self._secrets = secrets
         self._is_valid = trio.Event()
         self.has_tried = trio.Event()
         """Set after the first attempt to get the token."""
         self._must_renew = trio.Event()
         """Set when the token must be replaced early."""
-        self.fault = "the node has just started"
+        self._fault = "the node has just started"
         """Why there was no new token the last time."""
 
     async def run(self) -> None:
@@ -72,27 +69,48 @@ class OwnToken:
                 self._is_valid.set()
                 pause = RENEW_AFTER * (own.expires - self._clock.wall())
             except MicroosError as error:
-                self.fault = str(error)
-                self._report(self.fault)
+                self._fault = str(error)
+                self._kernel.note("auth", NoToken(self._settings.client_id, self._fault))
             self.has_tried.set()
             with self._clock.timeout_at(self._clock.now() + pause):
                 await self._must_renew.wait()
 
-    def lose(self) -> None:
-        """Stop using the token, because it is no longer valid."""
-        self._access.own = None
-        self._is_valid = trio.Event()
-        self.renew()
+    async def _issue(self) -> Identity:
+        settings = self._settings
+        account = await self._secrets.authenticate(settings.client_id, settings.client_secret, None)
+        token = await self._issuer.issue(account, settings.scopes or None)
+        return await self._issuer.verify(token.access_token)
 
-    def renew(self) -> None:
-        """Replace the token now."""
-        self._must_renew.set()
+    def revalidate(self) -> None:
+        """Replace the token if it has been invalidated, or if its account has gained scopes."""
+        own = self._access.own
+        if own is None:
+            return
+        try:
+            self._issuer.tokens.verify(own.token)
+        except UnauthorizedError:
+            self._access.own = None
+            self._is_valid = trio.Event()
+            self._must_renew.set()
+        else:
+            account = self._log.machine.accounts.get(own.name)
+            has_all_scopes = account is None or own.scopes.issuperset(account.scopes)
+            if not self._settings.scopes and not has_all_scopes:
+                self._must_renew.set()
 
-    async def get(self) -> str:
-        """Return the token. Wait for the first one."""
-        while self._access.own is None:  # It may be lost again before this task resumes.
-            await self._is_valid.wait()
-        return self._access.own.token
+    async def get(self, timeout: float) -> str:
+        """Return the token, waiting for it if necessary. See `Auth.token` for the errors."""
+        if not self._settings.client_id:
+            raise RejectedError(
+                "this program has no account; set auth.client_id and auth.client_secret"
+            )
+        with self._clock.timeout_at(self._clock.now() + timeout):
+            while self._access.own is None:  # It may be lost again before this task resumes.
+                await self._is_valid.wait()
+            return self._access.own.token
+        raise UnavailableError(
+            f"the account {self._settings.client_id!r} of this service has no token: {self._fault}"
+        )
 
     async def renewed(self, refused: str, deadline: float) -> str:
         """Return the token that replaces a refused one; empty if there is none in time."""
@@ -100,7 +118,7 @@ class OwnToken:
             return ""  # Neither users nor commands must get the rights of this service.
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
             if self._access.own is not None and self._access.own.token == refused:
-                await self._catch_up()  # It may have been revoked just now.
+                await self._log.catch_up()  # It may have been revoked just now.
             await self._is_valid.wait()
         own = self._access.own
         return "" if own is None or own.token == refused else own.token

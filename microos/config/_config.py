@@ -44,6 +44,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import Backlog
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import actor
+from microos._security.audit import AuditRecord
 from microos._values import UNTYPED, Codec, InvalidValueError, codec_of
 from microos._values.tags import MARKER
 from microos.config._layers import (
@@ -110,8 +111,8 @@ class ConfigItem(msgspec.Struct, frozen=True):
     """
 
 
-class ConfigChange(msgspec.Struct, frozen=True):
-    """One change of a document."""
+class ConfigVersion(msgspec.Struct, frozen=True):
+    """One version in the history of a document."""
 
     name: str
     version: int
@@ -123,6 +124,7 @@ class ConfigChange(msgspec.Struct, frozen=True):
     reason: str
     is_deleted: bool
     """Whether the document was deleted."""
+    value: Any
 
 
 class ConfigFault(msgspec.Struct, frozen=True):
@@ -130,12 +132,6 @@ class ConfigFault(msgspec.Struct, frozen=True):
 
     path: str
     message: str
-
-
-class ConfigVersion(ConfigChange, frozen=True):
-    """One change, and the value that it left."""
-
-    value: Any
 
 
 class SourceFailed(msgspec.Struct, frozen=True):
@@ -670,7 +666,7 @@ class Config(Handle):
         offset: int = 0,
         reverse: bool = False,
         namespace: str = DEFAULT,
-    ) -> tuple[ConfigChange, ...]:
+    ) -> tuple[AuditRecord, ...]:
         """Return the last changes of all documents that this program may read, newest first.
 
         All nodes have the same records. The cluster keeps the last 10,000. No I/O.
@@ -683,22 +679,14 @@ class Config(Handle):
             offset: Number of changes to skip.
             reverse: Return the oldest first.
         """
-        records = self._machine.audit()
         found = (
-            ConfigChange(
-                record.name,
-                record.version,
-                seconds(record.hlc),
-                record.author,
-                record.reason,
-                not record.checksum,
-            )
-            for record in (records if reverse else reversed(records))
+            record
+            for record in (self._machine.audit if reverse else reversed(self._machine.audit))
             if record.namespace == namespace
-            and name in ("", record.name)
-            and author in ("", record.author, *record.author.rsplit("@", 1))
-            and since <= seconds(record.hlc) <= until
-            and self._may_read(namespace, record.name)
+            and name in ("", record.target)
+            and author in ("", record.actor, record.node, f"{record.actor}@{record.node}")
+            and since <= record.time <= until
+            and self._may_read(namespace, record.target)
         )
         return tuple(islice(found, offset, offset + limit))
 

@@ -1,16 +1,15 @@
 """State machine 2: the cluster's configuration, as documents by (namespace, name).
 
 Documents are stored as MessagePack in its shortest encoding, with keys in the order written, so
-their checksums are the same on every node.
+they are byte-identical on every node.
 
 `version` counts the changes of a document. It continues after a delete and a new creation, so a
 compare-and-set never mistakes a new document for an old one. `revision` is the position of a change
 in the log. Patches are applied here and not by the client, so nodes can change different fields of
 one document at the same time.
 
-Each change adds an audit record. Each record contains a hash of the previous one, so altered or
-missing records are detected. The newest `AUDIT_RECORDS_MAX` records are kept. The versions of
-the `DOCUMENTS_MAX` documents deleted last are remembered.
+Each change adds a record to the audit trail. The versions of the `DOCUMENTS_MAX` most recently
+deleted documents are remembered.
 
 The history keeps the last `HISTORY_VERSIONS` versions of each document with their values. All
 earlier versions together take at most `HISTORY_BYTES_MAX`.
@@ -20,18 +19,17 @@ a library or on the depth of the caller's stack.
 """
 
 from collections import deque
-from collections.abc import Iterable
-from hashlib import sha256
 from typing import Any
 
 import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode, encode_in_order
+from microos._base.hlc import seconds
 from microos._base.types import Revision, SessionId, Version, packed
+from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos._values.tags import is_tag, mark_as_set
 from microos.config._messages import (
-    AuditRecord,
     Changed,
     Command,
     Delete,
@@ -51,7 +49,6 @@ NUMBER = 2
 _Key = tuple[str, str]
 """(namespace, name)."""
 
-_NO_CHAIN = bytes(32)
 _NEVER_WRITTEN = Document(b"", Version(0), Revision(0))
 _decode_value: Decoder[Any] = Decoder(Any)
 
@@ -71,9 +68,7 @@ class _FrozenDocument(msgspec.Struct, frozen=True, array_like=True):
 class _State(msgspec.Struct, frozen=True, array_like=True):
     documents: tuple[_FrozenDocument, ...]
     """Sorted by revision."""
-    chain_start: bytes
-    """Hash before the first audit record."""
-    audit: tuple[AuditRecord, ...]
+    audit: AuditSnapshot | None
     earlier: tuple[_FrozenDocument, ...]
     """Earlier versions, in the order in which they were replaced."""
 
@@ -101,9 +96,7 @@ class ConfigMachine:
         """Earlier versions of all documents, in the order in which they were replaced."""
         self._earlier_of: dict[_Key, deque[Revision]] = {}
         self._earlier_bytes = 0
-        self._audit: deque[AuditRecord] = deque()
-        self._chain_start = _NO_CHAIN
-        self._chain = _NO_CHAIN
+        self.audit = AuditTrail(limits.AUDIT_RECORDS_MAX)
 
     # The interface of a replicated state machine.
 
@@ -132,10 +125,13 @@ class ConfigMachine:
         self._remember(key, Document(document or b"", version, revision, *about))
         if before.version:
             self._add_to_history(key, before)
-        checksum = b"" if document is None else sha256(document).digest()
         author, hlc, reason = about
-        self._add_to_audit(
-            AuditRecord(revision, *key, version, author, hlc, checksum, _NO_CHAIN, reason)
+        account, _, node = author.rpartition("@")
+        action = "delete config" if document is None else "set config"
+        self.audit.append(
+            AuditRecord(
+                seconds(hlc), account, node, action, key[1], reason, revision, key[0], version
+            )
         )
         return Written(version, revision), (Changed(*key, version, revision, document, author),)
 
@@ -212,12 +208,6 @@ class ConfigMachine:
                 f"{limits.DOCUMENTS_BYTES_MAX} bytes; delete some first",
             )
 
-    def _add_to_audit(self, record: AuditRecord) -> None:
-        self._chain = _chained(self._chain, record)
-        self._audit.append(msgspec.structs.replace(record, chain=self._chain))
-        if len(self._audit) > limits.AUDIT_RECORDS_MAX:
-            self._chain_start = self._audit.popleft().chain
-
     # Local reads of the state that this member has applied.
 
     @property
@@ -248,14 +238,6 @@ class ConfigMachine:
         """Return the namespace, the name and the content of all documents."""
         return tuple((*key, item) for key, item in self._documents.items())
 
-    def audit(self) -> tuple[AuditRecord, ...]:
-        """Return the newest audit records, oldest first."""
-        return tuple(self._audit)
-
-    def first_broken(self) -> Revision | None:
-        """Return the revision of the first audit record that does not match its hash, if any."""
-        return _first_broken(self._chain_start, self._audit)
-
     def _known(self, key: _Key) -> Document:
         """Return the current version of a document, which may be deleted or 0."""
         return self._documents.get(key) or self._deleted.get(key, _NEVER_WRITTEN)
@@ -268,7 +250,7 @@ class ConfigMachine:
         # A log entry changes at most one document, so revisions are unique.
         documents.sort(key=lambda item: item.revision)
         earlier = tuple(_frozen(*known) for known in self._earlier.values())
-        return encode(_State(tuple(documents), self._chain_start, tuple(self._audit), earlier))
+        return encode(_State(tuple(documents), self.audit.snapshot(), earlier))
 
     def restore(self, data: bytes) -> None:
         """Replace the state.
@@ -277,22 +259,16 @@ class ConfigMachine:
             RemoteProtocolError: The data is not a state of this machine, or its audit chain is
                 broken.
         """
-        state = _decode_state(data) if data else _State((), _NO_CHAIN, (), ())
-        broken = _first_broken(state.chain_start, state.audit)
-        if broken is not None:
-            raise RemoteProtocolError(
-                f"config snapshot: the audit record of revision {broken:#x} does not match its hash"
-            )
+        state = _decode_state(data) if data else _State((), None, ())
+        audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
         self._clear()
+        self.audit = audit
         for item in state.documents:
             key = (item.namespace, item.name)
             self._forget(key)
             self._remember(key, _thawed(item))
         for item in state.earlier:
             self._add_to_history((item.namespace, item.name), _thawed(item))
-        self._chain_start = state.chain_start
-        self._audit.extend(state.audit)
-        self._chain = state.audit[-1].chain if state.audit else state.chain_start
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(state)."""
@@ -303,13 +279,12 @@ class ConfigMachine:
         assert self._bytes == sum(len(item.document) for item in self._documents.values())
         assert len(self._documents) <= limits.DOCUMENTS_MAX >= len(self._deleted)
         assert self._bytes <= limits.DOCUMENTS_BYTES_MAX
-        assert len(self._audit) <= limits.AUDIT_RECORDS_MAX >= len(self._earlier)
+        assert len(self._earlier) <= limits.AUDIT_RECORDS_MAX
         assert self._earlier_bytes == sum(len(e.document) for _, e in self._earlier.values())
         assert self._earlier_bytes <= limits.HISTORY_BYTES_MAX
         assert sorted(r for rs in self._earlier_of.values() for r in rs) == sorted(self._earlier)
         assert all(len(rs) < limits.HISTORY_VERSIONS for rs in self._earlier_of.values())
-        assert self.first_broken() is None
-        assert self._chain == (self._audit[-1].chain if self._audit else self._chain_start)
+        self.audit.check()
 
 
 def _frozen(key: _Key, item: Document) -> _FrozenDocument:
@@ -491,15 +466,3 @@ def is_plain(value: Any, depth: int = limits.DOCUMENT_DEPTH_MAX) -> bool:
             return True
         case _:
             return False
-
-
-def _chained(chain: bytes, record: AuditRecord) -> bytes:
-    return sha256(chain + encode(msgspec.structs.replace(record, chain=b""))).digest()
-
-
-def _first_broken(chain: bytes, records: Iterable[AuditRecord]) -> Revision | None:
-    for record in records:
-        chain = _chained(chain, record)
-        if record.chain != chain:
-            return record.revision
-    return None

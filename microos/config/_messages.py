@@ -98,19 +98,3 @@ class Document(msgspec.Struct, frozen=True):
     author: str = ""
     hlc: int = 0
     reason: str = ""
-
-
-class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
-    """One change, its author, and a hash over this and all earlier records."""
-
-    revision: Revision
-    namespace: str
-    name: str
-    version: Version
-    author: str
-    hlc: int
-    checksum: bytes
-    """SHA-256 of the document after the change; empty if it was deleted."""
-    chain: bytes
-    """SHA-256 of the previous record's `chain` and of this record without `chain`."""
-    reason: str = ""

@@ -87,7 +87,7 @@ def actor_of(scope: Mapping[str, Any], find: Callable[[], Any]) -> Actor:
             raise UnauthorizedError(fault)
         # The trace of a call names the account.
         changes = path if needed.endswith(":write") and command != "call" else ""
-        admit = find().auth.admit
+        admit = find()._auth.admit
         return Actor(admit(token.decode("latin-1"), command, needed, changes=changes))
     fault = _fault_of_source(scope)
     if fault:

@@ -189,7 +189,7 @@ class AuthorizationServer:
             scopes = form["scope"].split() if "scope" in form else None
             token = self._prove(request, form, partial(auth.issue, scopes=scopes, issuer=issuer))
         elif kind == "authorization_code":
-            token = auth.exchange(
+            token = auth.logins.exchange(
                 self._client(request, form).name,
                 _required(form, "code"),
                 redirect=_required(form, "redirect_uri"),
@@ -198,7 +198,9 @@ class AuthorizationServer:
             )
         elif kind == "refresh_token":
             client = self._client(request, form)
-            token = auth.refresh(client.name, _required(form, "refresh_token"), issuer=issuer)
+            token = auth.logins.refresh(
+                client.name, _required(form, "refresh_token"), issuer=issuer
+            )
         else:
             raise _refused("unsupported_grant_type", f"there is no grant type {kind!r}")
         answer = {
@@ -211,7 +213,10 @@ class AuthorizationServer:
 
     def _introspect(self, request: Request, form: Mapping[str, str]) -> Any:
         auth = self._find().auth
-        caller, token = self._prove(request, form, auth.authenticate), _required(form, "token")
+        caller, token = (
+            self._prove(request, form, auth.accounts.authenticate),
+            _required(form, "token"),
+        )
         try:
             identity = auth.verify(token)
         except UnauthorizedError:
@@ -255,7 +260,7 @@ class AuthorizationServer:
         client = _account(auth, name)
         if client is not None and not (secret or client.secret or client.is_user):
             return client
-        client = self._prove(request, form, auth.authenticate)
+        client = self._prove(request, form, auth.accounts.authenticate)
         return client  # type: ignore[no-any-return]
 
     def _prove(self, request: Request, form: Mapping[str, str], check: Callable[..., T]) -> T:
@@ -322,13 +327,15 @@ class AuthorizationServer:
         elif form:
             try:
                 name, password = form.get("username", ""), form.get("password", "")
-                user = self._check(request, name, password, auth.authenticate, is_user=True)
+                user = self._check(
+                    request, name, password, auth.accounts.authenticate, is_user=True
+                )
             except UnauthorizedError:
                 fault, status = "The name or the password is wrong.", 403
             except OverloadedError:
                 fault, status = "Too many attempts. Try again in a minute.", 429
             else:
-                code = auth.authorize(
+                code = auth.logins.authorize(
                     client.name,
                     user.name,
                     scopes=scopes,
@@ -379,7 +386,7 @@ def _page(title: str, content: str, status: int, cookie: str = "") -> Answer:
 
 def _account(auth: Any, name: str) -> Account | None:
     try:
-        return auth.account(name)  # type: ignore[no-any-return]
+        return auth.accounts.get(name)  # type: ignore[no-any-return]
     except (ConflictError, ValueError):
         return None
 

@@ -93,7 +93,7 @@ class Uses:
         auth = self.node.auth
         token = await auth.issue("ann", "secret")
         assert (await auth.verify(token.access_token)).name == "ann"
-        await in_time(auth.allow(f"{self.name}.*", timeout=TIMEOUT))
+        await in_time(auth.policy.allow(f"{self.name}.*", timeout=TIMEOUT))
 
     async def config(self) -> None:
         assert self.node.config.get("orders.limit") == 5
@@ -150,7 +150,7 @@ class Uses:
 async def prepare(cluster: Cluster) -> None:
     """Write what the packages read. Some machine must serve `Work`."""
     node = cluster.nodes[0]
-    await node.auth.create("ann", secret="secret")
+    await node.auth.accounts.create("ann", secret="secret")
     await node.auth.issue("ann", "secret")  # The first token creates the signing key.
     await node.config.set("orders.limit", 5)
     await node.event.topic("order.placed").publish(1)

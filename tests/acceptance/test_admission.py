@@ -64,7 +64,7 @@ async def found(cluster: Cluster) -> None:
 
 async def join(cluster: Cluster, number: int, service: str = "", **settings: Any) -> str:
     """Let a machine join with a new token, and return the token."""
-    token = await cluster[0].auth.create_join_token(services=[service] if service else ())
+    token = await cluster[0].auth.cluster.create_join_token(services=[service] if service else ())
     changes = {"seeds": (), "bootstrap": "seeds", "cluster": "local", "join_token": token}
     cluster.start(number, **changes, **settings)
     await cluster.wait_until(lambda: is_ready(cluster, number), 10.0, f"n{number} was ready")
@@ -122,8 +122,8 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
         ]
 
         # Any member can admit machines. Each token is refused by name once it is used up.
-        expired = await cluster[2].auth.create_join_token(lifetime=1.0)
-        double = await cluster[2].auth.create_join_token(uses=2)
+        expired = await cluster[2].auth.cluster.create_join_token(lifetime=1.0)
+        double = await cluster[2].auth.cluster.create_join_token(uses=2)
         await cluster.sleep(2.0)
         assert [await ask(cluster, token) for token in used] == ["token_used"] * 2
         assert await ask(cluster, expired) == "token_expired"
@@ -136,7 +136,7 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
         await join(cluster, 3, data_dir=None)
         await cluster.stop(3)
         await cluster.wait_until(
-            lambda: "n3" not in {machine.name for machine in cluster[0].auth.machines()},
+            lambda: "n3" not in {machine.name for machine in cluster[0].auth.cluster.machines()},
             15.0,
             "n3 was forgotten",
         )
@@ -150,7 +150,7 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_join_token_that_admits_no_machine_is_not_created() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
-        create = cluster[0].auth.create_join_token
+        create = cluster[0].auth.cluster.create_join_token
         for lifetime in (0.0, inf):
             with pytest.raises(ValueError, match="lifetime must be"):
                 await create(lifetime=lifetime)
@@ -187,7 +187,7 @@ def test_an_excluded_leader_is_shut_out_everywhere_and_for_good() -> None:
             )
 
         begun = cluster.now
-        await cluster[others[0]].auth.revoke_member(name)
+        await cluster[others[0]].auth.cluster.revoke_member(name)
         await cluster.wait_until(is_out, 2.0, "all members had closed their links")
         await cluster.sleep(begun + 2.0 - cluster.now)
         with pytest.raises(MicroosError):
@@ -213,7 +213,7 @@ def test_two_requests_at_once_do_not_exclude_the_majority() -> None:
 
         async def revoke(name: str) -> None:
             try:
-                await cluster[1].auth.revoke_member(name)
+                await cluster[1].auth.cluster.revoke_member(name)
             except UnavailableError as error:
                 refused.append(str(error))
 
@@ -234,7 +234,7 @@ def test_a_machine_whose_admission_was_not_answered_joins_after_its_token_has_en
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
         await join(cluster, 1)
-        token, disk = await cluster[0].auth.create_join_token(), MemoryDisk()
+        token, disk = await cluster[0].auth.cluster.create_join_token(), MemoryDisk()
         answered = admission.ask_for_admission
 
         async def unanswered(*args: Any) -> None:
@@ -245,7 +245,7 @@ def test_a_machine_whose_admission_was_not_answered_joins_after_its_token_has_en
         assert await ask(cluster, token, disk) == "deadline"
         monkeypatch.undo()
         disk.kill()
-        await cluster[0].auth.revoke_member("n1")
+        await cluster[0].auth.cluster.revoke_member("n1")
 
         assert await ask(cluster, token) == "token_unknown"
         assert await ask(cluster, token, disk) == ""
@@ -267,7 +267,7 @@ def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPat
         await found(cluster)
         monkeypatch.setattr(admission, "write_small", write)
         is_full = True
-        await cluster[0].auth.rotate_keys()
+        await cluster[0].auth.cluster.rotate_keys()
         await cluster.sleep(2 * admission.LOOK_INTERVAL)
         is_full = False
         await cluster.sleep(2 * admission.LOOK_INTERVAL)
@@ -281,12 +281,12 @@ def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPat
 def test_a_machine_gets_a_new_key_although_its_log_has_not_arrived() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
-        token = await cluster[0].auth.create_join_token()
+        token = await cluster[0].auth.cluster.create_join_token()
         cluster.start(1, seeds=(), bootstrap="seeds", join_token=token)
         await cluster.machines[1].opened.wait()
         cluster.partition([0], [1])
         for _ in range(2):
-            await cluster[0].auth.rotate_keys()
+            await cluster[0].auth.cluster.rotate_keys()
             await cluster.sleep(2.0)
         assert not cluster[1].statistics().ready
         cluster.heal()
@@ -300,7 +300,7 @@ def test_a_learner_that_was_cut_off_from_the_leader_gets_the_new_key() -> None:
         await form(cluster, 1, 2)
         await cluster.ready()
         cluster.partition([0], [2])
-        await cluster[0].auth.rotate_keys()
+        await cluster[0].auth.cluster.rotate_keys()
         await cluster.sleep(20.0)  # The link between them ends.
         cluster.heal()
         # It has a link to n1 and remembers the leader, which refuses its certificate.
@@ -356,7 +356,7 @@ def test_a_refusal_by_a_member_that_was_cut_off_is_forgotten() -> None:
 def test_a_stranger_with_an_expired_token_does_not_fill_the_log() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
-        token = await cluster[0].auth.create_join_token(lifetime=1.0)
+        token = await cluster[0].auth.cluster.create_join_token(lifetime=1.0)
         await cluster.sleep(2.0)
         group = cluster[0]._lifecycle._group
         assert isinstance(group, Group)
@@ -376,7 +376,7 @@ def test_a_machine_returns_after_members_and_key_have_changed() -> None:
         cluster.crash(2)
         await join(cluster, 3)
         for _ in range(2):
-            await cluster[0].auth.rotate_keys()
+            await cluster[0].auth.cluster.rotate_keys()
             await cluster.sleep(2.0)
         # The leader is then a machine that it does not know.
         await cluster.wait_until(
@@ -412,10 +412,10 @@ def test_no_call_fails_while_keys_are_replaced_and_machines_join_and_are_exclude
         async with trio.open_nursery() as nursery:
             make = partial(calls.make, cluster, lambda: (0, 1, 2), rate=100, until=stop)
             nursery.start_soon(make)
-            await cluster[1].auth.rotate_keys()
+            await cluster[1].auth.cluster.rotate_keys()
             await join(cluster, 3)
-            await cluster[2].auth.rotate_keys()
-            await cluster[0].auth.revoke_member("n3")
+            await cluster[2].auth.cluster.rotate_keys()
+            await cluster[0].auth.cluster.revoke_member("n3")
             await cluster.sleep(2.0)
             stop.set()
 
@@ -450,8 +450,8 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
         cluster.start(1, secret=secret, **FOUNDER)
         await cluster.wait_until(lambda: is_ready(cluster, 1), 10.0, "the new cluster was ready")
         await cluster[1].restore(saved)
-        await cluster[1].auth.rotate_keys()
-        token = await cluster[1].auth.create_join_token()
+        await cluster[1].auth.cluster.rotate_keys()
+        token = await cluster[1].auth.cluster.create_join_token()
         cluster.start(2, seeds=(), bootstrap="seeds", cluster="local", join_token=token)
         await cluster.wait_until(lambda: is_ready(cluster, 2), 10.0, "n2 was ready")
         assert cluster[2].config.get("password") == "hidden"
@@ -464,7 +464,7 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
         assert cluster[1].statistics().members_alive == 2
         await cluster.stop(3)
 
-        saved, exported = await cluster[1].backup(), cluster[1].auth.secret()
+        saved, exported = await cluster[1].backup(), cluster[1].auth.cluster.secret()
         for old in cluster.machines[1:3]:
             await assert_cannot_open(cluster[1], old, "with join tokens", secret=exported)
         cluster.start(4, seeds=(), secret=exported, bootstrap="solo")
@@ -484,7 +484,7 @@ def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.M
         config = cluster[1].config
         await config.set("db", {"password": "p", "port": 1})
         await config.set("db.password", "hidden", secret=True)
-        saved, first = await cluster[0].backup(), cluster[2].auth.secret()
+        saved, first = await cluster[0].backup(), cluster[2].auth.cluster.secret()
 
         def is_sealed_again() -> bool:
             ring = cluster[0]._lifecycle.keyring
@@ -494,16 +494,16 @@ def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.M
 
         # The second time removes the first secret.
         for _ in range(2):
-            before = cluster[2].auth.secret()
-            await cluster[2].auth.rotate_keys()
+            before = cluster[2].auth.cluster.secret()
+            await cluster[2].auth.cluster.rotate_keys()
             await cluster.wait_until(is_sealed_again, 10.0, "the value was sealed again")
             assert [node.config.get("db.password") for node in cluster.nodes] == ["hidden"] * 3
-            assert cluster[2].auth.secret() != before
+            assert cluster[2].auth.cluster.secret() != before
         with pytest.raises(RejectedError, match="the backup cannot be restored"):
             await cluster[cluster.leader()].restore(saved)
 
         # Another cluster needs only the secret of the time of the backup.
-        saved, secret = await cluster[0].backup(), cluster[0].auth.secret()
+        saved, secret = await cluster[0].backup(), cluster[0].auth.cluster.secret()
         cluster.start(3, seeds=(), bootstrap="tokens", secret=secret)
         await cluster.wait_until(lambda: is_ready(cluster, 3), 10.0, "another cluster was ready")
         await cluster[3].restore(saved)
@@ -526,7 +526,7 @@ def test_no_secret_is_lost_if_keys_are_replaced_many_times_at_once(
             await cluster[0].config.set(path, "hidden", secret=True)
 
         for number in (0, 1, 2, 0):
-            await cluster[number].auth.rotate_keys()
+            await cluster[number].auth.cluster.rotate_keys()
 
         await cluster.sleep(5.0)
         assert [cluster[1].config.get(path) for path in paths] == ["hidden"] * 10
@@ -550,7 +550,7 @@ def test_locks_of_an_excluded_machine_are_free_at_once() -> None:
 
             nursery.start_soon(hold)
             await cluster.sleep(2.0)
-            await cluster[others[0]].auth.revoke_member(f"n{thief}")
+            await cluster[others[0]].auth.cluster.revoke_member(f"n{thief}")
             begun = cluster.now
             async with cluster[others[1]].sync.lock("ledger", wait=2.0):
                 assert cluster.now < begun + 2.0
@@ -576,13 +576,13 @@ def test_an_excluded_machine_leaves_no_join_token_behind() -> None:
         async def create_tokens() -> None:
             while True:
                 with suppress(MicroosError):
-                    await cluster[3].auth.create_join_token(timeout=1.0)
+                    await cluster[3].auth.cluster.create_join_token(timeout=1.0)
 
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(create_tokens)
             await cluster.sleep(0.5)
-            await cluster[1].auth.revoke_member("n3")
+            await cluster[1].auth.cluster.revoke_member("n3")
             await cluster.sleep(2.0)
             nursery.cancel_scope.cancel()
 
@@ -606,9 +606,9 @@ def test_a_machine_with_a_second_id_is_excluded_by_its_name() -> None:
         await cluster.wait_until(lambda: is_ready(cluster, 2), 30.0, "n2 was ready again")
         await has_three_voters(cluster)
 
-        await cluster[0].auth.revoke_member("n2")
+        await cluster[0].auth.cluster.revoke_member("n2")
 
-        machines = cluster[0].auth.machines()
+        machines = cluster[0].auth.cluster.machines()
         assert [m.is_excluded for m in machines if m.name == "n2"] == [True, True]
 
     run_cluster(scenario, 3, seed=1, first=0, settings=SETTINGS)
@@ -619,7 +619,7 @@ def test_a_recorded_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> N
 
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
-        token = await cluster[0].auth.create_join_token(uses=2)
+        token = await cluster[0].auth.cluster.create_join_token(uses=2)
         deliver = cluster.rules.delivered
 
         def record(kind: str, sender: str, receiver: str, data: bytes) -> None:
@@ -654,7 +654,7 @@ def test_a_certificate_ends_with_the_key_that_has_signed_it() -> None:
         members = cluster[0]._lifecycle.admission
         assert members is not None
         old = members.traffic.first
-        await cluster[1].auth.rotate_keys()
+        await cluster[1].auth.cluster.rotate_keys()
         await cluster.sleep(2.0)
 
         both = Keyring((old, members.traffic.first), "shop")

@@ -73,7 +73,7 @@ def services(machine: int) -> list[Service]:
 
     @service.rpc(scope="write")
     async def count() -> AsyncIterator[int]:
-        clock = microos.current_node().auth._clock
+        clock = microos.current_node().auth._log._clock
         while True:
             yield 1
             await clock.sleep_until(clock.now() + 0.5)
@@ -106,10 +106,10 @@ async def becomes_invalid(
 
 async def log_in(node: Node, client: str = "web") -> Token:
     """Return the tokens of the user `ann` for a program."""
-    code = await node.auth.authorize(
+    code = await node.auth.logins.authorize(
         client, "ann", scopes=["read", "write"], redirect=REDIRECT, challenge=challenge_of(VERIFIER)
     )
-    return await node.auth.exchange(client, code, redirect=REDIRECT, verifier=VERIFIER)
+    return await node.auth.logins.exchange(client, code, redirect=REDIRECT, verifier=VERIFIER)
 
 
 async def reasons(*attempts: Callable[[], Awaitable[object]]) -> list[str]:
@@ -163,16 +163,16 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
         await cluster.ready()
         leader = cluster.leader()
         a, (b, c) = cluster[leader], [cluster[n] for n in range(3) if n != leader]
-        secret = await b.auth.create("billing", scopes=["read", "write"])
-        await c.auth.create("ann", secret="correct horse", scopes=["read"], user=True)
-        await c.auth.create("web", secret="", redirects=[REDIRECT])
+        secret = await b.auth.accounts.create("billing", scopes=["read", "write"])
+        await c.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
+        await c.auth.accounts.create("web", secret="", redirects=[REDIRECT])
 
         # The token has the scopes and the lifetime that were asked for.
         token = await a.auth.issue("billing", secret, scopes=["write"], lifetime=600)
         identity = await b.auth.verify(token.access_token)
         assert (identity.name, token.expires_in) == ("billing", 600)
         assert identity.scopes == {"write"}
-        assert abs(identity.expires - a.auth._clock.wall() - 600) <= 1
+        assert abs(identity.expires - a.auth._log._clock.wall() - 600) <= 1
         assert await reasons(lambda: a.auth.issue("billing", secret, scopes=["admin"])) == [
             "invalid_scope"
         ]
@@ -206,7 +206,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
             nursery.start_soon(rotate)
             for number in range(50):
                 auth = (a, b, c)[number % 3].auth
-                issued = await auth._issuer.issue(auth.account("billing"), None)
+                issued = await auth._issuer.issue(auth.accounts.get("billing"), None)
                 for node in (b, c, a):
                     assert (await node.auth.verify(issued.access_token)).name == "billing"
                 await cluster.sleep(0.08)
@@ -223,10 +223,10 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
         assert (
             await reasons(
                 lambda: b.auth.issue("billing", secret),
-                lambda: b.auth.refresh("web", login.refresh_token),
+                lambda: b.auth.logins.refresh("web", login.refresh_token),
                 lambda: c.auth.revoke(last.access_token),
-                lambda: c.auth.update("billing", scopes=["read"]),
-                lambda: b.auth.create("new"),
+                lambda: c.auth.accounts.update("billing", scopes=["read"]),
+                lambda: b.auth.accounts.create("new"),
             )
             == [""] * 5
         )
@@ -242,15 +242,17 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         soon = cluster.bounds.G + 1.0
 
         # Of two accounts with one name, one is created.
-        found = await reasons(lambda: a.auth.create("web"), lambda: b.auth.create("Web"))
+        found = await reasons(
+            lambda: a.auth.accounts.create("web"), lambda: b.auth.accounts.create("Web")
+        )
         assert sorted(found) == ["", "exists"]
-        await a.auth.create("ann", secret="correct horse", scopes=["read"], user=True)
-        await a.auth.create("other", redirects=[REDIRECT])
+        await a.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
+        await a.auth.accounts.create("other", redirects=[REDIRECT])
 
         # A code works once, for its program, redirect URL and verifier. Its second use ends the
         # tokens of the first.
         async def code() -> str:
-            return await a.auth.authorize(
+            return await a.auth.logins.authorize(
                 "web", "ann", scopes=["read"], redirect=REDIRECT, challenge=challenge_of(VERIFIER)
             )
 
@@ -261,45 +263,49 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         ):
             stolen = await code()
             with pytest.raises(UnauthorizedError) as caught:
-                await b.auth.exchange(client, stolen, redirect=redirect, verifier=verifier)
+                await b.auth.logins.exchange(client, stolen, redirect=redirect, verifier=verifier)
             assert caught.value.reason == "invalid_grant"
         used = await code()
-        first = await b.auth.exchange("web", used, redirect=REDIRECT, verifier=VERIFIER)
+        first = await b.auth.logins.exchange("web", used, redirect=REDIRECT, verifier=VERIFIER)
         assert await is_valid(c, first.access_token)
         assert await reasons(
-            lambda: c.auth.exchange("web", used, redirect=REDIRECT, verifier=VERIFIER)
+            lambda: c.auth.logins.exchange("web", used, redirect=REDIRECT, verifier=VERIFIER)
         ) == ["invalid_grant"]
         await becomes_invalid(cluster, cluster.nodes, first.access_token, soon)
 
         # A login keeps the scopes that its user had when it began.
         login = await log_in(a)
-        await a.auth.update("ann", scopes=["read", "write"])
-        again = await b.auth.refresh("web", login.refresh_token)
+        await a.auth.accounts.update("ann", scopes=["read", "write"])
+        again = await b.auth.logins.refresh("web", login.refresh_token)
         assert login.scopes == again.scopes == ("read",)
 
         # A service that has the access token knows the login, but cannot end it.
         login_id = claims_of(login.access_token)["sid"]
         forged = f"{login_id}.{'x' * 43}"
-        assert await reasons(lambda: b.auth.refresh("web", forged)) == ["invalid_grant"]
+        assert await reasons(lambda: b.auth.logins.refresh("web", forged)) == ["invalid_grant"]
         await b.auth.revoke(forged)
         assert await is_valid(b, again.access_token)
 
         # A program that has lost an answer repeats its request. The second repetition, or a late
         # one, shows that the token was copied, and ends the login.
         assert await is_valid(c, login.access_token)
-        repeat = [partial(node.auth.refresh, "web", again.refresh_token) for node in cluster.nodes]
+        repeat = [
+            partial(node.auth.logins.refresh, "web", again.refresh_token) for node in cluster.nodes
+        ]
         assert await reasons(*repeat[:2]) == ["", ""]
         assert await reasons(repeat[2]) == ["invalid_grant"]
         late = await log_in(a)
-        await b.auth.refresh("web", late.refresh_token)
+        await b.auth.logins.refresh("web", late.refresh_token)
         await cluster.sleep(REPETITION)
-        assert await reasons(lambda: c.auth.refresh("web", late.refresh_token)) == ["invalid_grant"]
+        assert await reasons(lambda: c.auth.logins.refresh("web", late.refresh_token)) == [
+            "invalid_grant"
+        ]
         for ended in (login, again, late):
             await becomes_invalid(cluster, cluster.nodes, ended.access_token, soon)
 
         # Revoked tokens, and those of disabled accounts. An administrator can end all tokens.
-        await a.auth.create("root", scopes=["admin"])
-        secret = await a.auth.create("billing", scopes=["write"])
+        await a.auth.accounts.create("root", scopes=["admin"])
+        secret = await a.auth.accounts.create("billing", scopes=["write"])
         revoked, kept = [await a.auth.issue("billing", secret) for _ in range(2)]
         for node in cluster.nodes:
             assert await is_valid(node, revoked.access_token)
@@ -307,18 +313,18 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
             "unauthorized_client"
         ]
         await b.auth.revoke(revoked.access_token, client="root")
-        assert b.auth.audit(limit=1)[0].by == "root"
+        assert b.auth.audit(limit=1)[0].actor == "root"
         await becomes_invalid(cluster, cluster.nodes, revoked.access_token, soon)
         assert await is_valid(c, kept.access_token)
         for text in (login.refresh_token, "nonsense", ""):
             assert not await is_valid(c, text)
 
         # The tokens of an account end with any of its scopes, and with its secret.
-        first_secret = await a.auth.create("worker", scopes=["read", "write"])
+        first_secret = await a.auth.accounts.create("worker", scopes=["read", "write"])
         await cluster.wait_until(
-            lambda: "worker" in [account.name for account in b.auth.accounts()], soon
+            lambda: "worker" in [account.name for account in b.auth.accounts.list()], soon
         )
-        change = b.auth.update
+        change = b.auth.accounts.update
         for end in (partial(change, scopes=["read"]), partial(change, secret="another secret")):
             issued = await a.auth.issue("worker", first_secret)
             await end("worker")
@@ -326,12 +332,12 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
 
         # The tokens of a user end with the program that has asked for them.
         login = await log_in(a)
-        await b.auth.update("web", disabled=True)
+        await b.auth.accounts.update("web", disabled=True)
         await becomes_invalid(cluster, cluster.nodes, login.access_token, soon)
 
         # A node that is cut off meanwhile.
         cluster.partition([0, 1], [2])
-        await a.auth.update("billing", disabled=True)
+        await a.auth.accounts.update("billing", disabled=True)
         await becomes_invalid(cluster, [a, b], kept.access_token, soon)
         assert await is_valid(c, kept.access_token)
         cluster.heal()
@@ -339,9 +345,9 @@ def test_all_nodes_refuse_what_has_ended_on_one_of_them() -> None:
         assert await reasons(lambda: c.auth.issue("billing", secret)) == ["invalid_client"]
 
         # Rules apply on all nodes without a restart.
-        await a.auth.set_mode("enforce")
+        await a.auth.policy.set_mode("enforce")
         assert await b.call(PLAIN[2]) == "plain"
-        await a.auth.allow("s1.*", scope="write")
+        await a.auth.policy.allow("s1.*", scope="write")
         calls, begun = [partial(a.call, plain) for plain in PLAIN], cluster.now
         while await reasons(*calls) != ["unauthenticated"] * 3:
             assert cluster.now - begun <= soon
@@ -356,7 +362,7 @@ def test_tokens_with_unknown_keys_cost_few_messages(monkeypatch: pytest.MonkeyPa
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        secret = await node.auth.create("ann")
+        secret = await node.auth.accounts.create("ann")
         token = (await node.auth.issue("ann", secret)).access_token
         barrier = Kernel.barrier
 
@@ -382,10 +388,10 @@ def test_a_secret_that_is_replaced_meanwhile_gets_no_token(monkeypatch: pytest.M
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        secret = await node.auth.create("billing")
+        secret = await node.auth.accounts.create("billing")
 
         async def find_key(self: Issuer) -> SigningKey:
-            await node.auth.update("billing", secret="another secret")
+            await node.auth.accounts.update("billing", secret="another secret")
             return await original(self)
 
         monkeypatch.setattr(Issuer, "_signing_key", find_key)
@@ -421,12 +427,12 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a = cluster[0]
-        secret = await a.auth.create("worker", scopes=["write"])
+        secret = await a.auth.accounts.create("worker", scopes=["write"])
         cluster.start(2, auth=AuthSettings(client_id="worker", client_secret=secret))
         await cluster.machines[2].opened.wait()
         c = cluster[2]
         await c.wait_ready()
-        assert c.auth._access.own is not None
+        assert c.auth.policy._access.own is not None
         hashes.clear()
 
         # The token of the service is renewed without an error for its callers.
@@ -440,12 +446,12 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
         assert hashes == [secret]
 
         # A new scope of the account is in its next token, which it gets at once.
-        await a.auth.update("worker", scopes=["read", "write"])
+        await a.auth.accounts.update("worker", scopes=["read", "write"])
         await cluster.sleep(1.0)
         assert (await a.auth.verify(await c.auth.token())).scopes == {"read", "write"}
 
         # In a chain of calls, each service sees the user and its direct caller.
-        await a.auth.create("ann", secret="correct horse", scopes=["write"], user=True)
+        await a.auth.accounts.create("ann", secret="correct horse", scopes=["write"], user=True)
         token = await a.auth.issue("ann", "correct horse", lifetime=3)
         identity = await a.auth.verify(token.access_token)
         with acting_as(identity):
@@ -459,13 +465,13 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
                     async for _ in items:
                         pass
         assert caught.value.reason == "unauthenticated"
-        late = cluster[1].auth._clock.wall() - identity.expires
+        late = cluster[1].auth._log._clock.wall() - identity.expires
         assert 1.0 <= late <= 1.1
 
         # Without a token, only public endpoints answer.
-        await a.auth.create("root", scopes=["admin"])
-        await a.auth.set_mode("enforce")
-        await a.auth.allow("*")
+        await a.auth.accounts.create("root", scopes=["admin"])
+        await a.auth.policy.set_mode("enforce")
+        await a.auth.policy.allow("*")
         await cluster.sleep(0.5)
         answered = set()
         for endpoint in (
@@ -498,15 +504,15 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
 def test_a_new_node_decides_nothing_before_it_knows_the_rules() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].auth.create("root", scopes=["admin"])
-        await cluster[0].auth.set_mode("enforce")
-        await cluster[0].auth.allow("s2.*")
+        await cluster[0].auth.accounts.create("root", scopes=["admin"])
+        await cluster[0].auth.policy.set_mode("enforce")
+        await cluster[0].auth.policy.allow("s2.*")
         cluster.start(2)
         await cluster.machines[2].opened.wait()
         node = cluster[2]
-        assert node.auth.mode == "off"
+        assert node.auth.policy.mode == "off"
         with pytest.raises(UnauthorizedError):
-            await node.auth._access.admit("s2.plain", "s0", "", scope=None, public=False)
+            await node.auth.policy._access.admit("s2.plain", "s0", "", scope=None, public=False)
 
     run_cluster(scenario, 3, seed=5, settings=SETTINGS, services=services, first=2)
 
@@ -517,9 +523,9 @@ def test_a_node_that_is_cut_off_issues_tokens_for_a_while(monkeypatch: pytest.Mo
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, _, c = cluster.nodes
-        secret = await a.auth.create("billing", scopes=["write"])
-        await a.auth.create("web", secret="", redirects=[REDIRECT])
-        await a.auth.create("ann", secret="correct horse", scopes=["read"], user=True)
+        secret = await a.auth.accounts.create("billing", scopes=["write"])
+        await a.auth.accounts.create("web", secret="", redirects=[REDIRECT])
+        await a.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
         await cluster.sleep(7.0)
         login = await log_in(c)
         cluster.partition([0, 1], [2])
@@ -529,11 +535,11 @@ def test_a_node_that_is_cut_off_issues_tokens_for_a_while(monkeypatch: pytest.Mo
         assert await is_valid(c, token.access_token)
         begun = cluster.now
         with pytest.raises(NoQuorumError):
-            await c.auth.refresh("web", login.refresh_token, timeout=0.5)
+            await c.auth.logins.refresh("web", login.refresh_token, timeout=0.5)
         with pytest.raises(NoQuorumError):
             await c.auth.revoke(token.access_token, timeout=0.5)
         with pytest.raises(NoQuorumError):
-            await c.auth.update("billing", disabled=True, timeout=0.5)
+            await c.auth.accounts.update("billing", disabled=True, timeout=0.5)
         assert cluster.now - begun <= 1.5 + 3 * cluster.bounds.tick
         await cluster.sleep(4.0)
         with pytest.raises(NoQuorumError, match="cut off"):
@@ -543,7 +549,7 @@ def test_a_node_that_is_cut_off_issues_tokens_for_a_while(monkeypatch: pytest.Mo
         await cluster.wait_until(lambda: c.statistics().leader != "", 5.0)
         assert await is_valid(a, (await c.auth.issue("billing", secret)).access_token)
         with pytest.raises(ConflictError):
-            await c.auth.create("billing")
+            await c.auth.accounts.create("billing")
 
     run_cluster(scenario, 3, seed=4, settings=SETTINGS)
 
@@ -577,25 +583,25 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, b, c = cluster.nodes
-        secrets.append(await a.auth.create("billing", scopes=["read"]))
-        await a.auth.create("ann", secret=secrets[0], scopes=["read"], user=True)
-        await a.auth.create("web", secret="", redirects=[REDIRECT])
-        await a.auth.create("root", scopes=["admin"])
+        secrets.append(await a.auth.accounts.create("billing", scopes=["read"]))
+        await a.auth.accounts.create("ann", secret=secrets[0], scopes=["read"], user=True)
+        await a.auth.accounts.create("web", secret="", redirects=[REDIRECT])
+        await a.auth.accounts.create("root", scopes=["admin"])
         for _ in range(2):
             await a.auth.rotate()
-            code = await a.auth.authorize(
+            code = await a.auth.logins.authorize(
                 "web", "ann", scopes=["read"], redirect=REDIRECT, challenge=challenge_of(VERIFIER)
             )
-            login = await b.auth.exchange("web", code, redirect=REDIRECT, verifier=VERIFIER)
-            again = await c.auth.refresh("web", login.refresh_token)
+            login = await b.auth.logins.exchange("web", code, redirect=REDIRECT, verifier=VERIFIER)
+            again = await c.auth.logins.refresh("web", login.refresh_token)
             for refresh in (login.refresh_token, again.refresh_token):
                 secrets.extend(refresh.split("."))
             secrets.extend([code, VERIFIER])
-        await reasons(partial(c.auth.refresh, "web", login.refresh_token))
+        await reasons(partial(c.auth.logins.refresh, "web", login.refresh_token))
         await reasons(partial(a.auth.issue, "billing", "battery staple"))
-        await a.auth.update("ann", secret="battery staple")
-        await a.auth.set_mode("enforce")
-        await a.auth.deny("s1.*")
+        await a.auth.accounts.update("ann", secret="battery staple")
+        await a.auth.policy.set_mode("enforce")
+        await a.auth.policy.deny("s1.*")
         await cluster.sleep(0.5)
         token = await a.auth.issue("billing", secrets[3])
         with acting_as(await a.auth.verify(token.access_token)):
@@ -609,7 +615,13 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
             files = member.platter.seen()
             assert any(name.endswith(".snap") for name in files)
             places.update({f"{member.name} {name}": data for name, data in files.items()})
-        answers = (a.auth.accounts(), a.auth.audit(), a.auth.rules(), a.statistics(), login)
+        answers = (
+            a.auth.accounts.list(),
+            a.auth.audit(),
+            a.auth.policy.rules(),
+            a.statistics(),
+            login,
+        )
         places["answers"] = repr(answers).encode()
         places["log lines"] = "\n".join(
             f"{note.what!r} {record_of(note.source, note.what)}" for note in cluster.notes
@@ -631,7 +643,7 @@ def test_a_running_stream_ends_when_its_token_is_revoked() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, b = cluster[0], cluster[1]
-        secret = await a.auth.create("ann", scopes=["write"])
+        secret = await a.auth.accounts.create("ann", scopes=["write"])
         identity = await a.auth.verify((await a.auth.issue("ann", secret)).access_token)
         count = microos.remote("s1.count", yields=int)
         with acting_as(identity):
@@ -651,12 +663,12 @@ def test_a_user_cannot_choose_the_rights_of_a_service() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a = cluster[0]
-        secret = await a.auth.create("worker", scopes=["write", "admin"])
+        secret = await a.auth.accounts.create("worker", scopes=["write", "admin"])
         cluster.start(2, auth=AuthSettings(client_id="worker", client_secret=secret))
         await cluster.machines[2].opened.wait()
         await cluster[2].wait_ready()
         await cluster[2].auth.token()
-        secret = await a.auth.create("ann", scopes=["write"])
+        secret = await a.auth.accounts.create("ann", scopes=["write"])
 
         # The service `s2` may not pass on this token, and must not use its own instead.
         token = await cluster[2].auth.issue("ann", secret, audience=["s2"])
@@ -674,7 +686,7 @@ def test_forged_tokens_do_not_keep_a_node_waiting_that_is_cut_off() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, _, c = cluster.nodes
-        secret = await a.auth.create("ann")
+        secret = await a.auth.accounts.create("ann")
         _, *rest = (await a.auth.issue("ann", secret)).access_token.split(".")
         forged = urlsafe_b64encode(b'{"alg": "Ed25519", "kid": "x"}').decode().rstrip("=")
         cluster.partition([0, 1], [2])
@@ -696,7 +708,7 @@ def test_unknown_codes_and_refresh_tokens_cost_few_messages(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         auth = cluster[0].auth
-        await auth.create("web", secret="", redirects=[REDIRECT])
+        await auth.accounts.create("web", secret="", redirects=[REDIRECT])
         revision, barrier = auth._machine.revision, Kernel.barrier
 
         async def look(kernel: Kernel, *, timeout: float) -> None:
@@ -704,8 +716,8 @@ def test_unknown_codes_and_refresh_tokens_cost_few_messages(
             await barrier(kernel, timeout=timeout)
 
         monkeypatch.setattr(Kernel, "barrier", look)
-        exchange = partial(auth.exchange, "web", "x", redirect=REDIRECT, verifier=VERIFIER)
-        refresh = partial(auth.refresh, "web", f"{'x' * 24}.x")
+        exchange = partial(auth.logins.exchange, "web", "x", redirect=REDIRECT, verifier=VERIFIER)
+        refresh = partial(auth.logins.refresh, "web", f"{'x' * 24}.x")
         assert await reasons(*[exchange, refresh] * 20) == ["invalid_grant"] * 40
         assert auth._machine.revision == revision
 
@@ -718,20 +730,22 @@ def test_a_new_password_ends_logins_that_have_just_begun() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, c = cluster[0], cluster[2]
-        await a.auth.create("web", secret="", scopes=["read"], redirects=[REDIRECT])
-        await a.auth.create("ann", secret="correct horse", scopes=["read"], user=True)
+        await a.auth.accounts.create("web", secret="", scopes=["read"], redirects=[REDIRECT])
+        await a.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
         challenge = challenge_of(VERIFIER)
-        begin = partial(c.auth.authorize, "web", "ann", scopes=[], redirect=REDIRECT)
+        begin = partial(c.auth.logins.authorize, "web", "ann", scopes=[], redirect=REDIRECT)
         await cluster.sleep(1.0)
         code = await begin(challenge=challenge)
 
         cluster.partition([0, 1], [2])
-        await a.auth.update("ann", secret="battery staple")
-        exchange = partial(a.auth.exchange, "web", code, redirect=REDIRECT, verifier=VERIFIER)
+        await a.auth.accounts.update("ann", secret="battery staple")
+        exchange = partial(
+            a.auth.logins.exchange, "web", code, redirect=REDIRECT, verifier=VERIFIER
+        )
         assert await reasons(exchange) == ["invalid_grant"]
 
         # The node that was cut off accepts the old password until it has caught up.
-        await c.auth.authenticate("ann", "correct horse")
+        await c.auth.accounts.authenticate("ann", "correct horse")
         cluster.start_soon(lambda: heal(cluster))
         assert await reasons(partial(begin, challenge=challenge)) == ["invalid_grant"]
 
@@ -746,7 +760,7 @@ def test_a_call_succeeds_although_the_callee_has_lost_the_token() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, b = cluster.nodes
-        secret = await a.auth.create("ann", scopes=["write"])
+        secret = await a.auth.accounts.create("ann", scopes=["write"])
         token = await a.auth.issue("ann", secret)
         with acting_as(await a.auth.verify(token.access_token)):
             assert await a.call(FOLLOW[1], []) == [("ann", "s0")]

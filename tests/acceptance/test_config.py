@@ -72,9 +72,11 @@ def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_not
             await node.config.read_latest("one")
         await cluster.sleep(1.0)
 
-        records = [record for node in cluster.nodes for record in node.config._machine.audit()]
+        records = [record for node in cluster.nodes for record in node.config._machine.audit]
         assert len(records) == 2 * 3
-        assert len({record.checksum for record in records}) == 1
+        stored = [each for node in cluster.nodes for each in node.config._machine.documents()]
+        assert len(stored) == 2 * 3
+        assert len({item.document for _, _, item in stored}) == 1
         # The first state, and the only change.
         assert [len(follower.seen) for follower in followers] == [2] * 3
 
@@ -185,10 +187,10 @@ def test_leader_crashes_neither_lose_nor_repeat_config_writes(seed: int) -> None
         for node in cluster.nodes:
             state = await node.config.read_latest("counter", timeout=10.0)
             assert (state.value, state.version) == (999, 1000)
-            audit = [r for r in node.config._machine.audit() if r.name == "counter"]
+            audit = [r for r in node.config._machine.audit if r.target == "counter"]
             assert [record.version for record in audit] == versions
             assert len({record.revision for record in audit}) == 1000
-            assert node.config._machine.first_broken() is None
+            node.config._machine.audit.check()
 
     run_cluster(scenario, seed=seed)
 
@@ -250,8 +252,8 @@ def test_all_nodes_have_the_same_history_and_overrides_are_local() -> None:
             everything = config.audit()
             assert everything == cluster[0].config.audit()
             assert [change.version for change in everything] == [5, 4, 3, 2, 1, 1]
-            assert everything[0].is_deleted
-            assert everything[-1].reason == "launch"
+            assert everything[0].action == "delete config"
+            assert everything[-1].details == "launch"
             assert config.audit(reverse=True, offset=1, limit=2) == everything[::-1][1:3]
             assert config.audit("other") == config.audit(author=cluster[1].name)[1:]
             assert config.audit(until=begun - 1) == ()

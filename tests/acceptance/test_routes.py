@@ -272,7 +272,7 @@ def test_rules_apply_on_all_nodes_as_tabled_and_can_be_rolled_back() -> None:
         await routes.split("shop", {"1": 0.0})
         assert await machines(cluster) == {3, 4}
         now, before, *_ = config.audit("routes", namespace="microos")
-        assert {now.author, before.author} == {cluster[0].name}
+        assert {now.node, before.node} == {cluster[0].name}
         await config.rollback("routes", before.version, namespace="microos")
         assert await machines(cluster) == {1, 2}
 

@@ -28,7 +28,7 @@ def run(scenario: Callable[[Node, Node, Cluster], Awaitable[None]], seed: int) -
 
     async def main(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].auth.create("admin", scopes=["admin"])
+        await cluster[0].auth.accounts.create("admin", scopes=["admin"])
         await scenario(cluster[0], cluster[1], cluster)
 
     names = ["orders", "billing"]
@@ -65,8 +65,10 @@ def test_running_watches_and_subscriptions_end_when_a_rule_forbids_them() -> Non
                 for states in running:
                     nursery.start_soon(follow, states)
                 await cluster.sleep(1.0)
-                await orders.auth.set_mode("enforce")
-                await orders.auth.allow("*.read/other", scope="")  # Then the rest needs a rule.
+                await orders.auth.policy.set_mode("enforce")
+                await orders.auth.policy.allow(
+                    "*.read/other", scope=""
+                )  # Then the rest needs a rule.
                 changed = cluster.now
             assert len(ended) == 5
             assert max(ended) - changed < 1.0
@@ -78,8 +80,8 @@ def test_subscribers_ignore_messages_that_their_sender_may_not_publish() -> None
     async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
         await orders.db.serve("shop", "sqlite://")
         carts = billing.db.table("carts", int, database="shop")
-        await orders.auth.allow("event.write/order.*", scope="", source="orders")
-        await orders.auth.set_mode("enforce")
+        await orders.auth.policy.allow("event.write/order.*", scope="", source="orders")
+        await orders.auth.policy.set_mode("enforce")
         await cluster.sleep(1.0)
         async with orders.subscribe("order.*") as messages:
             await cluster.sleep(1.0)
@@ -111,18 +113,18 @@ def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:
         await cluster.ready()
         node = cluster[0]
         topic = node.event.topic("order.placed")
-        await node.auth.create("admin", scopes=["admin"])
+        await node.auth.accounts.create("admin", scopes=["admin"])
         await topic.publish(1)
         await cluster.wait_until(lambda: handled == [1], 10.0)
-        await node.auth.set_mode("enforce")
-        rule = await node.auth.deny("event.read/order.placed")
-        await node.auth.allow("event.*/*", scope="")
+        await node.auth.policy.set_mode("enforce")
+        rule = await node.auth.policy.deny("event.read/order.placed")
+        await node.auth.policy.allow("event.*/*", scope="")
         await cluster.sleep(5.0)
         await topic.publish(2)
         await cluster.sleep(30.0)
         assert handled == [1]
 
-        await node.auth.remove_rule(rule.number)
+        await node.auth.policy.remove_rule(rule.number)
 
         await cluster.wait_until(lambda: handled == [1, 2], 10.0)
 
@@ -131,11 +133,11 @@ def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:
 
 def test_a_command_acts_with_the_rights_of_its_account() -> None:
     async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
-        secret = await orders.auth.create("ann", scopes=["carts"])
+        secret = await orders.auth.accounts.create("ann", scopes=["carts"])
         identity = await billing.auth.verify((await billing.auth.issue("ann", secret)).access_token)
-        await orders.auth.allow("kv.*/carts", scope="carts")
-        await orders.auth.allow("config.*/*", scope="carts")
-        await orders.auth.set_mode("enforce")
+        await orders.auth.policy.allow("kv.*/carts", scope="carts")
+        await orders.auth.policy.allow("config.*/*", scope="carts")
+        await orders.auth.policy.set_mode("enforce")
         await cluster.sleep(1.0)
         carts = billing.kv.bucket("carts", int)
         await refused(carts.get("ann"))
@@ -145,7 +147,7 @@ def test_a_command_acts_with_the_rights_of_its_account() -> None:
         assert await carts.get("ann") is None
         await billing.config.set("limits", 1)
         (change,) = billing.config.audit(author="ann")
-        assert change.author == f"ann@{billing.name}"
+        assert (change.actor, change.node) == ("ann", billing.name)
 
     run(scenario, 7)
 
@@ -166,17 +168,17 @@ def test_a_command_does_not_get_the_rights_of_the_service_that_runs_it() -> None
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         orders = cluster[0]
-        await orders.auth.create("admin", scopes=["admin"])
-        secret = await orders.auth.create("billing", scopes=["orders"])
+        await orders.auth.accounts.create("admin", scopes=["admin"])
+        secret = await orders.auth.accounts.create("billing", scopes=["orders"])
         cluster.crash(1)
         cluster.start(1, auth=AuthSettings(client_id="billing", client_secret=secret))
         await cluster.ready()
         billing = cluster[1]
         await billing.auth.token()
-        await orders.auth.allow("orders.read", scope="", source="billing")
-        await orders.auth.allow("billing.read", scope="")
-        await orders.auth.allow("kv.*/carts", scope="", source="*i*")
-        await orders.auth.set_mode("enforce")
+        await orders.auth.policy.allow("orders.read", scope="", source="billing")
+        await orders.auth.policy.allow("billing.read", scope="")
+        await orders.auth.policy.allow("kv.*/carts", scope="", source="*i*")
+        await orders.auth.policy.set_mode("enforce")
         await cluster.sleep(1.0)
 
         async def call(endpoint: str) -> object:

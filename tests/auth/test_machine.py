@@ -188,7 +188,7 @@ class Model:
         if ends > self.log.now and sender == client:
             if code in self.used:
                 if self.logins.pop(self.used[code], None):
-                    assert self.log.machine.audit[-1].action == "end login"
+                    assert next(reversed(self.log.machine.login_audit)).action == "end login"
             else:
                 self.used[code] = id
                 is_valid = self.is_active(client, user)
@@ -209,7 +209,7 @@ class Model:
             assert isinstance(answer, Refused)
         elif login.token != used and not self.is_repetition(login, used):
             assert isinstance(answer, Refused)
-            assert self.log.machine.audit[-1].action == "end login"
+            assert [*self.log.machine.login_audit][-1].action == "end login"
             del self.logins[id]
         elif self.is_active(login.client, login.user):
             assert isinstance(answer, Granted)
@@ -383,7 +383,8 @@ def test_logins_do_not_remove_other_changes_from_the_audit(monkeypatch: pytest.M
         log.authorize(number, "web", "ann")
         log.do(Revoke(ABOUT, f"token-{number}"))
 
-    assert [record.target for record in log.machine.audit][:2] == ["web", "ann"]
+    assert [record.target for record in log.machine.audit] == ["web", "ann"]
+    assert len(list(log.machine.login_audit)) == 5
     for mode in ("off", "enforce") * 4:
         log.do(SetMode(ABOUT, mode))
     assert [record.action for record in log.machine.audit] == ["set mode of the rules"] * 5

@@ -30,8 +30,8 @@ def test_secrets_cannot_be_guessed_with_commands(monkeypatch: pytest.MonkeyPatch
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        await node.auth.create("billing", secret="right")
-        _, issue = Verbs(node, node.auth._clock).all["token.issue"]
+        await node.auth.accounts.create("billing", secret="right")
+        _, issue = Verbs(node, node.auth._log._clock).all["token.issue"]
         found = []
 
         async def attempt(secret: str, name: str = "billing") -> None:

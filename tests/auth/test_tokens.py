@@ -189,8 +189,9 @@ def test_introspection_calls_only_valid_access_tokens_active() -> None:
     operator = Account("operator", scopes=("admin:read",))
     node = SimpleNamespace(
         auth=SimpleNamespace(
-            account=lambda name: operator,
-            authenticate=lambda name, secret, address: operator,
+            accounts=SimpleNamespace(
+                get=lambda name: operator, authenticate=lambda name, secret, address: operator
+            ),
             verify=issuer.tokens.verify,
         )
     )

@@ -26,14 +26,14 @@ async def open_orders_and_billing(app: App) -> tuple[Node, Node]:
 
 async def enforce(app: App, *nodes: Node) -> None:
     """Enforce the rules, and wait until the nodes have applied the change."""
-    await nodes[0].auth.create("admin", scopes=["admin"])
-    await nodes[0].auth.set_mode("enforce")
-    await app.eventually(lambda: all(node.auth.mode == "enforce" for node in nodes))
+    await nodes[0].auth.accounts.create("admin", scopes=["admin"])
+    await nodes[0].auth.policy.set_mode("enforce")
+    await app.eventually(lambda: all(node.auth.policy.mode == "enforce" for node in nodes))
 
 
 async def test_a_token_is_valid_on_every_node_until_it_is_revoked(app: App) -> None:
     issuer, verifier = (await app.open()).auth, (await app.open()).auth
-    secret = await issuer.create("billing", scopes=["read", "write"])
+    secret = await issuer.accounts.create("billing", scopes=["read", "write"])
 
     async def is_revoked() -> bool:
         try:
@@ -46,7 +46,7 @@ async def test_a_token_is_valid_on_every_node_until_it_is_revoked(app: App) -> N
     identity = await verifier.verify(token.access_token)
 
     assert (identity.name, {*identity.scopes}, token.expires_in) == ("billing", {"write"}, 600)
-    assert [account.name for account in verifier.accounts()] == ["billing"]
+    assert [account.name for account in verifier.accounts.list()] == ["billing"]
     with pytest.raises(UnauthorizedError) as wrong:
         await issuer.issue("billing", "wrong")
     assert wrong.value.reason == "invalid_client"
@@ -64,7 +64,7 @@ async def test_a_service_calls_with_the_token_of_its_account(app: App) -> None:
         return call.identity.name, call.caller
 
     server = await app.open(orders)
-    secret = await server.auth.create("robot", scopes=["orders:read"])
+    secret = await server.auth.accounts.create("robot", scopes=["orders:read"])
     node = await app.open(Service("billing"), auth={"client_id": "robot", "client_secret": secret})
 
     assert await node.auth.token(timeout=PATIENCE)
@@ -87,9 +87,9 @@ async def test_a_token_with_fewer_scopes_does_not_evade_a_rule(app: App) -> None
         pass
 
     server, node = await app.open(shop), await app.open()
-    secret = await node.auth.create("ann", scopes=["trainee", "write"])
-    await node.auth.allow("shop.*")
-    await node.auth.deny("shop.plain", scope="trainee")
+    secret = await node.auth.accounts.create("ann", scopes=["trainee", "write"])
+    await node.auth.policy.allow("shop.*")
+    await node.auth.policy.deny("shop.plain", scope="trainee")
     await enforce(app, node, server)
     token = await node.auth.issue("ann", secret, scopes=["write"])
 
@@ -104,9 +104,9 @@ async def test_a_service_uses_only_the_documents_that_rules_allow(app: App) -> N
         await orders.config.set("limits", {"a": 1}, namespace=namespace)
     await orders.config.set("prices", 1)
     for resource in ("config.*/limits", "config.*/eu:limits"):
-        await orders.auth.allow(resource, scope="", source="orders")
-    await orders.auth.allow("config.*/prices*", scope="")
-    await orders.auth.deny("config.write/prices")
+        await orders.auth.policy.allow(resource, scope="", source="orders")
+    await orders.auth.policy.allow("config.*/prices*", scope="")
+    await orders.auth.policy.deny("config.write/prices")
     await enforce(app, orders, billing)
 
     for namespace in ("default", "eu"):
@@ -126,15 +126,15 @@ async def test_a_service_uses_only_the_documents_that_rules_allow(app: App) -> N
     # This document would change `prices` for the orders service.
     assert await is_forbidden(billing.config.set, "prices@orders", 2)
     assert (billing.config.get("prices"), billing.config.paths()) == (1, ("prices",))
-    assert [change.name for change in billing.config.audit()] == ["prices"]
+    assert [change.target for change in billing.config.audit()] == ["prices"]
 
 
 @pytest.mark.parametrize("durable", [False, True], ids=["in memory", "durable"])
 async def test_rules_about_buckets_hold_for_all_operations(app: App, durable: bool) -> None:
     orders, billing = await open_orders_and_billing(app)
     await orders.kv.bucket("carts", int, durable=durable).put("ann", 1)
-    await orders.auth.allow("kv.*/carts", scope="", source="orders")
-    await orders.auth.allow("kv.read/stock", scope="")
+    await orders.auth.policy.allow("kv.*/carts", scope="", source="orders")
+    await orders.auth.policy.allow("kv.read/stock", scope="")
     await enforce(app, orders, billing)
     carts, stock = (billing.kv.bucket(name, int, durable=durable) for name in ("carts", "stock"))
 
@@ -155,8 +155,8 @@ async def test_rules_about_buckets_hold_for_all_operations(app: App, durable: bo
 async def test_rules_about_tables_hold_at_the_node_that_serves_them(app: App) -> None:
     orders, billing = await open_orders_and_billing(app)
     await billing.db.serve("shop", "sqlite://")
-    await orders.auth.allow("db.*/shop.orders", scope="", source="orders")
-    await orders.auth.allow("db.read/shop.prices", scope="")
+    await orders.auth.policy.allow("db.*/shop.orders", scope="", source="orders")
+    await orders.auth.policy.allow("db.read/shop.prices", scope="")
     await enforce(app, orders, billing)
     own, foreign = (
         n.db.table("orders", dict[str, int], database="shop") for n in (orders, billing)
@@ -176,8 +176,8 @@ async def test_rules_about_tables_hold_at_the_node_that_serves_them(app: App) ->
 
 async def test_wildcards_select_only_the_topics_that_a_service_may_read(app: App) -> None:
     orders, billing = await open_orders_and_billing(app)
-    await orders.auth.allow("event.*/*", scope="")
-    await orders.auth.deny("event.read/order.secret", source="billing")
+    await orders.auth.policy.allow("event.*/*", scope="")
+    await orders.auth.policy.deny("event.read/order.secret", source="billing")
     await enforce(app, orders, billing)
 
     async with (

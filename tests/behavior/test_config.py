@@ -105,8 +105,8 @@ async def test_a_field_is_rolled_back_alone(app: App) -> None:
     assert config.get("d") == {"a": 1, "b": 2}
     assert [each.value for each in config.history("d.a")] == [1, 1, 2, 1]
     changes = config.audit("d")
-    assert [change.author for change in changes] == [node.name] * 4
-    assert "unused" in [change.reason for change in changes]
+    assert [change.node for change in changes] == [node.name] * 4
+    assert "unused" in [change.details for change in changes]
 
 
 async def test_overrides_win_and_are_never_stored(app: App) -> None:

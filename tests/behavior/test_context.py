@@ -96,7 +96,7 @@ async def test_a_task_that_outlives_its_request_has_no_identity_and_no_call(app:
         return "nobody" if identity is None else identity.name
 
     node = await app.open(shop)
-    token = await node.auth.issue("ann", await node.auth.create("ann"))
+    token = await node.auth.issue("ann", await node.auth.accounts.create("ann"))
     with acting_as(await node.auth.verify(token.access_token)):
         inherited.append(copy_context())
         assert await node.call(whoami) == "ann"

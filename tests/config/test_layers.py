@@ -167,7 +167,7 @@ async def test_a_secret_is_in_clear_only_for_programs_with_the_cluster_secret(
     assert config.get("db.password.text") == "hunter2"
     assert config.read("db.password.text", secrets="masked").value == "(secret)"
     assert config.history("db")[0].value == {"user": "ann", "password": "(secret)"}
-    seen = [config.audit(), config.history("db"), config.sources("db"), config._machine.audit()]
+    seen = [config.audit(), config.history("db"), config.sources("db"), [*config._machine.audit]]
     verbs = Verbs(cast(NodeView, node), node.runtime.clock)
     for verb, arguments in (
         ("config.get", {"path": "db", "sealed": False}),

@@ -273,10 +273,10 @@ def test_each_change_adds_a_version_and_an_audit_record() -> None:
     for n in range(1000):
         assert log.put(n) == written(log, n + 1)
 
-    audit = log.machine.audit()
+    audit = list(log.machine.audit)
     assert [record.version for record in audit] == list(range(1, 1001))
-    assert audit[-1].author == "ann"
-    assert log.machine.first_broken() is None
+    assert audit[-1].node == "ann"
+    log.machine.audit.check()
 
 
 def test_an_altered_audit_record_is_detected_and_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -284,10 +284,10 @@ def test_an_altered_audit_record_is_detected_and_named(monkeypatch: pytest.Monke
     log = Log()
     for n in range(5):
         log.put(n)
-    assert [record.revision for record in log.machine.audit()] == [packed(1, n) for n in (3, 4, 5)]
+    assert [record.revision for record in log.machine.audit] == [packed(1, n) for n in (3, 4, 5)]
 
     state = msgspec.msgpack.decode(log.machine.freeze())
-    state[2][1][4] = "eve"
+    state[1][1][1][0]["node"] = "eve"
 
     with pytest.raises(RemoteProtocolError, match=f"{packed(1, 4):#x}"):
         ConfigMachine().restore(encode(state))

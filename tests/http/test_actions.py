@@ -101,7 +101,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
         with blocking.open(shop, settings=settings, seeds=nodes.seeds) as node:
             node.wait_ready()
             scopes = ["admin", "shop:order", "kv:read", "service:write"]
-            secret = node.auth.create("ann", scopes=scopes)
+            secret = node.auth.accounts.create("ann", scopes=scopes)
 
             @cache
             def token(*scopes: str) -> dict[str, str]:
@@ -265,7 +265,7 @@ def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gat
     assert data["allowed"]
     assert node.routes.all() == {"shop": {"1.2": 0.1}}
     change = node.config.audit(name="prices")[0]
-    assert (change.author, change.reason) == ("ann@a", "cheaper")
+    assert (change.actor, change.node, change.details) == ("ann", "a", "cheaper")
     lines = node.logs.read(text="change_allowed", node="a").lines
     assert {(line.fields["account"], line.fields["command"]) for line in lines} >= {
         ("ann", "kv.put"),

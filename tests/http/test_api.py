@@ -23,7 +23,7 @@ from msgspec.structs import replace
 import microos
 from microos import blocking
 from microos._admin import http_api as api
-from microos.auth._auth import Machine
+from microos.auth._cluster import AdmittedMachine
 from microos.http import _application as application
 from microos.metrics import _traffic as traffic
 from tests.proc.processes import CLUSTER, TIMEOUT, Process, Processes, eventually, free_port
@@ -63,11 +63,13 @@ def test_links_to_events_can_contain_any_name() -> None:
 
 
 def test_excluded_machines_are_listed_with_the_nodes() -> None:
-    machine = Machine("b", "2f", "10.0.0.6:7946", ("orders",), 0.0, 86400.0, is_excluded=False)
+    machine = AdmittedMachine(
+        "b", "2f", "10.0.0.6:7946", ("orders",), 0.0, 86400.0, is_excluded=False
+    )
     excluded = replace(machine, is_excluded=True)
     node = SimpleNamespace(
         kv=SimpleNamespace(ring=lambda: SimpleNamespace(members=(), holdings={})),
-        auth=SimpleNamespace(machines=lambda: (excluded,)),
+        auth=SimpleNamespace(cluster=SimpleNamespace(machines=lambda: (excluded,))),
     )
     view: Any = SimpleNamespace(node=node, members=(), statistics=None)
 

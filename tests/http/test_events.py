@@ -43,7 +43,7 @@ def node() -> Iterator[blocking.Node]:
 
 @pytest.fixture(scope="module")
 def client(node: blocking.Node) -> TestClient:
-    secret = node.auth.create("ann", scopes=["event:read", "event:write"])
+    secret = node.auth.accounts.create("ann", scopes=["event:read", "event:write"])
     return TestClient(
         application.create(node),
         base_url="http://127.0.0.1:8000/api/v1",

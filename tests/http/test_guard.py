@@ -187,7 +187,7 @@ def test_no_other_website_can_change_something_with_an_account(
 ) -> None:
     identity = Identity("ann", frozenset())
     auth = SimpleNamespace(admit=lambda token, command, scope, changes: identity)
-    app = application.create(SimpleNamespace(http_token=TOKEN, auth=auth))
+    app = application.create(SimpleNamespace(http_token=TOKEN, _auth=auth))
     headers = {"authorization": "Bearer a.b.c", **headers}
 
     assert ask(app, headers, path="/api/v1/calls", method="POST")[0] == status

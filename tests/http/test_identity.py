@@ -58,7 +58,7 @@ def tokens() -> Iterator[dict[str, Headers]]:
     with blocking.open(stock, settings=settings) as node:
         found: dict[str, Headers] = {"nobody": {}, "forged": {"Authorization": "Bearer a.b.c"}}
         for name, scopes in (("ann", ["stock:write"]), ("bob", ["stock:read"])):
-            secret = node.auth.create(name, scopes=scopes)
+            secret = node.auth.accounts.create(name, scopes=scopes)
             token = node.auth.issue(name, secret).access_token
             found[name] = {"Authorization": f"Bearer {token}"}
         yield found

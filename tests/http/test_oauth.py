@@ -103,7 +103,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         nodes.form(3, "--http", "127.0.0.1:0")
         settings = microos.Settings.local(cluster=CLUSTER, secret=key)
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
-            create, scopes = node.auth.create, ["orders:read", "orders:write"]
+            create, scopes = node.auth.accounts.create, ["orders:read", "orders:write"]
             create("ann", secret=PASSWORD, scopes=["orders:read", "admin"], user=True)
             create("page", secret="", scopes=["orders:read"], redirects=[PAGE])
             create("console", secret="", scopes=["admin"])
@@ -217,7 +217,7 @@ def test_each_node_is_an_issuer_whose_tokens_all_nodes_accept(server: Server) ->
 def test_the_issuer_of_a_mounted_server_is_its_public_url(configured: str) -> None:
     settings = microos.Settings.local(secret=key_text(bytes(KEY_SIZE)), auth={"issuer": configured})
     with blocking.open(settings=settings) as node:
-        secret = node.auth.create("billing")
+        secret = node.auth.accounts.create("billing")
         client = TestClient(Starlette(routes=[Mount("/oauth", application.create(node))]))
         metadata = client.get("/oauth/.well-known/openid-configuration").json()
         form = {"grant_type": "client_credentials", "client_id": "billing", "client_secret": secret}

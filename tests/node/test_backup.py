@@ -35,7 +35,7 @@ def test_a_new_cluster_continues_with_a_backup(seed: int) -> None:
         config = cluster[0].config
         for count in range(30):
             await config.set("orders", count)
-        await cluster[1].auth.create("ann", secret="x" * 20, scopes=("config:read",))
+        await cluster[1].auth.accounts.create("ann", secret="x" * 20, scopes=("config:read",))
         topic = cluster[0].event.topic("order.placed", str)
         for number in range(30):
             await topic.publish("x" * 50_000 + str(number))
@@ -58,7 +58,7 @@ def test_a_new_cluster_continues_with_a_backup(seed: int) -> None:
         for node in cluster.nodes:
             assert node.config.paths() == ("orders",)
             assert list(node.config.history("orders")) == history
-            assert [account.name for account in node.auth.accounts()] == ["ann"]
+            assert [account.name for account in node.auth.accounts.list()] == ["ann"]
         assert len(await cluster[0].event.search("order.placed", limit=100)) == 30
         assert await cluster[2].config.set("orders", 30) == 31
         assert await token_of(cluster, 0) > tokens[0]

@@ -156,7 +156,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     new = microos("account recover ann", secret=SECRET)
     ann = microos("token issue ann", new)
     changes = json.loads(microos("audit --json", token=ann))
-    assert [(change["by"], change["action"], change["target"]) for change in changes[:4]] == [
+    assert [(change["actor"], change["action"], change["target"]) for change in changes[:4]] == [
         ("(cluster secret)", "change account", "ann"),
         ("ann", "revoke token", "ann"),
         ("ann", "change account", "billing"),

@@ -26,14 +26,16 @@ def test_tokens_are_issued_and_revoked_after_the_leader_was_killed(tmp_path: Pat
         with blocking.open(settings=settings, seeds=seeds) as program:
             program.wait_ready(60.0)
             auth = program.auth
-            secret = auth.create("billing", scopes=["read"])
+            secret = auth.accounts.create("billing", scopes=["read"])
             token = auth.issue("billing", secret).access_token
 
             nodes.leader().kill()
 
             assert auth.verify(token).name == "billing"
             persistently(partial(auth.revoke, token), "the token is revoked")
-            persistently(partial(auth.update, "billing", scopes=["read", "write"]), "a change")
+            persistently(
+                partial(auth.accounts.update, "billing", scopes=["read", "write"]), "a change"
+            )
             again = auth.issue("billing", secret)
             assert auth.verify(again.access_token).scopes == {"read", "write"}
 

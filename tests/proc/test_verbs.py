@@ -223,7 +223,7 @@ def test_config_commands_show_and_undo_changes(single_node: Process) -> None:
     changed = [line for line in diff.stdout.splitlines()[2:] if line[0] in "+-"]
     assert changed == ['-  "a": 1,', '+  "a": 2,']
     assert rolled_back.stdout == "undo is at version 3\n"
-    assert [change["reason"] for change in audit] == ["rollback to version 1", "", "first"]
+    assert [change["details"] for change in audit] == ["rollback to version 1", "", "first"]
     assert [(source["layer"], source["value"]) for source in sources] == [
         ("cluster", {"a": 1, "b": 1})
     ]

@@ -181,7 +181,7 @@ class NodesWorld(Layer):
             self.world.fail("liveness", "service", "no config write succeeded in the quiet tail")
         for machine in staying:
             assert machine.node is not None
-            accounts = machine.node.auth.accounts()
+            accounts = machine.node.auth.accounts.list()
             self._checker.auth.final(machine.name, [account.name for account in accounts])
             alive = [m for m in machine.node.members() if m.state == State.ALIVE]
             if len(alive) != len(staying):

@@ -66,16 +66,16 @@ class World:
         auth, number = cluster[chance.choice(ready)].auth, chance.choice(sorted(self.present))
         match chance.choice(STEPS):
             case "join" if len(self.present) < MACHINES:
-                token = await auth.create_join_token(timeout=2.0)
+                token = await auth.cluster.create_join_token(timeout=2.0)
                 number = len(self.present)
                 self.present.add(number)
                 cluster.machines[number].changes |= {"seeds": (), "join_token": token}
                 cluster.machines[number].changes |= {"bootstrap": "seeds", "cluster": "local"}
                 self.supervise(number)
             case "revoke" if len(self.present) > 3:
-                await auth.revoke_member(f"n{number}", timeout=2.0)
+                await auth.cluster.revoke_member(f"n{number}", timeout=2.0)
             case "rotate":
-                await auth.rotate_keys(timeout=2.0)
+                await auth.cluster.rotate_keys(timeout=2.0)
             case "crash" if cluster.machines[number].running:
                 cluster.crash(number, silent=chance.random() < 0.5)
                 delay = int(chance.uniform(0.1, 5.0) * 10**9)
@@ -99,7 +99,7 @@ def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None
 
         def excluded() -> set[int]:
             """Return the machines that the leader has excluded."""
-            machines = cluster[cluster.leader()].auth.machines()
+            machines = cluster[cluster.leader()].auth.cluster.machines()
             return {int(machine.name[1:]) for machine in machines if machine.is_excluded}
 
         def is_whole() -> bool:
@@ -125,5 +125,5 @@ def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None
 
 def link_names(cluster: Cluster, number: int) -> list[str]:
     """Return the names of the machines to which a machine has links."""
-    names = {machine.node: machine.name for machine in cluster[number].auth.machines()}
+    names = {machine.node: machine.name for machine in cluster[number].auth.cluster.machines()}
     return [names[node] for node in cluster[number]._lifecycle._links.outboxes()]

@@ -13,7 +13,6 @@ All ends are log time, so all nodes agree on them.
 from __future__ import annotations
 
 import hashlib
-from collections import deque
 from math import inf
 from typing import Annotated
 
@@ -21,9 +20,10 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import NodeId, SessionId
+from microos._base.types import NodeId, SessionId, packed
 from microos._net.handshake import Registered, is_sound
-from microos._security.access import About, AuditRecord
+from microos._security.access import About
+from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import Stamp
 from microos.raft.machine import Outcome, Refused, RefusedError
@@ -131,7 +131,7 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     copies: dict[NodeId, bytes]
     secrets: bytes
     changes: int
-    audit: tuple[AuditRecord, ...]
+    audit: AuditSnapshot | None
 
 
 _decode_state: Decoder[_State] = Decoder(_State)
@@ -160,7 +160,8 @@ class Registry:
         """Counts the applied commands."""
         self.time = 0
         """Log time of the last command that this node has applied [µs]."""
-        self.audit: deque[AuditRecord] = deque(maxlen=limits.MEMBER_CHANGES)
+        self._revision = 0
+        self.audit = AuditTrail(limits.MEMBER_CHANGES)
         """The last created tokens, admitted and excluded machines, and replaced keys."""
 
     def remaining(self, without: str = "") -> dict[NodeId, Registered]:
@@ -173,7 +174,7 @@ class Registry:
 
     def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
         """Apply one command. Cost: O(members) for `Rotate`."""
-        self.time = stamp.time
+        self.time, self._revision = stamp.time, packed(stamp.epoch, stamp.index)
         try:
             self._apply(_decode_command(command), stamp.time)
             self.changes += 1
@@ -273,7 +274,7 @@ class Registry:
         self.copies, self.secrets = command.copies, command.secrets
 
     def _log(self, about: About, action: str, target: str = "", details: str = "") -> None:
-        self.audit.append(AuditRecord(about, action, target, details))
+        self.audit.append(about.record(self._revision, action, target, details))
 
     def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
         return ()  # Members do not belong to sessions.
@@ -283,7 +284,7 @@ class Registry:
     def freeze(self) -> bytes:
         members, tokens = tuple(self.members.values()), tuple(self.tokens.values())
         key = self.key_number, self.key_time, self.copies, self.secrets
-        return encode(_State(members, tokens, *key, self.changes, tuple(self.audit)))
+        return encode(_State(members, tokens, *key, self.changes, self.audit.snapshot()))
 
     def restore(self, data: bytes) -> None:
         """Replace the state.
@@ -291,13 +292,13 @@ class Registry:
         Raises:
             RemoteProtocolError: The data is not a state of this machine.
         """
-        state = _decode_state(data) if data else _State((), (), 0, 0, {}, b"", 0, ())
+        state = _decode_state(data) if data else _State((), (), 0, 0, {}, b"", 0, None)
         self.members = {member.node: member for member in state.members}
         self.tokens = {token.digest: token for token in state.tokens}
         self.key_number, self.key_time = state.number, state.time
         self.copies, self.secrets = state.copies, state.secrets
         self.changes = state.changes
-        self.audit = deque(state.audit, limits.MEMBER_CHANGES)
+        self.audit = AuditTrail(limits.MEMBER_CHANGES, state.audit)
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(state)."""

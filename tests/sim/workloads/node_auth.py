@@ -76,22 +76,24 @@ class AuthUsers:
 
     async def _create(self, name: str) -> None:
         with suppress(ConflictError):
-            await self._auth.create("web", secret="", redirects=[REDIRECT])
-        await self._auth.create(name, secret="", scopes=["read"])
+            await self._auth.accounts.create("web", secret="", redirects=[REDIRECT])
+        await self._auth.accounts.create(name, secret="", scopes=["read"])
         self._checker.created(name)
 
     async def _next(self, login: Login | None) -> Login | None:
         """Do the next thing with a login; return it unless it has ended."""
         chance = self._chance.random()
         if login is None:
-            names = [account.name for account in self._auth.accounts() if account.scopes]
+            names = [account.name for account in self._auth.accounts.list() if account.scopes]
             if not names:
                 return None
             name, challenge = self._chance.choice(names), challenge_of(VERIFIER)
-            code = await self._auth.authorize(
+            code = await self._auth.logins.authorize(
                 "web", name, scopes=["read"], redirect=REDIRECT, challenge=challenge
             )
-            token = await self._auth.exchange("web", code, redirect=REDIRECT, verifier=VERIFIER)
+            token = await self._auth.logins.exchange(
+                "web", code, redirect=REDIRECT, verifier=VERIFIER
+            )
             return self._keep(Login(""), token)
         if chance < 0.2:
             await self._auth.revoke(login.refresh)
@@ -99,14 +101,14 @@ class AuthUsers:
             # The first time, it may count as a repetition after a lost answer.
             for _ in range(2):
                 try:
-                    await self._auth.refresh("web", login.old)
+                    await self._auth.logins.refresh("web", login.old)
                 except UnauthorizedError as error:
                     if error.reason != "invalid_grant":
                         raise
                 else:
                     self._checker.refreshed(login.old)
         else:
-            token = await self._auth.refresh("web", login.refresh)
+            token = await self._auth.logins.refresh("web", login.refresh)
             self._checker.refreshed(login.refresh)
             return self._keep(login, token)
         self._checker.ended(login.access, self._auth._machine.revision)
@@ -124,6 +126,6 @@ class AuthUsers:
         accepted = []
         for token in self._tokens:
             with suppress(UnauthorizedError):
-                self._auth._tokens.verify(token)
+                self._auth._issuer.tokens.verify(token)
                 accepted.append(token)
         self._checker.accepted(self._node.name, self._auth._machine.revision, accepted)

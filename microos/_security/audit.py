@@ -1,0 +1,97 @@
+"""The audit log: one record type, and the bounded trail in which a state machine keeps its records.
+
+Each record is stored with a hash of itself and its predecessor's hash, so restoring a snapshot
+detects records that were altered or removed from the middle of a trail.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from hashlib import sha256
+from heapq import merge
+from itertools import islice
+
+import msgspec
+
+from microos._base.codec import encode
+from microos.errors import RemoteProtocolError
+
+
+class AuditRecord(msgspec.Struct, frozen=True, gc=False):
+    """A login, or a change to an account, rule, key, machine or config document."""
+
+    time: float
+    """The Unix time of the change, according to the node that submitted it."""
+    actor: str
+    """The account or service that made the change; empty if only the node is known."""
+    node: str
+    """The name of the node that submitted the change."""
+    action: str
+    """What happened, such as `create account`, `set config` or `delete config`."""
+    target: str
+    """The name of the affected account, rule, key, machine or document."""
+    details: str
+    """What changed. For a config document, this is the reason that its author gave."""
+    revision: int
+    """The position of the change in the replicated log, which orders all records."""
+    namespace: str = ""
+    """The namespace of a config document; empty for other targets."""
+    version: int = 0
+    """The resulting version of a config document; 0 for other targets."""
+
+
+class AuditSnapshot(msgspec.Struct, frozen=True, array_like=True):
+    """The state of an `AuditTrail`, as part of its state machine's snapshot."""
+
+    start: bytes = b""
+    """The hash of the last evicted record."""
+    entries: tuple[tuple[AuditRecord, bytes], ...] = ()
+    """The records and their hashes, oldest first."""
+
+
+class AuditTrail:
+    """The latest `limit` records of a state machine. Iteration yields the oldest first.
+
+    Raises:
+        RemoteProtocolError: If the snapshot's hash chain is broken.
+    """
+
+    def __init__(self, limit: int, snapshot: AuditSnapshot | None = None) -> None:
+        snapshot = snapshot or AuditSnapshot()
+        self._limit = limit
+        self._start = snapshot.start
+        self._entries: deque[tuple[AuditRecord, bytes]] = deque()
+        for record, digest in snapshot.entries:
+            self.append(record)
+            if self._entries[-1][1] != digest:
+                raise RemoteProtocolError(
+                    f"the audit record of revision {record.revision:#x} does not match its hash"
+                )
+
+    def append(self, record: AuditRecord) -> None:
+        """Add a record, evicting the oldest one if the trail is full."""
+        previous = self._entries[-1][1] if self._entries else self._start
+        self._entries.append((record, sha256(previous + encode(record)).digest()))
+        if len(self._entries) > self._limit:
+            self._start = self._entries.popleft()[1]
+
+    def __iter__(self) -> Iterator[AuditRecord]:
+        # Iterate over a copy, because application threads read while the node appends.
+        return (record for record, _ in tuple(self._entries))
+
+    def __reversed__(self) -> Iterator[AuditRecord]:
+        return (record for record, _ in reversed(tuple(self._entries)))
+
+    def snapshot(self) -> AuditSnapshot:
+        """Return the state from which an equal trail can be created."""
+        return AuditSnapshot(self._start, tuple(self._entries))
+
+    def check(self) -> None:
+        """Assert the bound and verify the hash chain."""
+        assert len(self._entries) <= self._limit
+        AuditTrail(self._limit, self.snapshot())
+
+
+def newest_first(trails: Iterable[AuditTrail], limit: int) -> tuple[AuditRecord, ...]:
+    """Return the latest `limit` records of several trails."""
+    records = merge(*map(reversed, trails), key=lambda record: -record.revision)
+    return tuple(islice(records, limit))

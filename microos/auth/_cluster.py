@@ -1,0 +1,129 @@
+"""`node.auth.cluster`: join tokens, admitted machines and the cluster's own keys.
+
+The protocol behind this API is in `_cluster/admission/`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from microos._base.handle import Handle, any_thread
+from microos._cluster.admission.admission import Admission
+from microos._cluster.kernel import Kernel
+from microos._security.keyring import key_text
+from microos.auth._accounts import require_list
+from microos.auth._log import TIMEOUT
+from microos.errors import RejectedError, require_count, require_seconds
+
+TOKEN_LIFETIME_MAX = 1e9
+"""The maximum lifetime of a join token, in seconds."""
+
+
+class AdmittedMachine(msgspec.Struct, frozen=True):
+    """A machine that joined the cluster with a join token."""
+
+    name: str
+    """The name of its node."""
+    node: str
+    """The id of its node."""
+    address: str
+    services: tuple[str, ...]
+    """The services that it may announce; empty if it may announce any."""
+    joined: float
+    """The Unix time of its admission."""
+    until: float
+    """The Unix time at which its certificate expires unless renewed, or at which it was revoked."""
+    is_excluded: bool
+    """Whether it has been revoked."""
+
+
+class ClusterCredentials(Handle):
+    """The credentials of the cluster's machines, available as `node.auth.cluster`.
+
+    Except for `machines`, these methods raise `RejectedError` if the cluster uses a shared secret
+    instead of join tokens. A change waits up to `timeout` seconds for its commit, and otherwise
+    raises `NoQuorumError`, `UncertainError` or `OverloadedError`.
+    """
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+
+    async def create_join_token(
+        self,
+        *,
+        services: Collection[str] = (),
+        lifetime: float = 3600.0,
+        uses: int = 1,
+        timeout: float = TIMEOUT,
+    ) -> str:
+        """Return a token with which a new machine can join: `Settings.load(join_token=…)`.
+
+        Args:
+            services: The only services that the machine may announce. By default, it is
+                unrestricted.
+            lifetime: Seconds until the token expires.
+            uses: The number of machines that can join with the token.
+        """
+        require_list("services", services)
+        require_seconds("lifetime", lifetime)
+        require_count("uses", uses)
+        if not 1 <= lifetime <= TOKEN_LIFETIME_MAX:
+            raise ValueError(f"lifetime must be 1 to {TOKEN_LIFETIME_MAX:g} s, found {lifetime!r}")
+        if not uses:
+            raise ValueError("uses must be at least 1, found 0")
+        if "" in services:
+            raise ValueError("services contains an empty name; leave it out to allow all services")
+        return await self._admission().create_token(services, lifetime, uses, timeout)
+
+    async def revoke_member(self, node: str, *, timeout: float = TIMEOUT) -> None:
+        """Permanently revoke a machine, identified by the name or id of its node.
+
+        All members disconnect from it and rotate the key that it knows. Unused join tokens are
+        invalidated too, because the machine may have created them.
+
+        Raises:
+            ConflictError: If `node` doesn't identify exactly one member.
+            UnavailableError: If too few voters would remain.
+        """
+        await self._admission().revoke(node, timeout)
+
+    async def rotate_keys(self, *, timeout: float = TIMEOUT) -> None:
+        """Rotate the keys for traffic, certificates, stored secrets and backups, without downtime.
+
+        Traffic and certificate keys are also rotated automatically every day.
+        """
+        await self._admission().rotate(timeout)
+
+    @any_thread
+    def secret(self) -> str:
+        """Return the secret that currently encrypts backups. You need it to restore them."""
+        return key_text(self._admission().secrets.first)
+
+    @any_thread
+    def machines(self) -> tuple[AdmittedMachine, ...]:
+        """Return the machines that joined with a token, including revoked ones. No I/O."""
+        admission = self._kernel.admission
+        if admission is None:
+            return ()
+        return tuple(
+            AdmittedMachine(
+                member.name,
+                member.node,
+                str(member.address),
+                member.services,
+                member.since,
+                member.revoked or admission.valid_until,
+                member.revoked > 0,
+            )
+            for member in admission.members.values()
+        )
+
+    def _admission(self) -> Admission:
+        if self._kernel.admission is None:
+            raise RejectedError(
+                "this cluster has no join tokens; start the first node of a new one with "
+                "bootstrap=tokens"
+            )
+        return self._kernel.admission

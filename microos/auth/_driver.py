@@ -1,0 +1,108 @@
+"""The internal side of `auth`: it applies the replicated accounts and rules to this node.
+
+`Access` (`_security/access.py`) makes every authorization decision, but sits below this package.
+The driver supplies it with the current rules, token verification and the service's own token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+
+from microos._base.handle import Handle
+from microos._cluster.kernel import Kernel
+from microos._security.access import Identity
+from microos.auth import _tokens as tokens
+from microos.auth._issuer import Issuer
+from microos.auth._log import TIMEOUT, AuthLog
+from microos.auth._own_token import OwnToken
+from microos.auth._secrets import SecretChecker
+from microos.errors import MicroosError, UnauthorizedError
+from microos.settings import AuthSettings
+
+
+class ChangeAllowed(msgspec.Struct, frozen=True):
+    """An account was authorized to make a change over HTTP."""
+
+    account: str
+    command: str
+    """The equivalent `microos` command."""
+    target: str
+
+
+class AuthDriver(Handle):
+    """Owns the parts behind `node.auth`.
+
+    Args:
+        name: The node's name.
+        services: The names of this process's services.
+    """
+
+    def __init__(
+        self, kernel: Kernel, settings: AuthSettings, name: str, services: Sequence[str]
+    ) -> None:
+        self._kernel = kernel
+        self._settings = settings
+        self._access = access = kernel.access
+        self.log = AuthLog(kernel, name)
+        self.issuer = Issuer(kernel, settings, self.log, services)
+        self.secrets = SecretChecker(kernel, self.log)
+        self.own_token = OwnToken(kernel, settings, self.log, self.issuer, self.secrets)
+        access.known, access.verify = self.issuer.tokens.known, self.issuer.verify
+        access.learn = self._learn
+        # Without a cluster secret, rules cannot be enforced.
+        access.is_known = kernel.settings.secret is None or kernel.has_state
+        if settings.client_id:
+            access.renewed = self.own_token.renewed
+        kernel.register(self.log.machine, self._on_event)
+        kernel.on_start(self._run)
+
+    def new_secret(self) -> str:
+        """Return a random 256-bit secret."""
+        return tokens.base64url(self._kernel.runtime.entropy(32))
+
+    async def admit(self, token: str, verb: str, scope: str, *, changes: str = "") -> Identity:
+        """Return the identity of a token that may run an admin operation over the network.
+
+        Args:
+            scope: The scope that the token needs, unless it has `admin`, in every policy mode.
+            changes: What the operation changes. It is logged together with the account.
+
+        Raises:
+            UnauthorizedError: If the token is invalid (`unauthenticated`) or insufficient.
+        """
+        identity = await self.issuer.verify(token)
+        self._access.check_command(verb, identity, scope, over_http=True)
+        if changes:
+            self._kernel.note("auth", ChangeAllowed(identity.name, verb, changes))
+        return identity
+
+    def _on_event(self, event: object) -> None:
+        """Apply changed accounts, keys and rules, even to streams that are already open."""
+        self.issuer.tokens.changed()
+        self._access.replace(self.log.machine.rules.values(), self.log.machine.mode)
+        self.own_token.revalidate()
+        for end, token in tuple(self._access.streams.items()):
+            try:
+                self.issuer.tokens.verify(token)
+            except UnauthorizedError:
+                end()
+
+    async def _run(self) -> None:
+        """Load the stored rules, then keep the service's own token valid."""
+        self._on_event(None)
+        has_account = bool(self._settings.client_id)
+        if has_account or not self._access.is_known:
+            with suppress(MicroosError):
+                await self._learn(TIMEOUT)
+        if has_account:
+            await self.own_token.run()
+        else:
+            self.own_token.has_tried.set()
+
+    async def _learn(self, timeout: float) -> None:
+        """Apply all accounts and rules that were committed before."""
+        await self._kernel.barrier(timeout=timeout)
+        self._access.is_known = True

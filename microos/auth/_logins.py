@@ -1,0 +1,171 @@
+"""`node.auth.logins`: the OAuth 2 authorization code flow, with refresh token rotation.
+
+`http/_oauth.py` serves this flow over HTTP, and `_machine.py` holds its replicated state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+import msgspec
+
+from microos._base.handle import Handle
+from microos._cluster.kernel import Kernel
+from microos.auth import _tokens as tokens
+from microos.auth._accounts import Accounts
+from microos.auth._driver import AuthDriver
+from microos.auth._issuer import Token
+from microos.auth._log import TIMEOUT
+from microos.auth._messages import Authorize, Code, Exchange, Granted, Refresh
+from microos.errors import NoQuorumError, UnauthorizedError
+
+
+class Logins(Handle):
+    """The steps of a user's OAuth 2 login, available as `node.auth.logins`.
+
+    You only need these to build your own login page. Each step waits up to `timeout` seconds for
+    its commit, and otherwise raises `NoQuorumError`, `UncertainError` or `OverloadedError`.
+    """
+
+    def __init__(self, kernel: Kernel, driver: AuthDriver, accounts: Accounts) -> None:
+        self._kernel = kernel
+        self._driver = driver
+        self._log = driver.log
+        self._machine = driver.log.machine
+        self._accounts = accounts
+
+    async def authorize(
+        self,
+        client: str,
+        name: str,
+        *,
+        scopes: Collection[str],
+        redirect: str,
+        challenge: str,
+        timeout: float = TIMEOUT,
+    ) -> str:
+        """Return an authorization code for a user whom you have already authenticated.
+
+        Args:
+            client: The account name of the OAuth client.
+            name: The account name of the user.
+            scopes: The requested scopes. Those that the user lacks are omitted.
+            redirect: The redirect URI, which the client must repeat in `exchange`.
+            challenge: The PKCE code challenge, computed with S256.
+        """
+        user, code = self._accounts.get(name), self._driver.new_secret()
+        granted = tuple(scope for scope in dict.fromkeys(scopes) if scope in user.scopes)
+        record = Code(
+            tokens.digest(code),
+            client,
+            user.name,
+            granted,
+            redirect,
+            challenge,
+            valid_from=user.valid_from,
+        )
+        await self._log.submit(Authorize(self._log.about(user.name), record), timeout)
+        return code
+
+    async def exchange(
+        self,
+        client: str,
+        code: str,
+        *,
+        redirect: str,
+        verifier: str,
+        issuer: str = "",
+        timeout: float = TIMEOUT,
+    ) -> Token:
+        """Exchange an authorization code for tokens. Reusing a code ends its login.
+
+        Args:
+            verifier: The PKCE code verifier.
+            issuer: As for `Auth.issue`.
+
+        Raises:
+            UnauthorizedError: If the code is not valid for this client (`invalid_grant`).
+        """
+        digest = tokens.digest(code)
+        await self._require_known(lambda: digest in self._machine.codes, "code")
+        refresh = f"{self._kernel.runtime.entropy(12).hex()}.{self._driver.new_secret()}"
+        login = login_of(refresh)
+        assert login is not None
+        command = Exchange(
+            self._log.about(client),
+            digest,
+            client,
+            redirect,
+            tokens.challenge_of(verifier),
+            login,
+            tokens.digest(refresh),
+        )
+        return await self._grant(command, refresh, issuer, timeout)
+
+    async def refresh(
+        self, client: str, token: str, *, issuer: str = "", timeout: float = TIMEOUT
+    ) -> Token:
+        """Exchange a refresh token for new tokens. Reusing an old one ends its login.
+
+        Args:
+            issuer: As for `Auth.issue`.
+
+        Raises:
+            UnauthorizedError: If the token is not valid for this client (`invalid_grant`).
+        """
+        login, next = login_of(token), self._driver.new_secret()
+        if login is None:
+            raise UnauthorizedError("this is no refresh token", reason="invalid_grant")
+        await self._require_known(lambda: login in self._machine.logins, "refresh token")
+        refresh = f"{token.partition('.')[0]}.{next}"
+        command = Refresh(
+            self._log.about(client), client, login, tokens.digest(token), tokens.digest(refresh)
+        )
+        return await self._grant(command, refresh, issuer, timeout)
+
+    async def _require_known(self, is_known: Callable[[], bool], what: str) -> None:
+        """Reject an unknown code or refresh token without submitting a command.
+
+        Public clients don't authenticate, so anyone could otherwise flood the log.
+
+        Raises:
+            UnauthorizedError: If it is unknown (`invalid_grant`).
+            NoQuorumError: If this node doesn't know it and cannot catch up with the log.
+        """
+        if is_known():
+            return
+        is_current = await self._log.catch_up()
+        if is_known():
+            return
+        if not is_current:
+            raise NoQuorumError(
+                f"this node does not know the {what}, and cannot learn whether others do; try "
+                f"again: {self._kernel.reason()}"
+            )
+        raise UnauthorizedError(
+            f"the {what} is unknown or expired; log in again", reason="invalid_grant"
+        )
+
+    async def _grant(
+        self, command: Exchange | Refresh, refresh: str, issuer: str, timeout: float
+    ) -> Token:
+        answer = await self._log.submit(command, timeout)
+        assert isinstance(answer, Granted)
+        login = answer.login
+        account = self._accounts.get(login.account)
+        scopes = [scope for scope in login.scopes if scope in account.scopes]
+        token = await self._driver.issuer.issue(
+            account, scopes, client=login.client, login=login.id, issuer=issuer
+        )
+        return msgspec.structs.replace(token, refresh_token=refresh)
+
+
+def login_of(refresh_token: str) -> str | None:
+    """Return the id of a refresh token's login, or None if the string is not a refresh token.
+
+    Every service sees the login id in access tokens. The id is therefore a hash of the refresh
+    token's prefix, so that a service cannot forge a refresh token and thereby end the login.
+    """
+    start, dot, secret = refresh_token.partition(".")
+    is_refresh_token = dot and secret and "." not in secret and len(start) == 24
+    return tokens.digest(start)[:12].hex() if is_refresh_token else None

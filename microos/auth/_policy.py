@@ -1,0 +1,119 @@
+"""`node.auth.policy`: the authorization rules. `_security/access.py` evaluates them."""
+
+from __future__ import annotations
+
+import msgspec
+
+from microos._base.handle import Handle, any_thread
+from microos._security.access import ANY_ACCOUNT, Access, Decision, Mode, Rule, check_resource
+from microos.auth._accounts import Accounts, can_administrate
+from microos.auth._driver import AuthDriver
+from microos.auth._log import TIMEOUT
+from microos.auth._messages import AddRule, Done, RemoveRule, SetMode
+from microos.errors import RejectedError
+
+
+class AccessPolicy(Handle):
+    """The cluster's authorization rules, available as `node.auth.policy`.
+
+    Every node holds a replica, so reads need no I/O. A change waits up to `timeout` seconds for its
+    commit, and otherwise raises `NoQuorumError`, `UncertainError` or `OverloadedError`.
+    """
+
+    def __init__(self, driver: AuthDriver, access: Access, accounts: Accounts) -> None:
+        self._log = driver.log
+        self._issuer = driver.issuer
+        self._access = access
+        self._accounts = accounts
+
+    @any_thread
+    def rules(self) -> tuple[Rule, ...]:
+        """Return all rules in order of evaluation; the first match decides. No I/O."""
+        return self._access.policy.rules
+
+    @property
+    def mode(self) -> Mode:
+        """The enforcement mode: `off`, `permissive` or `enforce`."""
+        return self._log.machine.mode
+
+    async def allow(
+        self,
+        resource: str,
+        *,
+        scope: str = ANY_ACCOUNT,
+        source: str = "*",
+        priority: int = 0,
+        timeout: float = TIMEOUT,
+    ) -> Rule:
+        """Add a rule that grants access, and return it with its number.
+
+        Args:
+            resource: A pattern such as `orders.create` or `kv.*/carts`, in which `*` matches any
+                characters except `/`.
+            scope: The scope that an account needs for the rule to apply. `*` matches every account,
+                and an empty string also matches anonymous callers.
+            source: A pattern for the name of the calling service.
+            priority: Among matching rules, the one with the highest priority decides.
+
+        Raises:
+            ValueError: If `resource` is not a valid pattern.
+        """
+        return await self._add(Rule(resource, True, scope, source, priority), timeout)
+
+    async def deny(
+        self,
+        resource: str,
+        *,
+        scope: str = "",
+        source: str = "*",
+        priority: int = 0,
+        timeout: float = TIMEOUT,
+    ) -> Rule:
+        """Add a rule that denies access, and return it. The arguments are those of `allow`."""
+        return await self._add(Rule(resource, False, scope, source, priority), timeout)
+
+    async def _add(self, rule: Rule, timeout: float) -> Rule:
+        check_resource(rule.resource)
+        answer = await self._log.submit(AddRule(self._log.about(), rule), timeout)
+        assert isinstance(answer, Done)
+        return msgspec.structs.replace(rule, number=answer.number)
+
+    async def remove_rule(self, number: int, *, timeout: float = TIMEOUT) -> None:
+        """Remove the rule with this number.
+
+        Raises:
+            RejectedError: If there is no such rule.
+        """
+        await self._log.submit(RemoveRule(self._log.about(), number), timeout)
+
+    async def set_mode(self, mode: Mode, *, timeout: float = TIMEOUT) -> None:
+        """Turn the rules `off`, only report violations (`permissive`), or `enforce` them.
+
+        Raises:
+            RejectedError: If enforcement would lock everyone out, because no account has the scope
+                `admin` or the cluster has no secret.
+        """
+        if mode == "enforce":
+            self._issuer.keyring()  # Without a cluster secret, no account could get a token.
+        if mode == "enforce" and not any(map(can_administrate, self._accounts.list())):
+            raise RejectedError(
+                "no account has the scope 'admin', so no command could change the rules later; "
+                "create one with `microos account create NAME --scope admin`"
+            )
+        await self._log.submit(SetMode(self._log.about(), mode), timeout)
+
+    @any_thread
+    def explain(
+        self, resource: str, *, account: str = "", source: str = "", scope: str | None = None
+    ) -> Decision:
+        """Return the decision that the rules would make if enforced, and its reason. No I/O.
+
+        Args:
+            account: The caller's account name, or an empty string for a call without a token.
+            source: The name of the calling service.
+            scope: The scope that the endpoint requires, if any.
+        """
+        scopes = frozenset(self._accounts.get(account).scopes) if account else None
+        if scope is not None and (scopes is None or scope not in scopes):
+            return Decision(False, f"it needs the scope {scope!r}")
+        return self._access.policy.decide(resource, source, scopes, scope=scope)
