@@ -59,8 +59,6 @@ _Seconds = Annotated[float, Meta(gt=0.0, le=1e9)]
 _Pause = Annotated[float, Meta(ge=0.0, le=1e9)]
 _Wait = Annotated[float, Meta(ge=0.0)]
 _Factor = Annotated[float, Meta(gt=0.0, le=1000.0)]
-_Multiple = Annotated[float, Meta(ge=1.0, le=1000.0)]
-_Share = Annotated[float, Meta(ge=0.0, lt=1.0)]
 _Lifetime = Annotated[float, Meta(ge=1.0, le=3600.0)]
 _Fraction = Annotated[float, Meta(ge=0.0, le=1.0)]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
@@ -69,8 +67,6 @@ _Number = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 # Every network path carries the upper bound. A service summary and a user state (`_base/limits.py`)
 # must fit into the lower one.
 _DatagramSize = Annotated[int, Meta(ge=1200, le=1400)]
-# Half a frame, so that the headers of many small entries still fit.
-_AppendSize = Annotated[int, Meta(ge=64 * limits.KIB, le=limits.FRAME_MAX // 2)]
 _Rate = Annotated[int, Meta(ge=64 * limits.KIB, le=1 << 40)]
 _Memory = Annotated[int, Meta(ge=limits.MIB, le=1 << 40)]
 _Quota = Annotated[int, Meta(ge=limits.KIB, le=limits.KV_DURABLE_QUOTA_MAX)]
@@ -108,25 +104,9 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """Shortest suspicion timeout = this × max(1, log10 n) × T, for n members. memberlist calls it
     the suspicion multiplier."""
 
-    suspicion_ceiling_factor: _Multiple = 6.0
-    """Longest suspicion timeout = this × the shortest. Lifeguard uses 6."""
-
-    confirmations_wanted: _Count = 3
-    """Further accusers that reduce the suspicion timeout to the shortest. Called K in Lifeguard."""
-
-    awareness_max: _Number = 8
-    """The local health score ranges from 0 to this - 1 (Lifeguard)."""
-
-    stall_ratio: _Factor = 0.5
-    """If this node wakes up later than this × T, it was stalled. It then discards the results of
-    its pending probes."""
-
     refused_wait: _Seconds = 0.2
     """Shortest time between the first refused connection and declaring a member dead because its
     connections are refused [s]."""
-
-    dial_timeout_min: _Seconds = 0.05
-    """Shortest timeout of a connection that is opened as a probe [s]."""
 
     retransmit_factor: _Number = 3
     """Each node sends an update this × ceil(log2(n + 1)) times, for n members."""
@@ -170,25 +150,11 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     heartbeat_interval: _Seconds = 0.125
     """Time between two heartbeats of the leader [s]. At most E/8."""
 
-    pre_vote: bool = True
-    """Ask for votes before raising the term. A node that was cut off then does not disturb the
-    leader when it returns (Ongaro's dissertation, section 9.6)."""
-
-    check_quorum: bool = True
-    """Whether a leader steps down if it has not heard from a majority for E/2."""
-
-    append_bytes_max: _AppendSize = 64 * 1024
-    """Log entries per append message [bytes]. One larger entry is sent alone. Longer messages
-    would delay heartbeats."""
-
     append_entries_max: _Number = 4096
     """Log entries per append message."""
 
     inflight_max: _Number = 256
     """Unacknowledged append messages per follower."""
-
-    inflight_bytes_max: _EntrySize = 8 * 1024 * 1024
-    """Unacknowledged append messages per follower [bytes]."""
 
     uncommitted_bytes_max: _EntrySize = 64 * 1024 * 1024
     """Uncommitted log entries on the leader [bytes]. Beyond it, commands wait, and fail with
@@ -196,17 +162,6 @@ class RaftSettings(Section, frozen=True, kw_only=True):
 
     apply_bytes_max: _Number = 1024 * 1024
     """Committed entries handed over to the state machines and not yet applied [bytes]."""
-
-    late_ratio: _Factor = 0.25
-    """If this node wakes up later than this × E, it was stalled itself. It then does not start an
-    election."""
-
-    stall_after_ratio: _Factor = 0.5
-    """A disk write that takes longer than this × E counts as stalled. The node then does not
-    become a candidate, and a leader transfers its leadership."""
-
-    clock_drift_max: _Share = 0.10
-    """Largest relative difference in speed between two clocks under which leases are safe."""
 
     snapshot_after_entries: _Number = 20_000
     """Take a snapshot after this many applied entries."""

@@ -157,7 +157,7 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"ring": {"weight": 17}}, "ring.weight (argument): expected a whole number from 1 up"),
         ({"ring": {"zone": "z" * 129}}, "ring.zone: expected 0..128 bytes"),
         ({"ring": {"zone": "eu/"}}, "ring.zone: expected ZONE or REGION/ZONE, such as 'eu/a'"),
-        ({"raft": {"clock_drift_max": 1.0}}, "raft.clock_drift_max (argument): expected a num"),
+        ({"trace": {"sample": 1.5}}, "trace.sample (argument): expected a num"),
         ({"sync": {"ttl": 0.1}}, "sync.ttl: expected at least twice"),
         ({"sync": {"command_ttl": 0.1}}, "sync.command_ttl: expected at least twice"),
         ({"sync": {"wait": float("nan")}}, "sync.wait (argument): expected a number from 0"),

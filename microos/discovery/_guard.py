@@ -22,7 +22,7 @@ from math import inf
 
 from microos._base.types import NodeId
 from microos.gossip.members import Member, State, listed_members
-from microos.gossip.suspicion import base_wait
+from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR, base_wait
 from microos.settings import GossipSettings
 
 MISSING_MIN = 2
@@ -49,7 +49,7 @@ class Guard:
         known = [member for member in listed_members(members) if not member.is_client]
         alive = sum(member.state is State.ALIVE for member in known)
         suspects = sum(member.state is State.SUSPECT for member in known)
-        window = self._settings.suspicion_ceiling_factor * base_wait(len(known), self._settings)
+        window = SUSPICION_CEILING_FACTOR * base_wait(len(known), self._settings)
         died = {
             member.node: member.since
             for member in known

@@ -73,6 +73,9 @@ from microos.settings import GossipSettings
 NOTICE_INTERVAL = 1.0
 """Minimum interval between notices to a member that is listed as dead but sends messages [s]."""
 
+STALL_RATIO = 0.5
+"""A node that wakes up more than this × T late was stalled, and discards its pending probes."""
+
 
 class Gossip:
     """The membership core of one node."""
@@ -439,7 +442,7 @@ class Gossip:
         self._state.now = now
         gap = now - self._state.timers.deadline
         interval = self._state.settings.probe_interval
-        if gap <= self._state.settings.stall_ratio * interval:
+        if gap <= STALL_RATIO * interval:
             return
         self._state.awareness.add_lateness(gap, now)
         self._prober.void()

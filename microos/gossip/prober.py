@@ -36,6 +36,9 @@ UNHEALTHY_SCORE = 4
 
 RELAYS_MAX = 256
 
+DIAL_TIMEOUT_MIN = 0.05
+"""Minimum timeout, in seconds, of a connection that is opened as a probe."""
+
 
 class FailureHandler(Protocol):
     """Receives failed probes and refused connections."""
@@ -378,7 +381,7 @@ class Prober:
         entry = self._state.table.entries[node]
         round_trips = self.round_trips.get(entry.boot)
         high = round_trips.high if round_trips is not None else None
-        wait = max(self._state.settings.dial_timeout_min, 3.0 * (high or 0.0))
+        wait = max(DIAL_TIMEOUT_MIN, 3.0 * (high or 0.0))
         self._state.dial(entry.address, entry.node, wait, "evidence", now)
 
     def refusal(self, entry: Entry, now: float) -> None:

@@ -66,6 +66,9 @@ PACKETS_MAX = 8
 BOUNDED_MAX = 1024
 """Maximum size of a dict that `put_bounded` fills."""
 
+HEALTH_SCORES = 8
+"""Lifeguard's local health score ranges from 0 to one less than this."""
+
 
 class Prover(Protocol):
     """Proves which member has made an announcement."""
@@ -123,9 +126,7 @@ class GossipState:
         self.timers = Timers()
         self.queue = Queue()
         self.out = Outbox(settings.datagram_size)
-        self.awareness = Awareness(
-            score_count=settings.awareness_max, interval=settings.probe_interval
-        )
+        self.awareness = Awareness(score_count=HEALTH_SCORES, interval=settings.probe_interval)
         self.repairs = Repairs(
             interval=settings.probe_interval, tick=min(settings.gossip_interval, 1.0)
         )

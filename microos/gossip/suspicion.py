@@ -29,6 +29,12 @@ import msgspec
 from microos._base.types import Incarnation, NodeId
 from microos.settings import GossipSettings
 
+SUSPICION_CEILING_FACTOR = 6.0
+"""The maximum suspicion timeout as a multiple of the minimum (β in Lifeguard)."""
+
+CONFIRMATIONS = 3
+"""Independent confirmations that reduce the timeout to its minimum (K in Lifeguard)."""
+
 
 def base_wait(count: int, settings: GossipSettings) -> float:
     """Return the minimum suspicion timeout in a cluster of `count` members [s]."""
@@ -36,10 +42,9 @@ def base_wait(count: int, settings: GossipSettings) -> float:
     return settings.suspicion_factor * spread * settings.probe_interval
 
 
-def wanted_confirmations(count: int, settings: GossipSettings) -> int:
+def wanted_confirmations(count: int) -> int:
     """Return the number of confirmations for the minimum timeout; 0 in a small cluster."""
-    enough = count - 2 >= settings.confirmations_wanted
-    return settings.confirmations_wanted if enough else 0
+    return CONFIRMATIONS if count - 2 >= CONFIRMATIONS else 0
 
 
 def timeout(confirmations: int, *, wanted: int, base: float, ceiling: float) -> float:

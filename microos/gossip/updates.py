@@ -42,7 +42,12 @@ from microos.gossip.messages import (
 from microos.gossip.prober import Prober
 from microos.gossip.records import Pulls, record_hash
 from microos.gossip.state import GossipState, proven_part, put_bounded
-from microos.gossip.suspicion import Suspicion, base_wait, wanted_confirmations
+from microos.gossip.suspicion import (
+    SUSPICION_CEILING_FACTOR,
+    Suspicion,
+    base_wait,
+    wanted_confirmations,
+)
 
 TOMBSTONES_MIN = 256
 """Number of tombstones that are kept in any case, however small the cluster is."""
@@ -319,9 +324,9 @@ class Updates:
         suspicion = Suspicion(
             Incarnation(incarnation),
             since=now,
-            wanted=wanted_confirmations(count, self._state.settings),
+            wanted=wanted_confirmations(count),
             base=base,
-            ceiling=base * self._state.settings.suspicion_ceiling_factor,
+            ceiling=base * SUSPICION_CEILING_FACTOR,
             accusers={by},
             refusals_wanted=1 if count == 2 else 2,
             refused_wait=self._state.settings.refused_wait,

@@ -92,7 +92,7 @@ from microos.raft.messages import (
 from microos.raft.pending_writes import PendingWrites
 from microos.raft.quorum import Outcome
 from microos.raft.reads import Read, Reads
-from microos.raft.replication import handle_append
+from microos.raft.replication import APPEND_BYTES_MAX, handle_append
 from microos.settings import RaftSettings
 
 NO_VOTE = NodeId("")
@@ -104,6 +104,13 @@ TERM_LEAP = 1 << 10
 
 LOG_TIME_LEAP = 1 << 52
 """Longest time between two entries that a follower accepts, about 140 years [µs]."""
+
+LATE_WAKE_RATIO = 0.25
+"""A member that wakes up more than this × E late was stalled itself, so it starts no election."""
+
+DISK_STALL_RATIO = 0.5
+"""A disk write that takes longer than this × E counts as stalled. The member then doesn't become a
+candidate, and a leader transfers its leadership."""
 
 
 class Raft:
@@ -171,7 +178,7 @@ class Raft:
 
         self._writes = PendingWrites(
             hard_state,
-            stall_after=settings.stall_after_ratio * settings.election_timeout_max,
+            stall_after=DISK_STALL_RATIO * settings.election_timeout_max,
         )
         self._out = Effects()
 
@@ -204,7 +211,7 @@ class Raft:
         self._now = max(self._now, now)
         if late < 0:
             return
-        was_late = late > self._settings.late_ratio * self._settings.election_timeout_max
+        was_late = late > LATE_WAKE_RATIO * self._settings.election_timeout_max
         if was_late:
             self._note(notes.LateWake(late))
         self._wake_leader(late if was_late else 0.0)
@@ -259,7 +266,7 @@ class Raft:
             return self.leadership.propose(data, self._now)
         if leader_only or self.leader is None:
             return Dropped("not_leader" if self.leader else "no_leader", self.leader)
-        for commands in split_commands(data, self._settings.append_bytes_max):
+        for commands in split_commands(data, APPEND_BYTES_MAX):
             self._out.send(self.leader, Propose(self.term, commands))
         return Forwarded(self.leader)
 
@@ -345,8 +352,7 @@ class Raft:
     def hears_leader(self, now: float) -> bool:
         """Return whether this member leads, or has heard its leader within E/2."""
         if self.role is Role.LEADER:
-            # Without the quorum check, only a newer leader ends this one.
-            return self._settings.check_quorum
+            return True
         return self.leader is not None and self._timer.hears_leader(now)
 
     @property
@@ -489,7 +495,7 @@ class Raft:
             case PreVote():
                 refused = PreVoteAnswer(self.term, False, *commit_position(self.log, self.commit))
                 self._writes.promise(sender, refused)
-            case Append() | Heartbeat() if self._settings.check_quorum or self._settings.pre_vote:
+            case Append() | Heartbeat():
                 self._writes.promise(sender, AppendAnswer(self.term, Index(0)))
 
     def _dispatch(self, message: Message, sender: NodeId) -> None:
@@ -540,9 +546,6 @@ class Raft:
         self._note(notes.BecameFollower(term, leader))
 
     def _start_election(self) -> None:
-        if not self._settings.pre_vote:
-            self._become_candidate(force=False)
-            return
         self._set_role(Role.PRE_CANDIDATE)
         # Other pre-candidates get a vote only if this member has no leader.
         self._set_leader(None)
@@ -873,7 +876,7 @@ class Raft:
         if timeout != self._settings.election_timeout_max:
             self._settings = replace(self._settings, election_timeout_max=timeout)
             self._timer.adapt(self._settings, self._now)
-            self._writes.stall_after = self._settings.stall_after_ratio * timeout
+            self._writes.stall_after = DISK_STALL_RATIO * timeout
 
     def _restored(self, index: Index) -> None:
         """Record that the state machines were restored from the snapshot at `index`."""

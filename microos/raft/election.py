@@ -76,7 +76,7 @@ class Timer:
         """Start the timer.
 
         Args:
-            settings: Provide the election timeout and `check_quorum`.
+            settings: Provide the election timeout.
             random: For timeouts.
             now: Own clock [s].
             grant_after: Grant no votes before this time, unless the leader asks for the election
@@ -141,7 +141,7 @@ class Timer:
         if isinstance(request, Vote) and request.force:
             return False
         in_lease = leader is not None and (role is Role.LEADER or self.hears_leader(now))
-        held = self._settings.check_quorum and in_lease and request.term > term
+        held = in_lease and request.term > term
         return held or now < self._grant_after or stalled
 
 

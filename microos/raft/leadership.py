@@ -172,7 +172,7 @@ class Leadership:
         answered = self.replication.quorum_answered(configuration)
         if applied >= self.pending_change:
             self.replication.forget_removed(configuration)
-        if self._settings.check_quorum and not answered:
+        if not answered:
             return False
         self.transferee = None
         return True

@@ -28,6 +28,13 @@ from microos.raft.progress import Progress, State, Window
 from microos.raft.quorum import Outcome, joint_outcome, joint_reached
 from microos.settings import RaftSettings
 
+APPEND_BYTES_MAX = 64 * 1024
+"""Bytes of entries per append, kept small so that heartbeats aren't delayed. A larger entry is sent
+alone."""
+
+INFLIGHT_BYTES_MAX = 8 * 1024 * 1024
+"""Bytes of unacknowledged appends per follower. The largest entry must fit."""
+
 
 class Replication:
     """The state of all followers during one leader's term."""
@@ -68,7 +75,7 @@ class Replication:
             if node not in self.progress:
                 self.progress[node] = Progress(
                     Index(self._log.last_index + 1 if is_first else max(self._log.last_index, 1)),
-                    window=Window(self._settings.inflight_max, self._settings.inflight_bytes_max),
+                    window=Window(self._settings.inflight_max, INFLIGHT_BYTES_MAX),
                     active=active,
                 )
                 self.schedule(node, empty=True)
@@ -134,7 +141,7 @@ class Replication:
             entries = self._log.slice(
                 progress.next,
                 self._log.last_index,
-                bytes_max=self._settings.append_bytes_max,
+                bytes_max=APPEND_BYTES_MAX,
                 count_max=self._settings.append_entries_max,
             )
         if not entries and not empty:

@@ -56,7 +56,7 @@ def test_minimum_timeout_grows_with_the_logarithm_of_the_size(count: int, factor
 
 
 def test_small_clusters_need_no_confirmations() -> None:
-    assert [wanted_confirmations(n, LAN) for n in (2, 3, 4, 5, 100)] == [0, 0, 0, 3, 3]
+    assert [wanted_confirmations(n) for n in (2, 3, 4, 5, 100)] == [0, 0, 0, 3, 3]
 
 
 def test_same_accuser_counts_once() -> None:

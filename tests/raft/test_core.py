@@ -138,9 +138,11 @@ def test_a_durable_vote_survives_a_restart() -> None:
 
 
 def test_a_candidate_requests_votes_once_its_own_vote_is_durable() -> None:
-    raft = core(settings=RaftSettings(pre_vote=False))
-
+    raft = core()
     raft.campaign(100.0)
+    drain(raft)
+
+    raft.receive(PreVoteAnswer(Term(raft.term + 1), granted=True), NodeId("b"), 100.0)
     effects = raft.take()
     assert effects.messages == []
     assert effects.persist is not None
@@ -651,9 +653,10 @@ def test_a_leader_with_a_stalled_disk_transfers_its_leadership(alone: bool) -> N
     assert not leader.core._writes.is_stalled(network.now)
 
 
-def test_a_stalled_leader_without_a_successor_steps_down() -> None:
-    settings = RaftSettings(check_quorum=False)
-    network = Network("abc", settings=settings)
+def test_a_stalled_leader_without_a_successor_steps_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Otherwise the quorum check would depose the isolated leader first.
+    monkeypatch.setattr("microos.raft.replication.Replication.quorum_answered", lambda *_: True)
+    network = Network("abc")
     leader = network.elect("a")
     network.isolate("a")
     network.advance(E)

@@ -27,9 +27,6 @@ class Walk:
         names = "abcde"[: self.random.choice([2, 3] if shrinking else [1, 2, 3, 3, 3, 5])]
         spare = "xy"[: self.random.randrange(3)]
         settings = RaftSettings(
-            # Without pre-vote, a removed member that missed its removal disturbs the others.
-            pre_vote=shrinking or self.random.random() < 0.7,
-            check_quorum=self.random.random() < 0.7,
             # Small limits reveal bugs that large ones hide (figure 8 needs an append of one
             # entry).
             append_entries_max=self.random.choice([1, 2, 64]),
@@ -38,6 +35,9 @@ class Walk:
             uncommitted_bytes_max=self.random.choice([20, 1 << 20]),
         )
         self.network = Network(names, others=spare, settings=settings, seed=seed)
+        self.disruptive = not shrinking and self.random.random() < 0.5
+        """Whether campaigns bypass the pre-vote and the leader lease. Safety depends on neither,
+        and both hide bugs by making elections rare."""
         self.count = 0
         self.leaving: dict[NodeId, Index] = {}
         """Members that are never added again, with the index of the entry that removes them."""
@@ -55,7 +55,7 @@ class Walk:
             self.change: self.random.choice([0, 1, 3]),
             self.transfer: self.random.choice([0, 1]),
             self.forget: self.random.choice([0, 1]),
-            self.campaign: self.random.choice([0, 1, 3]),
+            self.campaign: self.random.choice([1, 3, 6] if self.disruptive else [0, 1, 3]),
             self.compact: self.random.choice([0, 2]),
             self.crash: self.random.choice([0, 1, 3]),
             self.restart: 3,
@@ -174,6 +174,8 @@ class Walk:
     def campaign(self) -> None:
         if member := self.any_member():
             member.core.campaign(self.network.now)
+            if self.disruptive and member.core.role is Role.PRE_CANDIDATE:
+                member.core._become_candidate(force=True)
             self.network.turn(member)
 
     def compact(self) -> None:

@@ -19,6 +19,7 @@ from microos.config._machine import ConfigMachine
 from microos.errors import RemoteProtocolError
 from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
+from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
 from microos.raft.composite import Done, Machines
 from microos.raft.effects import Proposed
 from microos.raft.entry import Change, Configuration, Entry, SnapshotMark
@@ -149,7 +150,7 @@ class CoresWorld(Layer):
         """Return how long a suspicion from before the quiet tail may last [ns]."""
         gossip = self.config.gossip
         base = gossip.suspicion_factor * max(1.0, log10(len(self.machines))) * gossip.probe_interval
-        return int((gossip.suspicion_ceiling_factor * base + 4 * gossip.probe_interval) * SECOND)
+        return int((SUSPICION_CEILING_FACTOR * base + 4 * gossip.probe_interval) * SECOND)
 
     def _sample(self) -> None:
         self._gossip.sample()

@@ -78,6 +78,7 @@ from microos.raft.messages import (
     unpack_epoch,
 )
 from microos.raft.notes import BecameLeader, LeaderChanged, Note
+from microos.raft.replication import INFLIGHT_BYTES_MAX
 from microos.raft.sessions import LEVEL, Close, Open, decode_system_command, is_reserved
 from microos.settings import RaftSettings
 
@@ -510,7 +511,7 @@ class Consensus:
                     for entry in batch.entries
                 ),
                 # The first bound limits a leader's proposals, the second what it sends.
-                self._settings.uncommitted_bytes_max + self._settings.inflight_bytes_max,
+                self._settings.uncommitted_bytes_max + INFLIGHT_BYTES_MAX,
                 "refuse",
                 0,
             ),

@@ -7,7 +7,7 @@ their own monotonic clocks, and the node measures a shorter time:
     leader        arrived ────────────────────────── ttl ────▶ Expire goes into the log
 
 So the node stops using a lock before another node can get it, provided that the two clocks
-drift apart by less than `clock_drift_max`. Three rules ensure this:
+drift apart by less than `CLOCK_DRIFT_MAX`. Three rules ensure this:
 
 - The leader acknowledges a keep-alive only after a round of heartbeats that began after its
   arrival. So a deposed leader acknowledges none.
@@ -62,6 +62,9 @@ from microos.raft.sessions import (
 )
 from microos.rpc.messages import Answer
 from microos.settings import RaftSettings
+
+CLOCK_DRIFT_MAX = 0.10
+"""The largest relative difference between the rates of two clocks under which leases are safe."""
 
 MARGIN = 0.05
 """The node stops this long before its deadline, so that the locked block has time to end [s]."""
@@ -357,7 +360,7 @@ class Sessions:
                 raise AssertionError(f"expected an answer to open, found {other!r}")
 
     def _until(self, sent: float, ttl: float) -> float:
-        return sent + ttl * (1.0 - self._settings.clock_drift_max) - MARGIN
+        return sent + ttl * (1.0 - CLOCK_DRIFT_MAX) - MARGIN
 
     async def submit(
         self,

@@ -30,6 +30,7 @@ from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos.errors import RemoteProtocolError
 from microos.gossip.messages import decode_datagram
+from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
 from microos.raft.messages import decode_message, unpack_epoch
 from microos.service._service import Service
 from microos.settings import GossipSettings, Settings
@@ -360,7 +361,7 @@ class Cluster:
         base = gossip.suspicion_factor * max(1.0, log10(n)) * interval
         return Bounds(
             T=interval,
-            S=gossip.suspicion_ceiling_factor * base,
+            S=SUSPICION_CEILING_FACTOR * base,
             E=self.settings.raft.election_timeout_max,
             G=ceil(log2(n) + 2) * gossip.gossip_interval,
         )
