@@ -32,7 +32,7 @@ S = TypeVar("S")
 Arguments = TypeVarTuple("Arguments")
 """
 
-INTERNAL = {"Watch": ("notify", "is_behind")}
+INTERNAL: dict[str, tuple[str, ...]] = {}
 
 RENAMED = {
     "__aenter__": "__enter__",
@@ -100,7 +100,7 @@ def _class(node: ast.ClassDef) -> ast.ClassDef:
                 if is_public and is_shown and name not in INTERNAL.get(node.name, ()):
                     body.append(_method(part))
     bases = [base for base in node.bases if ast.unparse(base) != "Handle"]
-    return ast.ClassDef(node.name, bases, [], body, [])
+    return ast.ClassDef(node.name, bases, [], body or [ast.Expr(ast.Constant(...))], [])
 
 
 def _decorators(node: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:

@@ -45,6 +45,7 @@ HANDLES = {
     "db/_databases.py": ("Databases",),
     "db/_table.py": ("Table",),
     "sync/_lock.py": ("Sync", "Lock", "Lease"),
+    "_base/iterator.py": ("ClosableIterator",),
     "_base/watch.py": ("Watch",),
     "event/_events.py": ("Events", "Topic", "EventReader"),
     "event/_messages.py": ("MessageReader",),

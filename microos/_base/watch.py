@@ -7,21 +7,32 @@ queue.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from types import TracebackType
-from typing import Any, Generic, TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 import trio
 
-from microos._base.handle import Handle, in_caller, in_node
+from microos._base.handle import in_caller, in_node
+from microos._base.iterator import ClosableIterator, Release
 
 T = TypeVar("T")
+
+
+class _Signal:
+    """What `Watches` keeps of a watch, so that an abandoned watch can be garbage collected."""
+
+    def __init__(self) -> None:
+        self.changed = trio.Event()
+        self.changed.set()
+        self.is_behind = True
+        """Whether the newest state has not been returned yet."""
 
 
 class Watches:
     """The open watches of many states, by the key of the state."""
 
     def __init__(self) -> None:
-        self._open: dict[str, dict[Watch[Any], None]] = {}
+        self._open: dict[str, dict[_Signal, None]] = {}
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the keys of the states that are watched."""
@@ -34,7 +45,7 @@ class Watches:
     @property
     def waiting(self) -> int:
         """How many watches have not returned the newest state yet."""
-        return sum(watch.is_behind for watches in self._open.values() for watch in watches)
+        return sum(signal.is_behind for signals in self._open.values() for signal in signals)
 
     def watch(
         self, key: str, current: Callable[[], T], convert: Callable[[Any], T] | None = None
@@ -44,87 +55,60 @@ class Watches:
         Args:
             convert: Converts each state in the reader's thread.
         """
-        return Watch(self, key, current, convert)
+        return Watch(partial(self._add, key), current, convert)
 
     def notify(self, key: str) -> None:
         """Wake the watches of `key`, because there is a newer state."""
-        for watch in self._open.get(key, ()):
-            watch.notify()
+        for signal in self._open.get(key, ()):
+            signal.is_behind = True
+            signal.changed.set()
 
     def check(self) -> None:
         """Let all watches read their states again, because that may be forbidden now."""
-        for watches in self._open.values():
-            for watch in watches:
-                watch.check()
+        for signals in self._open.values():
+            for signal in signals:
+                signal.changed.set()
 
-    def open(self, key: str, watch: Watch[Any]) -> None:
-        self._open.setdefault(key, {})[watch] = None
+    def _add(self, key: str, signal: _Signal) -> Release:
+        self._open.setdefault(key, {})[signal] = None
+        return partial(self._remove, key, signal)
 
-    def close(self, key: str, watch: Watch[Any]) -> None:
-        del self._open[key][watch]
+    def _remove(self, key: str, signal: _Signal) -> None:
+        del self._open[key][signal]
         if not self._open[key]:
             del self._open[key]
 
 
-class Watch(Handle, Generic[T]):
-    """One watch: `async with` it, then `async for` over the states."""
+class Watch(ClosableIterator[T]):
+    """Iterates over a changing state: the current value first, then each newer one.
+
+    A slow reader skips intermediate values but always receives the newest.
+    """
 
     def __init__(
         self,
-        watches: Watches,
-        key: str,
+        register: Callable[[_Signal], Release],
         current: Callable[[], Any],
         convert: Callable[[Any], T] | None,
     ) -> None:
-        self._watches = watches
-        self._key = key
+        self._register = register
         self._current = current
         self._convert = convert
-        self._changed = trio.Event()
-        self._is_open = False
-        self.is_behind = False
-        """Whether the newest state has not been returned yet."""
+        self._signal = _Signal()
 
-    def notify(self) -> None:
-        self.is_behind = True
-        self._changed.set()
-
-    def check(self) -> None:
-        self._changed.set()
-
-    async def __aenter__(self) -> Watch[T]:
-        if self._is_open:
-            raise RuntimeError("the watch is open already; create another one")
-        self._watches.open(self._key, self)
-        self._is_open = True
-        self.notify()
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self._watches.close(self._key, self)
-        self._is_open = False
-
-    def __aiter__(self) -> Watch[T]:
-        return self
+    async def _acquire(self) -> Release:
+        return self._register(self._signal)
 
     @in_caller
     async def __anext__(self) -> T:
-        state: T = await in_node(self._receive())
+        state: T = await in_node(self._next())
         return state if self._convert is None else self._convert(state)
 
     async def _receive(self) -> Any:
-        if not self._is_open:
-            raise RuntimeError(
-                "enter the watch before iterating over it: `async with`, or `with` in threads"
-            )
+        signal = self._signal
         while True:
-            await self._changed.wait()
-            self._changed, is_newer, self.is_behind = trio.Event(), self.is_behind, False
+            await self._unless_closed(signal.changed.wait())
+            signal.changed, is_newer, signal.is_behind = trio.Event(), signal.is_behind, False
             state = self._current()
             if is_newer:
                 return state

@@ -418,11 +418,12 @@ class Node(Handle):
     ) -> MessageReader[Any]: ...
     @any_thread
     def subscribe(self, *patterns: str, type: Any = Any, group: str = "") -> MessageReader[Any]:
-        """Receive messages while a block runs.
+        """Return an async iterator over the messages that are published to these topics.
 
             async with node.subscribe("order.*", type=Order) as messages:
                 async for message in messages: ...
 
+        The subscription starts when you enter the block, or at the first read without one.
         Services declare their handlers with `Service.on` instead.
 
         Args:

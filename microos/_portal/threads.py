@@ -484,3 +484,6 @@ class IteratorProxy(BlockProxy):
     def close(self) -> None:
         """End the iteration."""
         self._bridge.run(self._handle.aclose())  # type: ignore[attr-defined]
+
+    def __dir__(self) -> list[str]:
+        return ["close" if name == "aclose" else name for name in super().__dir__()]

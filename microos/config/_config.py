@@ -347,7 +347,7 @@ class Config(Handle):
     def watch(
         self, path: str, *, namespace: str = DEFAULT, secrets: Secrets = "open"
     ) -> Watch[ConfigItem]:
-        """Yield the state at `path` now and after each change: `async with` it, then `async for`.
+        """Return an async iterator over the state at `path`, now and after each change.
 
         A slow reader skips states but always receives the newest. After a delete, the value of the
         state is None.
@@ -986,7 +986,7 @@ class Value(Handle, Generic[T]):
 
     @any_thread
     def watch(self) -> Watch[T]:
-        """Yield the value now and after each change: `async with` it, then `async for`."""
+        """Return an async iterator over the value, now and after each change."""
         return self._config._watch(self._path, self._namespace, self._plain, self._valid_value)
 
     def _typed(self, plain: Any) -> T:

@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from math import inf
-from types import MappingProxyType, TracebackType
-from typing import Any, Literal, Self
+from types import MappingProxyType
+from typing import Any, Literal
 
 import msgspec
 
@@ -19,6 +19,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode
 from microos._base.handle import Handle, any_thread
+from microos._base.iterator import ClosableIterator, Release
 from microos._base.types import Address
 from microos._base.watch import Watch, Watches
 from microos._cluster.kernel import Kernel
@@ -106,8 +107,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     1970]."""
 
 
-class Changes(Handle):
-    """A subscription to the changes of one service: `async with` it, then `async for` over them.
+class Changes(ClosableIterator[Change]):
+    """Iterates over the changes to the instances of one service.
 
     It compares the newest instances with those that it has reported. So it needs no queue.
     """
@@ -116,34 +117,21 @@ class Changes(Handle):
         self._watch = watch
         self._clock = clock
         self._known: tuple[Instance, ...] | None = None
-        """The instances after all of `_next`; None before the first ones."""
-        self._next: deque[Change] = deque()
+        """The instances after all of `_pending`; None before the first ones."""
+        self._pending: deque[Change] = deque()
 
-    async def __aenter__(self) -> Self:
-        await self._watch.__aenter__()
-        self._known = None
-        self._next.clear()
-        return self
+    async def _acquire(self) -> Release:
+        await self._watch._start()
+        return self._watch._close
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        await self._watch.__aexit__(kind, error, traceback)
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Change:
-        while not self._next:
-            instances, before = await anext(self._watch), self._known
+    async def _receive(self) -> Change:
+        while not self._pending:
+            instances, before = await self._watch._next(), self._known
             self._known = instances
-            self._next.extend(
+            self._pending.extend(
                 changes_between(before or (), instances, self._clock.wall(), initial=before is None)
             )
-        return self._next.popleft()
+        return self._pending.popleft()
 
 
 def changes_between(

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from types import TracebackType
 from typing import Any, Generic, TypeVar, overload
 
 import msgspec
@@ -20,6 +19,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread, in_caller, in_node, in_node_now
+from microos._base.iterator import ClosableIterator
 from microos._cluster.kernel import Kernel
 from microos._telemetry.durations import Durations
 from microos._values import UNTYPED, Codec, codec_of
@@ -574,13 +574,14 @@ class Topic(Handle, Generic[T]):
         origin: str = "",
         metadata: Mapping[str, str] | None = None,
     ) -> EventReader[T]:
-        """Read the events of this topic while a block runs.
+        """Return an async iterator over the events of this topic.
 
             async with node.event.topic("order.*", Order).subscribe(since=0) as events:
                 async for event in events: ...
 
-        A slow reader misses nothing that is kept. To share events between nodes, declare a handler
-        with `Service.on` and `durable=True`.
+        The subscription starts when you enter the block, or at the first read without one. A slow
+        reader misses nothing that is kept. To share events between nodes, declare a handler with
+        `Service.on` and `durable=True`.
 
         Args:
             since: Begin with events of this time [s since 1970]. Default: only new ones.
@@ -600,8 +601,8 @@ class Topic(Handle, Generic[T]):
         return EventReader(self._events, selection, self._codec, since, after)
 
 
-class EventReader(Handle, Generic[T]):
-    """Reads events while its block runs. An async context manager and an async iterator."""
+class EventReader(ClosableIterator[Event[T]]):
+    """Iterates over the events of a topic, in order. `Topic.subscribe` returns it."""
 
     def __init__(
         self,
@@ -616,30 +617,17 @@ class EventReader(Handle, Generic[T]):
         self._reader = Reader(codec)
         self._since = since
         self._after = after
-        self._position: int | None = None
-        self._next: deque[Found] = deque()
+        self._position = 0
+        self._pending: deque[Found] = deque()
 
-    async def __aenter__(self) -> EventReader[T]:
+    async def _acquire(self) -> None:
         self._position = await self._events._start_position(self._since, self._after)
-        self._next.clear()
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self._position = None
-
-    def __aiter__(self) -> EventReader[T]:
-        return self
 
     @in_caller
     async def __anext__(self) -> Event[T]:
         """Return the next event. Those of another type are left out and logged."""
         while True:
-            found = await in_node(self._receive())
+            found = await in_node(self._next())
             try:
                 return self._reader.event(found)
             except RejectedError as error:
@@ -648,14 +636,11 @@ class EventReader(Handle, Generic[T]):
                 )
 
     async def _receive(self) -> Found:
-        if self._position is None:
-            raise RuntimeError(
-                "enter the subscription before reading: `async with`, or `with` in threads"
-            )
-        while not self._next:
-            found, self._position = await self._events._read_after(self._position, self._selection)
-            self._next.extend(found)
-        return self._next.popleft()
+        while not self._pending:
+            read = self._events._read_after(self._position, self._selection)
+            found, self._position = await self._unless_closed(read)
+            self._pending.extend(found)
+        return self._pending.popleft()
 
 
 class _Pages:

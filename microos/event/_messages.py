@@ -20,7 +20,6 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import count
-from types import TracebackType
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -28,7 +27,8 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode, type_name
-from microos._base.handle import Handle, in_caller, in_node, in_node_now
+from microos._base.handle import in_caller, in_node, in_node_now
+from microos._base.iterator import ClosableIterator, Release
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import NO_METADATA, Handler, Incoming, Later, Outcome
 from microos._cluster.kernel import Kernel
@@ -172,7 +172,7 @@ class Messages:
         self._random = kernel.runtime.random("messages")
         self._discovery = discovery
         self._subscribers = subscribers
-        self._readers: dict[str, MessageReader[Any]] = {}
+        self._readers: dict[str, _Inbox] = {}
         """Of `subscribe`, by the name of their subscription."""
         self._numbers = count(1)
         self._running: Counter[str] = Counter()
@@ -362,8 +362,8 @@ class Messages:
             self._kernel.counters["messages.forbidden"] += 1
             return True
         # An earlier process of this node may have had another subscription of that name.
-        if reader is not None and reader._wants(sent.topic):
-            has_room = reader._put(sent)
+        if reader is not None and reader.wants(sent.topic):
+            has_room = reader.put(sent)
         elif subscriber is None:
             return False
         else:
@@ -429,14 +429,14 @@ class Messages:
         subscription = Subscription(f"{SERVICE}.{next(self._numbers)}", patterns, group)
         return MessageReader(self, subscription, type)
 
-    def begin(self, reader: MessageReader[Any]) -> None:
+    def begin(self, reader: _Inbox) -> None:
         """Pass messages to a reader from now on.
 
         Raises:
             UnauthorizedError: This program may not read one of its topics.
             LimitError: This node has too many subscriptions.
         """
-        require_read(self.access, reader._subscription.patterns)
+        require_read(self.access, reader.subscription.patterns)
         if len(self._readers) >= limits.ENDPOINTS_PER_SERVICE:
             raise LimitError(
                 f"this node already has {len(self._readers)} subscriptions, which is the limit; "
@@ -444,88 +444,77 @@ class Messages:
                 reason="count",
             )
         # Announce it first: if that fails, nothing may be left that spoils the next announcement.
-        readers = {**self._readers, reader._subscription.name: reader}
+        readers = {**self._readers, reader.subscription.name: reader}
         self._announce(readers)
         self._readers = readers
 
-    def end(self, reader: MessageReader[Any]) -> None:
+    def end(self, reader: _Inbox) -> None:
         """Withdraw the subscription of a reader."""
-        del self._readers[reader._subscription.name]
+        del self._readers[reader.subscription.name]
+        reader.has_ended = True
+        reader.changed.unpark_all()
         self._announce(self._readers)
 
     def _check_readers(self) -> None:
         for reader in self._readers.values():
-            reader._wake()
+            reader.changed.unpark_all()
 
-    def _announce(self, readers: Mapping[str, MessageReader[Any]]) -> None:
+    def _announce(self, readers: Mapping[str, _Inbox]) -> None:
         if readers:
-            subscriptions = tuple(reader._subscription for reader in readers.values())
+            subscriptions = tuple(reader.subscription for reader in readers.values())
             self._discovery.announce(SERVICE, subscriptions=subscriptions)
         else:
             self._discovery.withdraw(SERVICE)
 
 
-class MessageReader(Handle, Generic[T]):
-    """Receives messages while its block runs. An async context manager and an async iterator."""
+class _Inbox:
+    """The bounded queue of a `MessageReader`, kept apart so that the reader can be collected."""
+
+    def __init__(self, subscription: Subscription) -> None:
+        self.subscription = subscription
+        self.waiting: deque[Sent] = deque()
+        self.waiting_bytes = 0
+        self.changed = trio.lowlevel.ParkingLot()
+        self.has_ended = False
+
+    def wants(self, topic: str) -> bool:
+        """Return whether the subscription covers a topic."""
+        return any(selects(pattern, topic) for pattern in self.subscription.patterns)
+
+    def put(self, sent: Sent) -> bool:
+        """Add a message; return False if the queue is full."""
+        size = len(sent.value)
+        if (
+            len(self.waiting) >= limits.MESSAGES_WAITING
+            or self.waiting_bytes + size > limits.MESSAGES_WAITING_BYTES
+        ):
+            return False
+        self.waiting.append(sent)
+        self.waiting_bytes += size
+        if len(self.waiting) == 1:
+            self.changed.unpark_all()
+        return True
+
+
+class MessageReader(ClosableIterator[Message[T]]):
+    """Iterates over the messages of a subscription. `Node.subscribe` returns it."""
 
     def __init__(self, messages: Messages, subscription: Subscription, type: Any) -> None:
-        self._subscription = subscription
+        self._inbox = _Inbox(subscription)
         self._messages = messages
         self._access = messages.access
         self._type = type
         self._codec = codec_of(type, f"subscription to {subscription.patterns[0]!r}")
-        self._waiting: deque[Sent] = deque()
-        self._waiting_bytes = 0
-        self._changed = trio.lowlevel.ParkingLot()
-        self._has_begun = self._has_ended = False
 
-    async def __aenter__(self) -> MessageReader[T]:
-        if self._has_begun:
-            raise RuntimeError("the block of this subscription has begun; call subscribe again")
-        self._messages.begin(self)
-        self._has_begun = True
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self._messages.end(self)
-        self._has_ended = True
-        self._changed.unpark_all()
-
-    def _wants(self, topic: str) -> bool:
-        """Return whether this reader has subscribed to a topic."""
-        return any(selects(pattern, topic) for pattern in self._subscription.patterns)
-
-    def _put(self, sent: Sent) -> bool:
-        """Add a message; return False if too many wait to be read."""
-        size = len(sent.value)
-        if (
-            len(self._waiting) >= limits.MESSAGES_WAITING
-            or self._waiting_bytes + size > limits.MESSAGES_WAITING_BYTES
-        ):
-            return False
-        self._waiting.append(sent)
-        self._waiting_bytes += size
-        if len(self._waiting) == 1:
-            self._changed.unpark_all()
-        return True
-
-    def _wake(self) -> None:
-        """Check again whether this program may read the topics."""
-        self._changed.unpark_all()
-
-    def __aiter__(self) -> MessageReader[T]:
-        return self
+    async def _acquire(self) -> Release:
+        self._messages.begin(self._inbox)
+        return partial(self._messages.end, self._inbox)
 
     @in_caller
     async def __anext__(self) -> Message[T]:
         """Return the next message. Those of another type are dropped and logged."""
         while True:
-            sent = await in_node(self._receive())
+            sent = await in_node(self._next())
             try:
                 return Message(sent.topic, self._codec.decode(sent.value))
             except (InvalidValueError, MicroosError) as error:
@@ -533,18 +522,15 @@ class MessageReader(Handle, Generic[T]):
                 in_node_now(partial(self._messages.failed, sent, RejectedError(why)))
 
     async def _receive(self) -> Sent:
-        if not self._has_begun:
-            raise RuntimeError(
-                "enter the subscription before reading: `async with`, or `with` in threads"
-            )
+        inbox = self._inbox
         while True:
-            while not self._waiting:
-                if self._has_ended:
+            while not inbox.waiting:
+                if inbox.has_ended:
                     raise StopAsyncIteration
-                require_read(self._access, self._subscription.patterns)
-                await self._changed.park()
-            sent = self._waiting.popleft()
-            self._waiting_bytes -= len(sent.value)
+                require_read(self._access, inbox.subscription.patterns)
+                await inbox.changed.park()
+            sent = inbox.waiting.popleft()
+            inbox.waiting_bytes -= len(sent.value)
             if not self._access.guards_data or self._access.allows("event.read", sent.topic):
                 return sent
 

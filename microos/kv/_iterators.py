@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
 from microos._base.backoff import Backoff
-from microos._base.handle import Handle, in_caller, in_node
+from microos._base.handle import in_caller, in_node
+from microos._base.iterator import ClosableIterator
 from microos.errors import RejectedError, UnavailableError
 from microos.ring.entry import (
     HEAD,
@@ -29,7 +30,7 @@ REREAD_BACKOFF = Backoff(0.005, WATCH_PAUSE)
 """Delay before a watch rereads a key whose latest write has not reached a quorum yet."""
 
 
-class Scan(Handle, Generic[K, T]):
+class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
     """Iterates over the keys and values of a bucket. Made by `Bucket.scan`.
 
     Args:
@@ -56,13 +57,10 @@ class Scan(Handle, Generic[K, T]):
         self._items: deque[tuple[K, Any]] = deque()
         self._is_last = False
 
-    def __aiter__(self) -> Scan[K, T]:
-        return self
-
     @in_caller
     async def __anext__(self) -> tuple[K, T]:
         while True:
-            key, data = await in_node(self._receive())
+            key, data = await in_node(self._next())
             try:
                 return key, self._decode(key, data)
             except RejectedError as error:
@@ -79,7 +77,7 @@ class Scan(Handle, Generic[K, T]):
         return self._items.popleft()
 
 
-class KeyWatch(Handle, Generic[S]):
+class KeyWatch(ClosableIterator[S]):
     """Iterates over the states of a key. Made by `Bucket.watch`.
 
     Args:
@@ -105,14 +103,14 @@ class KeyWatch(Handle, Generic[S]):
         self._shown: bytes | None = None
         """The version of the last state, `NO_VERSION` without a value; None before the first."""
 
-    def __aiter__(self) -> KeyWatch[S]:
-        return self
-
     @in_caller
     async def __anext__(self) -> S:
-        return self._state_of(await in_node(self._receive()))
+        return self._state_of(await in_node(self._next()))
 
     async def _receive(self) -> bytes | None:
+        return await self._unless_closed(self._changed_entry())
+
+    async def _changed_entry(self) -> bytes | None:
         rereads = 0
         while True:
             newest = await self._wait_for_newer(self._known) if self._known else b""

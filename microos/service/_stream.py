@@ -12,15 +12,14 @@ of results, this call runs in a task of the node, because the caller's own task 
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, Awaitable, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from inspect import isasyncgen
-from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 import trio
 
-from microos._base import forks
-from microos._base.handle import Handle, in_caller, in_node
+from microos._base.handle import in_caller, in_node
+from microos._base.iterator import ClosableIterator, Release
 from microos._cluster.calls.driver import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.proxy import ForeignIterator
@@ -32,7 +31,7 @@ Begin = Callable[[], Awaitable[Any]]
 """Makes the call of a stream. It returns when the stream has ended."""
 
 
-class Stream(Handle, Generic[T]):
+class Stream(ClosableIterator[T]):
     """The results of a streaming endpoint: an async iterator, and an async context manager.
 
     The call begins when the first item is read, or when the block is entered. It is cancelled
@@ -48,14 +47,7 @@ class Stream(Handle, Generic[T]):
         self._begin_call = begin
         self._results = results
         self._spawn = spawn
-        self._scope: trio.CancelScope | None = None
-        """Of the call; None before it begins."""
-        self._token: trio.lowlevel.TrioToken | None = None
         self._ended = trio.Event()
-        self._process = forks.process
-
-    def __aiter__(self) -> Stream[T]:
-        return self
 
     @in_caller
     async def __anext__(self) -> T:
@@ -65,53 +57,29 @@ class Stream(Handle, Generic[T]):
             MicroosError: As `Node.call`. The items before the error have been returned.
         """
         try:
-            item = await in_node(self._receive())
+            item = await in_node(self._next())
         except UnavailableError as error:
             # A stopped node rejects the read, but the handler may have started long before.
-            if error.reason == "stopped" and self._scope is not None:
+            if error.reason == "stopped" and self._is_started:
                 raise _node_has_stopped() from error
             raise
         return self._results.decode(item)
 
     async def _receive(self) -> Any:
-        if self._scope is None:
-            self._begin()
         return await self._results.receive()
 
-    async def __aenter__(self) -> Stream[T]:
-        if self._scope is None:
-            self._begin()
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        if self._process == forks.process:  # In a forked child, the call is the parent's.
-            await self.aclose()
-
     async def aclose(self) -> None:
-        """Cancel the call, unless it has ended."""
-        if self._scope is not None:
-            self._scope.cancel()
+        """Cancel the call, unless it has ended. In threads, this method is named `close`."""
+        self._close()
+        if self._is_started:
             with trio.CancelScope(shield=True):
                 await self._ended.wait()
         self._results.end()
 
-    def __del__(self) -> None:
-        if self._token is None or self._scope is None or self._ended.is_set():
-            return
-        # The garbage collector runs in any thread, and in the middle of any function.
-        with suppress(trio.RunFinishedError):
-            self._token.run_sync_soon(self._scope.cancel)
-
-    def _begin(self) -> None:
+    async def _acquire(self) -> Release:
         # `run` does not refer to this object, so that `__del__` is called while it runs.
         begin, results, ended = self._begin_call, self._results, self._ended
-        scope = self._scope = trio.CancelScope()
-        self._token = trio.lowlevel.current_trio_token()
+        scope = trio.CancelScope()
 
         async def run() -> None:
             error: Exception | None = _node_has_stopped()
@@ -128,6 +96,7 @@ class Stream(Handle, Generic[T]):
         if not self._spawn(run):
             results.end(_node_has_stopped())
             ended.set()
+        return scope.cancel
 
 
 def _node_has_stopped() -> UncertainError:

@@ -35,18 +35,26 @@ async def test_a_cancelled_wait_loses_no_change(autojump_clock: trio.testing.Moc
         assert await anext(states) == 1
 
 
-async def test_a_watch_is_open_in_one_block_at_a_time() -> None:
+async def test_a_watch_is_entered_once() -> None:
     watches = Watches()
     watch = watches.watch("a", lambda: 1)
-    with pytest.raises(RuntimeError, match="async with"):
-        await anext(watch)
     async with watch:
         assert len(watches) == 1
         with pytest.raises(RuntimeError, match="another"):
             await watch.__aenter__()
     assert len(watches) == 0
-    async with watch as states:
-        assert await anext(states) == 1
+    with pytest.raises(RuntimeError, match="another"):
+        await watch.__aenter__()
+
+
+async def test_an_abandoned_watch_is_forgotten() -> None:
+    watches = Watches()
+    async for state in watches.watch("a", lambda: 1):
+        assert (state, len(watches)) == (1, 1)
+        break
+    await trio.testing.wait_all_tasks_blocked()
+
+    assert len(watches) == 0
 
 
 async def test_a_change_wakes_the_watches_of_its_key_and_closed_watches_are_forgotten() -> None:
@@ -57,5 +65,6 @@ async def test_a_change_wakes_the_watches_of_its_key_and_closed_watches_are_forg
         assert (len(watches), watches.waiting) == (2, 0)
         watches.notify("a")
         watches.notify("unknown")
-        assert (first.is_behind, second.is_behind, watches.waiting) == (True, False, 1)
+        assert (first._signal.is_behind, second._signal.is_behind) == (True, False)
+        assert watches.waiting == 1
     assert (list(watches), len(watches)) == ([], 0)

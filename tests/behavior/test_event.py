@@ -64,8 +64,6 @@ async def test_a_misused_subscription_fails_and_spoils_no_other(app: App) -> Non
 
     with pytest.raises(ValueError, match=r"has 1\.\.64 topics, .* found 65"):
         node.subscribe(*map(str, range(65)))
-    with pytest.raises(RuntimeError, match=r"enter the subscription .*`async with`, or `with` in"):
-        await anext(node.subscribe("order.*"))
     with pytest.raises(TypeError):
         async with node.subscribe("order.*", group="x" * 129):
             pass

@@ -111,3 +111,12 @@ def test_the_result_of_an_event_handler_is_ignored() -> None:
 
     [(endpoint, _)] = mails.durable_subscribers
     assert endpoint.result(5) == b""
+
+
+async def test_a_subscription_can_be_dropped_after_its_node_has_stopped() -> None:
+    async with microos.open(settings=microos.Settings.local()) as node:
+        messages = node.subscribe("order.*")
+        with trio.move_on_after(0.01):
+            await anext(messages)
+    del messages
+    await trio.testing.wait_all_tasks_blocked()

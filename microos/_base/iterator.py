@@ -1,0 +1,107 @@
+"""The protocol that every watch, subscription, scan and stream follows.
+
+    new ──first read, or `async with`──▶ started ──`aclose`, or end of the block──▶ closed
+
+An iterator that is dropped without being closed releases its resources when it is garbage
+collected, so a plain `async for` with a `break` leaks nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Generic, Self, TypeVar
+
+import trio
+
+from microos._base import forks
+from microos._base.handle import Handle, in_caller, in_node
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+Release = Callable[[], None]
+"""Frees what an iterator holds in the node. It must not refer to the iterator itself."""
+
+
+class ClosableIterator(Handle, Generic[T]):
+    """A single-use async iterator that is also an async context manager."""
+
+    _is_started = _is_entered = _is_closed = False
+    _release: Release | None = None
+    _waits: tuple[trio.CancelScope, ...] = ()
+    _process = -1
+    _token: trio.lowlevel.TrioToken
+
+    async def _acquire(self) -> Release | None:
+        """Start producing items. Runs in the node's thread."""
+        return None
+
+    async def _receive(self) -> Any:
+        """Wait for the next raw item. Runs in the node's thread."""
+        raise NotImplementedError
+
+    def __aiter__(self) -> Self:
+        return self
+
+    @in_caller
+    async def __anext__(self) -> T:
+        item: T = await in_node(self._next())
+        return item
+
+    async def __aenter__(self) -> Self:
+        if self._is_entered or self._is_closed:
+            raise RuntimeError(
+                f"this {type(self).__name__} has already been entered or closed; create another one"
+            )
+        await self._start()
+        self._is_entered = True
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        if self._process == forks.process:  # In a forked child, the resources are the parent's.
+            await self.aclose()
+
+    async def aclose(self) -> None:
+        """End the iteration and release its resources. In threads, this method is named `close`.
+
+        Leaving an `async with` block does the same. Tasks that are waiting for an item stop
+        iterating. Closing an iterator twice has no effect.
+        """
+        self._close()
+
+    def _close(self) -> None:
+        release, self._release, self._is_closed = self._release, None, True
+        for scope in self._waits:
+            scope.cancel()
+        if release is not None:
+            release()
+
+    def __del__(self) -> None:
+        if self._release is not None and self._process == forks.process:
+            # The garbage collector runs in any thread, and in the middle of any function.
+            with suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(self._release)
+
+    async def _start(self) -> None:
+        if not self._is_started:
+            self._token, self._process = trio.lowlevel.current_trio_token(), forks.process
+            self._release = await self._acquire()
+            self._is_started = True
+
+    async def _next(self) -> Any:
+        if not (self._is_started or self._is_closed):
+            await self._start()
+        if self._is_closed:
+            raise StopAsyncIteration
+        return await self._receive()
+
+    async def _unless_closed(self, wait: Awaitable[R]) -> R:
+        """Await something that may take indefinitely, and stop iterating on `aclose`."""
+        with trio.CancelScope() as scope:
+            self._waits += (scope,)
+            try:
+                return await wait
+            finally:
+                self._waits = tuple(other for other in self._waits if other is not scope)
+        raise StopAsyncIteration
