@@ -10,7 +10,7 @@ REQUIREMENTS = {
     "auth": ["joserfc>=1"],
     "cassandra": ["cassandra-driver>=3.29.2"],
     "cli": ["click>=8.1", "rich>=14"],
-    "http": ["starlette>=0.40", "uvicorn>=0.30"],
+    "http": ["starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],
     "memcached": ["pymemcache>=4"],
     "mysql": ["pymysql>=1.2"],
     "opensearch": ["opensearch-py>=2.8"],

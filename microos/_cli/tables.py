@@ -1,4 +1,4 @@
-"""Tables on standard output. The only importer of rich."""
+"""Tables on standard output."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
     control connection ─▶ reports of all nodes ─▶ rows ─▶ lines that fit the terminal
 
-The view has a screen of its own, so the earlier output of the terminal is there again at the end.
+`rich.live` draws on the alternate screen, so the terminal's previous output reappears on exit.
 """
 
 from __future__ import annotations
@@ -20,6 +20,9 @@ from itertools import count
 from typing import Any, NamedTuple
 
 import msgspec
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
 
 from microos._cli.verb import Target
 from microos._telemetry.log_record import shown
@@ -29,19 +32,11 @@ from microos.metrics._traffic import PERIODS, Reports, Traffic, figures_of, serv
 REFRESH = 1.0
 """Time between two refreshes [s]."""
 
-SIZE = os.terminal_size((80, 24))
-"""Of a terminal that does not know its size."""
-
 WIDTH = 200
 """Width of a table that is not printed to a terminal."""
 
 NAME_MIN = 16
 """Columns on the right are left out, so that names have at least this width."""
-
-# The first switches to another screen, hides the cursor and cuts long lines. The second undoes it.
-ENTER, LEAVE = "\x1b[?1049h\x1b[?25l\x1b[?7l", "\x1b[?7h\x1b[?25h\x1b[?1049l"
-HOME, END_LINE, END_SCREEN = "\x1b[H", "\x1b[K\r\n", "\x1b[K\x1b[J"
-BOLD, PLAIN = "\x1b[1m", "\x1b[m"
 
 Row = dict[str, Any]
 
@@ -76,27 +71,24 @@ NODES = (
 
 def top(target: Target, *, once: bool) -> None:
     """Show the cluster until `q` is pressed, or print it once."""
-    if target.as_json or once or not (sys.stdin.isatty() and sys.stdout.isatty()):
+    console = Console(force_terminal=sys.stdout.isatty())
+    is_interactive = sys.stdin.isatty() and console.is_terminal and not console.is_dumb_terminal
+    if target.as_json or once or not is_interactive:
         found = read(target)
-        width = _size().columns if sys.stdout.isatty() else WIDTH
+        width = console.width if console.is_terminal else WIDTH
         target.show(found, "\n".join(lines_of(found, None, width)))
         return
     sort: int | None = None
-    with _screen() as key:
+    help = f"q quit   1-{len(CALLS) + 1} sort by a column"
+    live = Live(console=console, screen=True, auto_refresh=False)
+    with _full_screen(live) as read_key:
         while True:
             began, found = time.monotonic(), read(target)
             pressed: str | None = ""
             while pressed is not None:
-                size = _size()
-                help = f"q quit   1-{len(CALLS) + 1} sort by a column"
-                lines = [
-                    *lines_of(found, sort, size.columns, size.lines - 2),
-                    "",
-                    help[: size.columns],
-                ]
-                sys.stdout.write(HOME + END_LINE.join(lines[: size.lines]) + END_SCREEN)
-                sys.stdout.flush()
-                pressed = key(began + REFRESH - time.monotonic())
+                lines = [*lines_of(found, sort, console.width, console.height - 2), "", help]
+                live.update(Text("\n".join(lines), no_wrap=True, overflow="crop"), refresh=True)
+                pressed = read_key(began + REFRESH - time.monotonic())
                 if pressed == "q":
                     return
                 if pressed and pressed in "12345":
@@ -211,19 +203,11 @@ def _table(heading: str, rows: Sequence[Row], columns: Sequence[Column], width: 
 # The terminal.
 
 
-def _size() -> os.terminal_size:
-    with suppress(OSError):
-        size = os.get_terminal_size(sys.stdout.fileno())
-        if size.columns and size.lines:
-            return size
-    return SIZE
-
-
 @contextmanager
-def _screen() -> Iterator[Callable[[float], str | None]]:
-    """Use a screen of its own, and restore the terminal at the end of the block.
+def _full_screen(live: Live) -> Iterator[Callable[[float], str | None]]:
+    """Show `live` and read single key presses, and restore the terminal when the block exits.
 
-    The value is a function that waits for a key. It returns None if none was pressed in time.
+    Yields a function that waits for a key, and returns None if none is pressed in time.
     """
     terminal = sys.stdin.fileno()
     before = termios.tcgetattr(terminal)
@@ -243,14 +227,13 @@ def _screen() -> Iterator[Callable[[float], str | None]]:
         changed = termios.tcgetattr(terminal)
         changed[6][termios.VSUSP] = b"\0"
         termios.tcsetattr(terminal, termios.TCSANOW, changed)
-        sys.stdout.write(ENTER)
+        live.start()
         yield key
     finally:
         interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
         with suppress(OSError, termios.error):  # The terminal was closed.
             termios.tcsetattr(terminal, termios.TCSADRAIN, before)
-            sys.stdout.write(LEAVE)
-            sys.stdout.flush()
+            live.stop()
         for number, handler in {**handlers, signal.SIGINT: interrupt}.items():
             signal.signal(number, handler)
 

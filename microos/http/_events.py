@@ -13,20 +13,30 @@
 
 JSON is stored like the values that programs publish, so handlers need not know the difference.
 
+The CloudEvents SDK parses, validates and renders events. It lacks the batch format, and it is more
+lenient than a server may be, so this module adds both the batches and a few checks.
+
 Sources: CloudEvents 1.0.2, its JSON event format and its HTTP protocol binding.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from base64 import b64decode
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 import msgspec
+from cloudevents.core.base import BaseCloudEvent
+from cloudevents.core.bindings.http import HTTPMessage, from_binary
+from cloudevents.core.exceptions import CloudEventValidationError
+from cloudevents.core.formats.json import JSONFormat
+from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, CloudEvent
 
 from microos._admin.http_view import Source
 from microos._admin.verbs import plain
@@ -38,7 +48,7 @@ from microos.event._record import Event, media_type
 from microos.event._topic import check_own_topic
 from microos.trace import span
 
-EVENT = "application/cloudevents+json"
+EVENT = JSONFormat.CONTENT_TYPE
 BATCH = "application/cloudevents-batch+json"
 JSON = "application/json"
 
@@ -48,7 +58,7 @@ BODY_MAX = 2 * limits.MIB
 LIMIT = 100
 """Most events in an answer, by default."""
 
-_attribute = re.compile("[a-z0-9]+")
+_NEVER_EMPTY = {*REQUIRED_ATTRIBUTES, *OPTIONAL_ATTRIBUTES}
 _other = re.compile("[^a-z0-9]")
 
 
@@ -76,7 +86,7 @@ def publish(node: Any, headers: Mapping[str, str], body: bytes) -> None:
         MicroosError: As `Topic.publish_many`. Some may have been published. It is safe to repeat
             the request, because the events have ids.
     """
-    received = [_received(event) for event in _events(headers, body)]
+    received = [_received(event) for event in _parse(headers, body)]
     # Events of one kind that follow each other are stored together.
     published = 0
     for (topic, content_type, trace), group in groupby(received, lambda event: event[:3]):
@@ -101,49 +111,87 @@ def publish(node: Any, headers: Mapping[str, str], body: bytes) -> None:
         published += len(events)
 
 
-def _events(headers: Mapping[str, str], body: bytes) -> list[dict[str, Any]]:
-    """Return the attributes of all events, and their `data`: bytes, or a value of JSON."""
-    content_type = headers.get("content-type", "")
-    kind = media_type(content_type)
+class _StrictFormat(JSONFormat):
+    def read_data(self, body: bytes, datacontenttype: str | None) -> bytes | None:
+        """Leave the body to `_value`, because the SDK would accept malformed JSON as a string."""
+        return body or None
+
+
+_FORMAT = _StrictFormat()
+
+
+def _parse(headers: Mapping[str, str], body: bytes) -> list[BaseCloudEvent]:
+    """Return the validated events of a request.
+
+    Raises:
+        ValueError: If an event is invalid. The message starts with the name of the attribute.
+    """
+    kind = media_type(headers.get("content-type", ""))
     if kind in (EVENT, BATCH):
         found = _from_json("the body", body)
         events = found if kind == BATCH else [found]
         if not isinstance(events, list) or not all(isinstance(each, dict) for each in events):
             raise ValueError(f"the body is not {kind}")
-        for event in events:
-            encoded = event.pop("data_base64", None)
-            if encoded is not None:
-                event["data"] = _from_base64(encoded)
-        return events
+        return [_parse_structured(fields) for fields in events]
     if kind.startswith("application/cloudevents"):
         raise ValueError(f"the body is {kind}, which is not supported; send {EVENT} or {BATCH}")
-    event = {
-        name.removeprefix("ce-"): unquote(value)
-        for name, value in headers.items()
-        if name.startswith("ce-")
-    }
-    return [{**event, "datacontenttype": content_type, "data": body or None}]
+    others = {name: value for name, value in headers.items() if name != "ce-time"}
+    time = unquote(headers["ce-time"]) if "ce-time" in headers else None
+    return [from_binary(HTTPMessage(others, body), _FORMAT, partial(_validated, time=time))]
 
 
-def _received(event: dict[str, Any]) -> Received:
-    """Check an event.
+def _parse_structured(fields: dict[str, Any]) -> BaseCloudEvent:
+    if fields.get("data_base64") is not None:
+        try:
+            b64decode(fields["data_base64"], validate=True)  # The SDK skips invalid characters.
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"data_base64: expected base64: {error}") from error
+    raw = {name: fields.pop(name, None) for name in ("time", "specversion")}
+    try:
+        return _FORMAT.read(partial(_validated, **raw), msgspec.json.encode(fields))
+    except RecursionError as error:
+        raise ValueError("data: the value is nested too deeply") from error
 
-    Raises:
-        ValueError: An attribute is missing or invalid. The message names it.
+
+def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEvent:
+    """Return a received event, whose attributes are all strings.
+
+    Args:
+        raw: Attributes that bypass the SDK's parser, which would drop the nanoseconds of `time` and
+            decode events of version 0.3.
     """
-    data = event.pop("data", None)
-    texts = {name: _text(name, value) for name, value in event.items() if value is not None}
-    for name in ("specversion", "id", "source", "type"):
-        if not texts.get(name):
+    present = {
+        name: _string(name, value)
+        for name, value in (attributes | raw).items()
+        if value is not None
+    }
+    for name in REQUIRED_ATTRIBUTES:  # The SDK would invent an id, which defeats deduplication.
+        if not present.get(name):
             raise ValueError(f"{name}: the attribute is missing; every CloudEvent has it")
-    version, id, topic = (texts.pop(name) for name in ("specversion", "id", "type"))
-    content_type = texts.pop("datacontenttype", "")
-    if version != "1.0":
-        raise ValueError(f"specversion: expected 1.0, found {version!r}")
-    if " " in texts["source"]:
-        raise ValueError(f"source: expected a URI reference, found {texts['source']!r}")
-    if "time" in texts:
-        _seconds("time", texts["time"])
+    if " " in present["source"]:
+        raise ValueError(f"source: expected a URI reference, found {present['source']!r}")
+    if "time" in present:
+        _seconds("time", present["time"])
+    try:
+        return _create(present, data)
+    except CloudEventValidationError as error:
+        name, problems = next(iter(error.errors.items()))
+        raise ValueError(f"{name}: {problems[0]}") from error
+
+
+def _create(attributes: dict[str, str], data: Any) -> CloudEvent:
+    """Return an event that has exactly these attributes, once the SDK has validated them."""
+    event = CloudEvent({name: attributes[name] for name in attributes if name != "time"}, data)
+    del event.get_attributes()["time"]  # The SDK defaults to the current time.
+    event.get_attributes().update(attributes)
+    return event
+
+
+def _received(event: BaseCloudEvent) -> Received:
+    """Convert a CloudEvent to the arguments of `publish_many`."""
+    metadata = dict(event.get_attributes())
+    _, id, topic = (metadata.pop(name) for name in ("specversion", "id", "type"))
+    content_type = metadata.pop("datacontenttype", "")
     try:
         check_own_topic(topic)
     except ValueError as error:
@@ -151,22 +199,20 @@ def _received(event: dict[str, Any]) -> Received:
     return Received(
         topic,
         "" if media_type(content_type) == JSON else content_type,
-        texts.get("traceparent", ""),
-        _value(data, media_type(content_type)),
-        texts.pop("partitionkey", texts.get("subject", "")),
-        f"{texts['source']} {id}",
-        texts,
+        metadata.get("traceparent", ""),
+        _value(event.get_data(), media_type(content_type)),
+        metadata.pop("partitionkey", metadata.get("subject", "")),
+        f"{metadata['source']} {id}",
+        metadata,
     )
 
 
-def _text(name: str, value: Any) -> str:
-    """Return an attribute as text."""
-    if not _attribute.fullmatch(name):
-        raise ValueError(f"{name}: names of attributes have only the characters a-z and 0-9")
+def _string(name: str, value: object) -> str:
+    """Return the canonical string encoding of an attribute."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if not isinstance(value, str | int):
-        raise ValueError(f"{name}: expected a text, a whole number or a boolean")
+        raise ValueError(f"{name}: expected a string, an integer or a boolean")
     return str(value)
 
 
@@ -191,13 +237,6 @@ def _from_json(name: str, data: bytes) -> Any:
         return msgspec.json.decode(data)
     except DECODE_ERRORS as error:
         raise ValueError(f"{name}: expected JSON: {error}") from error
-
-
-def _from_base64(text: Any) -> bytes:
-    try:
-        return b64decode(text, validate=True)
-    except (TypeError, ValueError) as error:
-        raise ValueError(f"data_base64: expected base64: {error}") from error
 
 
 def _seconds(name: str, text: str) -> float:
@@ -286,20 +325,26 @@ def _cloud_event(event: Event[Any], cluster: str) -> dict[str, Any]:
     if event.span:
         trace, id = bytes.fromhex(event.trace), int(event.span, 16)
         found["traceparent"] = header_of(trace, id, is_sampled=False)
-    # CloudEvents has stricter names than metadata, such as that of dead letters.
-    found |= {_other.sub("", name.lower()): text for name, text in event.metadata.items()}
+    # CloudEvents is stricter than metadata, such as that of dead letters.
+    for name, text in event.metadata.items():
+        name = _other.sub("", name.lower())
+        if name not in ("", "data") and (text or name not in _NEVER_EMPTY):
+            found[name] = text
     found |= {
         "specversion": "1.0",
-        "id": event.id.removeprefix(f"{found['source']} "),
+        "id": event.id.removeprefix(f"{found['source']} ") or event.id,
         "type": event.topic,
         "sequence": str(event.position),
     }
     if event.content_type or event.value is not None:
         found["datacontenttype"] = event.content_type or JSON
-    if isinstance(event.value, bytes):
-        # Bytes without a content type are no JSON. msgspec encodes them as base64.
+    data = event.value
+    if isinstance(data, bytes):
         found["datacontenttype"] = event.content_type or "application/octet-stream"
-        found["data_base64"] = event.value
-    elif event.value is not None:
-        found["data"] = plain(event.value)
-    return found
+    else:
+        data = plain(data)
+    # The SDK writes NaN and Infinity, which aren't JSON.
+    rendered: dict[str, Any] = json.loads(
+        _FORMAT.write(_create(found, data)), parse_constant=lambda _: None
+    )
+    return rendered

@@ -20,10 +20,14 @@ from typing import Any
 
 import pytest
 
-from microos._cli.top import ENTER, LEAVE, lines_of
+from microos._cli.top import lines_of
 from tests.proc.processes import CLUSTER, TIMEOUT, Process, Processes
 
 PROGRAM = str(Path(sys.executable).with_name("microos"))
+
+ENTER, LEAVE = "\x1b[?1049h", "\x1b[?1049l"
+"""The escape sequences that switch to the alternate screen and back."""
+SHOW_CURSOR = "\x1b[?25h"
 
 CALLS = {"error_rate": 0.25, "p50_ms": 1.5, "p99_ms": 1500.0}
 FOUND: dict[str, Any] = {
@@ -65,6 +69,7 @@ class Terminal:
             stdin=self.end,
             stdout=self.end,
             stderr=self.end,
+            env={**os.environ, "TERM": "xterm"},
         )
 
     def read_until(self, text: str) -> None:
@@ -113,6 +118,7 @@ def test_the_terminal_is_restored_at_every_end(node: Process) -> None:
             terminal.read_until("MEMORY")
             end(terminal)
             terminal.read_until(LEAVE)
+            terminal.read_until(SHOW_CURSOR)
             assert terminal.process.wait(TIMEOUT) == code
             assert termios.tcgetattr(terminal.end) == terminal.before
 

@@ -151,6 +151,28 @@ def test_values_that_json_cannot_represent_do_not_hide_the_other_events(
     assert [event["value"] for event in reversed(latest)] == plain
 
 
+def test_metadata_and_numbers_that_cloud_events_forbid_are_left_out(
+    node: blocking.Node, client: TestClient
+) -> None:
+    metadata = {"-": "a", "data": "b", "source": "", "subject": "", "note": ""}
+    node.event.topic("unusual").publish([float("nan")], key="u", metadata=metadata)
+
+    (found,) = read(client, key="u")
+
+    assert (found.get_data(), found.get_subject(), found.get_extension("note")) == ([None], "u", "")
+
+
+def test_the_time_of_an_event_retains_its_nanoseconds(client: TestClient) -> None:
+    event = {**REQUIRED, "type": "precise", "time": "2026-01-02T03:04:05.123456789+01:00"}
+    client.post("/events", json=[event], headers={"content-type": BATCH})
+    binary = {f"ce-{name}": value for name, value in {**event, "id": "2"}.items()}
+    client.post("/events", headers=binary)
+
+    found = client.get("/events?topic=precise").json()
+
+    assert [each["time"] for each in found] == [event["time"]] * 2
+
+
 def test_requests_that_wait_do_not_keep_health_checks_from_an_answer(
     client: TestClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -193,6 +215,8 @@ REQUIRED = {"specversion": "1.0", "id": "1", "source": "/a", "type": "t"}
     [
         *(({name: None}, name) for name in REQUIRED),
         ({"specversion": "0.3"}, "specversion"),
+        ({"specversion": "0.3", "datacontentencoding": 1}, "specversion"),
+        ({"subject": ""}, "subject"),
         ({"type": "order.*"}, "type"),
         ({"source": "my shop"}, "source"),
         ({"time": "yesterday"}, "time"),
