@@ -1,6 +1,6 @@
 """The interface between a node and its network: datagrams, streams and name resolution.
 
-`_net/system.py` implements it with real sockets under trio, and `_net/memory.py` in memory for the
+`_net/system.py` implements it with real sockets under trio, and `testing/_sim/memory_network.py` in memory for the
 simulator. Both pass the same tests (`tests/contract`).
 """
 

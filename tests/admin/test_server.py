@@ -29,12 +29,12 @@ from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._base.hashing import label_hash
 from microos._net import wire
-from microos._net.memory import MemoryNetwork
 from microos._net.network import Stream
 from microos._net.wire import Channel, FrameReader
 from microos._security.access import Identity
 from microos.config._config import ConfigItem
 from microos.errors import ShutdownError
+from microos.testing._sim.memory_network import MemoryNetwork
 from tests.admin.nodes import FakeNode, serving
 from tests.net.rules import PlainRules
 

@@ -13,12 +13,12 @@ from microos._base.types import Address, BootId, NodeId
 from microos._net.handshake import Hello
 from microos._net.link import Link
 from microos._net.links import Links
-from microos._net.memory import MemoryNetwork
 from microos._net.network import Network, Stream
 from microos._net.notes import Foreign, LinkLost, LinkNote, LinkUp
 from microos._net.tls import Tls
 from microos._net.wire import Channel
 from microos._security.keyring import Keyring
+from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules
 
 LATENCY = 0.001

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from microos._base.clock import Clock
-from microos._net.memory import SECOND
+from microos.testing._sim.memory_network import SECOND
 
 
 class PlainRules:

@@ -14,12 +14,12 @@ import trio.testing
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import Address
-from microos._net.memory import MemoryNetwork
 from microos._net.network import Listener, Network, Stream
 from microos._net.sealed import Session, seal
 from microos._net.system import SystemNetwork
 from microos._net.tls import Tls
 from microos._security.keyring import Keyring
+from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules
 
 ANY = Address("127.0.0.1", 0)

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from microos._net.memory import SECOND
+from microos.testing._sim.memory_network import SECOND
 from tests.net.nodes import Node, World
 
 

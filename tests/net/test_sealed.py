@@ -21,12 +21,12 @@ from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import Address
 from microos._net import identity
-from microos._net.memory import MemoryNetwork
 from microos._net.network import Stream
 from microos._net.sealed import SealedStream, seal
 from microos._net.tls import ALPN, Session, Tls, _pem_file
 from microos._security.keyring import Keyring, SealError
 from microos.errors import RemoteProtocolError
+from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules
 
 A, B = b"a" * 32, b"b" * 32

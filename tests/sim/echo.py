@@ -7,10 +7,10 @@ from collections import Counter
 import trio
 
 from microos._base.types import Address
-from microos._net.memory import MemoryNetwork
 from microos._net.network import Stream
 from microos.testing._sim.clock import Line
 from microos.testing._sim.loop import simulate
+from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import SimulatedNetwork, Weather
 from microos.testing._sim.process import Process
 from microos.testing._sim.world import SECOND, World

@@ -15,7 +15,6 @@ import trio
 from microos._base.types import FencingToken, NodeId
 from microos._cluster.consensus.group import Group
 from microos._cluster.notes import HandoverIncomplete, InternalError
-from microos._net.memory import MemoryNetwork
 from microos._node.node import Node
 from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
@@ -29,6 +28,7 @@ from microos.settings import EventSettings, Settings, ShutdownSettings, SyncSett
 from microos.testing._sim.clock import Line
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.machine import PORT, Machine, NodeMachine
+from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import BREAKAGES
 from microos.testing._sim.process import Process
 from microos.testing._sim.world import FAULT, SECOND

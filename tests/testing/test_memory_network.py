@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import Address
-from microos._net.memory import WINDOW, MemoryHost, MemoryNetwork, MemoryStream
 from microos.testing._sim.clock import Line, NodeClock
 from microos.testing._sim.loop import simulate
+from microos.testing._sim.memory_network import WINDOW, MemoryHost, MemoryNetwork, MemoryStream
 from microos.testing._sim.network import SimulatedNetwork, Weather
 from microos.testing._sim.world import SECOND, World
 

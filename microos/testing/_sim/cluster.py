@@ -24,7 +24,6 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.types import region_of
 from microos._net import wire
-from microos._net.memory import MemoryHost, MemoryNetwork
 from microos._node.node import Node
 from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
@@ -38,6 +37,7 @@ from microos.testing._sim.application import FrontEnd
 from microos.testing._sim.clock import Line
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.machine import PORT, NodeMachine
+from microos.testing._sim.memory_network import MemoryHost, MemoryNetwork
 from microos.testing._sim.network import Breakage, SimulatedNetwork, Weather
 from microos.testing._sim.process import Process
 from microos.testing._sim.world import MILLISECOND, SECOND, World, exponential

@@ -9,11 +9,11 @@ from random import Random
 import trio
 
 from microos._cluster.runtime import Runtime
-from microos._net.memory import MemoryNetwork
 from microos._node.node import Node
 from microos._storage.memory import MemoryDisk
 from microos.testing._sim.clock import Line
 from microos.testing._sim.gate import Gate
+from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.process import Process
 from microos.testing._sim.world import MILLISECOND, World
 

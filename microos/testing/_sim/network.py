@@ -14,7 +14,7 @@ import msgspec
 import xxhash
 
 from microos._base.types import region_of
-from microos._net.memory import MemoryNetwork
+from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.world import MILLISECOND, SECOND, U64, World, exponential, uniform
 
 PPM = 1_000_000
@@ -61,7 +61,7 @@ class _Link:
 class SimulatedNetwork:
     """Decides when and whether packets arrive.
 
-    Implements the `Rules` of `net.memory`. Layer `cores` uses it for its messages as well.
+    Implements the `Rules` of `memory_network.py`. Layer `cores` uses it for its messages as well.
     """
 
     def __init__(self, world: World, weather: Weather) -> None:

@@ -8,10 +8,10 @@ from random import Random
 
 import trio
 
-from microos._net.memory import MemoryHost, MemoryNetwork
 from microos.testing._sim.application import SimulatedApplication
 from microos.testing._sim.clock import Line, NodeClock
 from microos.testing._sim.gate import Gate
+from microos.testing._sim.memory_network import MemoryHost, MemoryNetwork
 from microos.testing._sim.world import SECOND, World
 
 GRACE = 10 * SECOND

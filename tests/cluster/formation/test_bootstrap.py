@@ -14,13 +14,13 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import Address, NodeId
 from microos._cluster.formation.bootstrap import FILE, INBOX, Bootstrapper
 from microos._cluster.runtime import Runtime
-from microos._net.memory import MemoryNetwork
 from microos._net.wire import Channel
 from microos._storage.files import read_small
 from microos._storage.memory import MemoryDisk
 from microos.errors import RemoteProtocolError
 from microos.raft.bootstrap import Ballot, Bootstrap, BootstrapState, Cluster, Prepare
 from microos.settings import Settings
+from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules
 
 ADDRESSES = tuple(Address("10.0.0.1", port) for port in (1, 2, 3))
