@@ -21,9 +21,10 @@ from microos._telemetry.metric_registry import Family
 from microos.auth._cluster import AdmittedMachine
 from microos.auth._issuer import Token
 from microos.auth._messages import Account
-from microos.config._config import ConfigFault, ConfigItem, ConfigVersion
+from microos.config._config import ConfigItem, ConfigVersion
 from microos.config._layers import ConfigSource
 from microos.config._secrets import Secrets
+from microos.config._value import ConfigFault
 from microos.db._backend import Kind
 from microos.db._databases import ServedBy
 from microos.db._table import Page, Record

@@ -84,7 +84,8 @@ from microos._security.access import (
 )
 from microos.auth._auth import Auth
 from microos.auth._messages import Account
-from microos.config._config import CHECK_TIMEOUT, DEFAULT, ConfigItem
+from microos.config._config import CHECK_TIMEOUT, ConfigItem
+from microos.config._paths import DEFAULT
 from microos.config._secrets import Secrets
 from microos.errors import ConflictError, LimitError, MicroosError, NoQuorumError, RejectedError
 from microos.gossip.members import Member, State, listed_members

@@ -26,7 +26,8 @@ import msgspec
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._telemetry.log_record import text_of
-from microos.config._config import Config, Value
+from microos.config._config import Config
+from microos.config._value import Value
 from microos.db._backend import Kind, Row, open_backend
 from microos.db._database import Database
 from microos.db._messages import Data, Found, Id, Mode, Schema, Search

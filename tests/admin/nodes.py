@@ -37,9 +37,10 @@ from microos._net.system import LocalListener
 from microos._net.tls import Tls
 from microos._security.access import Access
 from microos._security.keyring import Keyring
-from microos.config._config import ConfigFault, ConfigItem
+from microos.config._config import ConfigItem
 from microos.config._layers import ConfigSource
 from microos.config._secrets import Secrets
+from microos.config._value import ConfigFault
 from microos.discovery._discovery import Change, Heartbeat, Instance, changes_between
 from microos.errors import (
     ConflictError,

@@ -63,7 +63,7 @@ def test_later_layers_win_field_by_field_in_any_order_of_loading(
     async def test(node: OneNode) -> None:
         config = node.config
         file, url, environment = Source("file"), Source("url"), Source("environment")
-        config._below, config._above = [file, url], [environment]
+        config._resolver._below, config._resolver._above = [file, url], [environment]
 
         async def load(number: int, value: Any) -> None:
             if number == 2:

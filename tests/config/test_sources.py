@@ -22,8 +22,9 @@ import microos
 from microos._base import limits
 from microos._base.codec import encode
 from microos.config import _sources as sources
-from microos.config._config import Config, SourceRecovered
+from microos.config._config import Config
 from microos.config._layers import ConfigSource
+from microos.config._resolver import SourceRecovered
 from microos.config._sources import FileReader, UrlReader
 from microos.settings import Settings
 

@@ -805,9 +805,10 @@ CANARIES = (
     Canary(
         name="writes-an-override-to-the-cluster",
         breaks="An update of a config value begins with the value that only its own node reads.",
-        module="microos.config._config",
+        module="microos.config._value",
         text="        documents = [] if document is None else [document.document]\n        data",
-        replacement="        documents = config._documents_of(path, namespace)\n        data",
+        replacement="        documents = self._resolver.documents_of(path, namespace)\n"
+        "        data",
         world="features",
         dies=("safety config.layers", "safety exactly_once"),
         worlds=first(0, 10),

@@ -1,0 +1,228 @@
+"""The cluster's layer of the configuration: reading and changing its replicated documents.
+
+Every change passes through `ClusterDocuments.write`, which checks authorization and keeps secrets
+from being replaced by plaintext. `_machine.py` applies the change on every node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import encode, encode_in_order
+from microos._base.hlc import HybridClock
+from microos._base.types import Version
+from microos._cluster.kernel import Kernel
+from microos._cluster.shutdown.handover import Backlog
+from microos._security.access import actor
+from microos._values import UNTYPED
+from microos._values.tags import MARKER
+from microos.config._layers import (
+    merge,
+)
+from microos.config._machine import ConfigMachine
+from microos.config._messages import Delete, Patch, Put, decode_answer
+from microos.config._paths import DEFAULT, parse_path
+from microos.config._secrets import (
+    Secrets,
+    contains_mask,
+    is_sealed,
+    keeps_secrets,
+    may_contain_secrets,
+    opener,
+    resolve,
+    seal,
+    sealed_again,
+)
+from microos.errors import RejectedError, by_name, require_seconds, require_text
+from microos.raft.machine import Refused
+
+TIMEOUT = 5.0
+"""Seconds that a change waits for its commit by default."""
+
+
+class ClusterDocuments:
+    """One node's access to the replicated documents.
+
+    Args:
+        node_name: The name of this node, which is recorded as the author of its changes.
+        on_event: Receives the events of the state machine.
+    """
+
+    def __init__(self, kernel: Kernel, node_name: str, on_event: Callable[[object], None]) -> None:
+        self._kernel = kernel
+        self._node_name = node_name
+        self._access = kernel.access
+        self._clock = kernel.runtime.clock
+        self._hlc = HybridClock()
+        self.machine = ConfigMachine()
+        kernel.register(self.machine, on_event)
+        kernel.on_secret(self._reencrypt)
+        kernel.add_handover("config", self._unclaimed)
+
+    def require(self, operation: str, namespace: str, name: str) -> None:
+        """Raise an UnauthorizedError unless the policy allows this operation on a document."""
+        if self._access.guards_data:
+            self._access.require(operation, _resource(namespace, name))
+
+    def may_read(self, namespace: str, name: str) -> bool:
+        """Return whether the policy allows this process to read a document."""
+        return not self._access.guards_data or self._access.allows(
+            "config.read", _resource(namespace, name)
+        )
+
+    def value_at(self, path: str, documents: list[bytes], secrets: Secrets) -> Any:
+        """Merge documents, given lowest layer first, and return the value at `path`."""
+        plain = self.plain_at(path, documents, secrets)
+        if not any(MARKER in document or may_contain_secrets(document) for document in documents):
+            return plain
+        return UNTYPED.convert(plain, "document")
+
+    def plain_at(self, path: str, documents: list[bytes], secrets: Secrets) -> Any:
+        """Like `value_at`, but return the stored representation, with its type tags."""
+        if not documents:
+            return None
+        value, has_secrets = None, False
+        for document in documents:
+            has_secrets = has_secrets or may_contain_secrets(document)
+            value = merge(value, msgspec.msgpack.decode(document))
+        fields = path.split(".")[1:]
+        if has_secrets:
+            return resolve(value, fields, opener(secrets, self._kernel.keyring, path))
+        for field in fields:
+            value = value.get(field) if isinstance(value, dict) else None
+        return value
+
+    async def write(
+        self,
+        path: str,
+        data: bytes | None,
+        namespace: str,
+        timeout: float,
+        *,
+        if_version: int | None = None,
+        reason: str = "",
+        secret: bool = False,
+    ) -> int:
+        """Store an encoded value, or delete the value if `data` is None. See `Config.set`."""
+        name, *fields = parse_path(path)
+        if data is not None:
+            self.protect_secrets(path, data, namespace, is_secret=secret)
+            data = self._encrypt(path, data) if secret else data
+        self.require("config.write", namespace, name)
+        require_seconds("timeout", timeout)
+        if not isinstance(if_version, int | None):
+            raise TypeError(f"if_version must be an int as returned by `set`, found {if_version!r}")
+        require_text("reason", reason)
+        about = if_version, self._author(), self._hlc.tick(self._clock.wall()), reason
+        command: Put | Patch | Delete
+        if data is None:
+            command = Delete(namespace, name, tuple(fields), *about)
+        elif fields:
+            command = Patch(namespace, name, tuple(fields), data, *about)
+        else:
+            command = Put(namespace, name, data, *about)
+        with self._kernel.recorder.span("config", f"change {name}"):
+            data = await self._kernel.submit(self.machine.number, encode(command), timeout=timeout)
+        answer = decode_answer(data)
+        if isinstance(answer, Refused):
+            raise by_name(answer.error, answer.message, answer.reason)
+        return answer.version
+
+    def earlier_value(self, path: str, version: int, namespace: str) -> bytes | None:
+        """Return the encoded value that `path` had in a version, or None if it had none.
+
+        Raises:
+            RejectedError: If the version is not in the history.
+        """
+        name, *fields = parse_path(path)
+        versions = {item.version: item for item in self.machine.history(namespace, name)}
+        item = versions.get(Version(version))
+        if item is None:
+            raise RejectedError(
+                f"config document {name!r} has no version {version} in its history; choose one "
+                "that `microos config history` lists"
+            )
+        if not (fields and item.document):
+            return item.document or None
+        value = self.plain_at(path, [item.document], "sealed")
+        parent = self.plain_at(path.rpartition(".")[0], [item.document], "sealed")
+        exists = value is not None or (isinstance(parent, dict) and fields[-1] in parent)
+        return encode_in_order(value) if exists else None
+
+    def protect_secrets(self, path: str, data: bytes, namespace: str, *, is_secret: bool) -> None:
+        """Reject a change that would store a secret as plaintext, or corrupt it.
+
+        Raises:
+            RejectedError: If `path` points into a secret, if the new value has plaintext where a
+                secret is stored, or if it was copied from a value with masked secrets.
+        """
+        if contains_mask(data):
+            raise RejectedError(
+                f"the new value of config {path!r} contains '(secret)', which stands for a hidden "
+                "secret; change only other fields"
+            )
+        name, *fields = path.split(".")
+        item = self.machine.get(namespace, name)
+        if item is None or not may_contain_secrets(item.document):
+            return
+
+        def stored(path: str) -> Any:
+            return self.plain_at(path, [item.document], "sealed")
+
+        is_part = bool(fields) and is_sealed(stored(path.rpartition(".")[0]))
+        if is_part or not (is_secret or keeps_secrets(stored(path), msgspec.msgpack.decode(data))):
+            raise RejectedError(
+                f"the new value of config {path!r} would replace a secret, or a part of one, by a "
+                "value in clear; change only other fields, set the whole secret with secret=True "
+                "(`--secret`), or delete it first"
+            )
+
+    def _encrypt(self, path: str, data: bytes) -> bytes:
+        keyring = self._kernel.keyring
+        if keyring is None:
+            raise RejectedError(
+                f"config {path!r} cannot be kept secret, because the cluster has no secret; "
+                "start its nodes with one from `microos keygen`"
+            )
+        return seal(data, keyring, self._kernel.runtime.entropy(12))
+
+    async def _reencrypt(self) -> None:
+        """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
+        keyring, entropy = self._kernel.keyring, self._kernel.runtime.entropy
+        assert keyring is not None
+        for namespace, name, item in self.machine.documents():
+            if not may_contain_secrets(item.document):
+                continue
+            old = msgspec.msgpack.decode(item.document)
+            new = sealed_again(old, keyring, entropy)
+            if new != old:
+                stamp = self._hlc.tick(self._clock.wall())
+                about = item.version, self._author(), stamp, "seal with the new secret"
+                command = Put(namespace, name, encode_in_order(new), *about)
+                # A document that has changed meanwhile is refused, and sealed with the new secret.
+                await self._kernel.submit(self.machine.number, encode(command), timeout=TIMEOUT)
+
+    def _author(self) -> str:
+        """Return this node's name, prefixed with the account of a running admin operation."""
+        acting = actor.get()
+        if acting is None or acting.identity is None:
+            return self._node_name
+        account = acting.identity.name[: limits.LABEL_TEXT - len(self._node_name) - 1]
+        return f"{account}@{self._node_name}"
+
+    def _unclaimed(self) -> Backlog | None:
+        """Report the documents if they will be lost when the last nodes stop."""
+        kernel, count = self._kernel, self.machine.count
+        if not (count and kernel.has_log) or kernel.is_log_durable() or kernel.staying():
+            return None
+        return Backlog(remaining=count, description=f"{count} documents", has_recipient=False)
+
+
+def _resource(namespace: str, name: str) -> str:
+    """Return the name of a document in rules. `orders@billing` is a part of `orders`."""
+    name = name.partition("@")[0]
+    return name if namespace == DEFAULT else f"{namespace}:{name}"

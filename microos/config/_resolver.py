@@ -1,0 +1,275 @@
+"""Resolves a config path on one node, across the cluster's documents and the local sources.
+
+The resolver owns the layers (`_layers.py` gives their order), polls files and URLs, holds the
+overrides, and wakes the watches of a document whenever any of its layers changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.watch import Watch, Watches
+from microos._cluster.kernel import Kernel
+from microos._cluster.statistics import QueueStatistics
+from microos._values import UNTYPED, Codec
+from microos.config._documents import ClusterDocuments
+from microos.config._layers import (
+    ConfigSource,
+    Reader,
+    Source,
+    documents_of,
+    nested,
+)
+from microos.config._messages import Changed
+from microos.config._paths import DEFAULT, parse_path
+from microos.config._typed import parse_assignments
+from microos.errors import LimitError
+from microos.raft.composite import Restored
+from microos.settings import ConfigSettings
+
+T = TypeVar("T")
+
+FILE_INTERVAL = 0.5
+"""Seconds between two polls of a config file."""
+
+
+class SourceFailed(msgspec.Struct, frozen=True):
+    """A source cannot be read. Its last good documents stay in use."""
+
+    source: str
+    why: str
+
+
+class SourceRecovered(msgspec.Struct, frozen=True):
+    """A source can be read again."""
+
+    source: str
+
+
+class ConfigResolver:
+    """All layers of the configuration, as one node sees them.
+
+    Args:
+        node_name: The name of this node.
+        services: The services of this process. A document `orders@billing` amends `orders` on nodes
+            whose name or service is `billing`.
+    """
+
+    def __init__(self, kernel: Kernel, node_name: str, services: Sequence[str]) -> None:
+        self._kernel = kernel
+        self._access = kernel.access
+        self._clock = kernel.runtime.clock
+        self._suffixes = ("", *dict.fromkeys(f"@{scope}" for scope in (*services, node_name)))
+        self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
+        self._machine = self.cluster.machine
+        self._watches = Watches()
+        self._access.on_change.append(self._watches.check)
+        kernel.add_queues(self._queues)
+        self._below: list[Source] = []
+        """Layers below the cluster, lowest first."""
+        self._above: list[Source] = []
+        self._overrides: dict[str, bytes] = {}
+        """Encoded values by path."""
+        settings = kernel.settings.config
+        if settings.files or settings.url:
+            self._add_readers(settings)
+        if settings.values:
+            self._above.append(self.environment())
+
+    def environment(self, path: str = "", codec: Codec[Any] = UNTYPED) -> Source:
+        """Return the environment's layer, with the values at `path` parsed by their type."""
+        assignments = self._kernel.settings.config.values or ()
+        values = parse_assignments(assignments, path.split("."), codec.shape)
+        source = Source("environment")
+        source.replace(documents_of(nested(values)), self._clock.now())
+        return source
+
+    def documents_of(
+        self, path: str, namespace: str, environment: Source | None = None
+    ) -> list[bytes]:
+        """Return the encoded document from each layer that has it, lowest layer first.
+
+        Args:
+            environment: A replacement for the environment's layer, parsed for a declared type.
+        """
+        name = parse_path(path)[0]
+        if self._access.guards_data:
+            self.cluster.require("config.read", namespace, name)
+        documents = self._in_cluster(namespace, name)
+        if namespace == DEFAULT and (self._below or self._above):
+            return [*_in(self._below, name), *documents, *self._in_above(name, environment)]
+        return documents
+
+    def documents_with(self, name: str, document: bytes, environment: Source) -> list[bytes] | None:
+        """Like `documents_of`, but as if the cluster's document `name` were `document`.
+
+        Return None if that document only applies to other nodes.
+        """
+        base, at, scope = name.partition("@")
+        if at + scope not in self._suffixes:
+            return None
+        documents = _in(self._below, base)
+        for suffix in self._suffixes:
+            if suffix == at + scope:
+                documents.append(document)
+            elif item := self._machine.get(DEFAULT, base + suffix):
+                documents.append(item.document)
+        return documents + self._in_above(base, environment)
+
+    def names(self, namespace: str) -> list[str]:
+        """Return the sorted names of the documents in all layers."""
+        names = set(self._machine.names(namespace))
+        if namespace == DEFAULT:
+            for source in (*self._below, *self._above):
+                names.update(source.documents)
+        return sorted(names)
+
+    def layers(self, name: str) -> list[tuple[ConfigSource, list[bytes]]]:
+        """Return the status of each layer with its documents for `name`, lowest layer first."""
+        now = self._clock.now()
+        has_leader = self._kernel.has_leader
+        cluster = ConfigSource(
+            "cluster",
+            "",
+            "ok" if has_leader else "stale",
+            len(self._machine.names(DEFAULT)),
+            0.0 if has_leader else None,
+            "" if has_leader else self._kernel.reason(),
+        )
+        return [
+            *((source.describe(now), _in([source], name)) for source in self._below),
+            (cluster, self._in_cluster(DEFAULT, name)),
+            *((source.describe(now), _in([source], name)) for source in self._above),
+        ]
+
+    def _in_above(self, name: str, environment: Source | None) -> list[bytes]:
+        sources = (
+            environment if environment and s.layer == "environment" else s for s in self._above
+        )
+        return _in(sources, name)
+
+    def _in_cluster(self, namespace: str, name: str) -> list[bytes]:
+        """Return the cluster's document, and those that change it on this node."""
+        found = []
+        for suffix in self._suffixes:
+            item = self._machine.get(namespace, name + suffix)
+            if item is not None:
+                found.append(item.document)
+        return found
+
+    # Overrides.
+
+    def override(self, path: str, data: bytes) -> None:
+        """Override the value at `path` with an encoded one."""
+        if path not in self._overrides and len(self._overrides) >= limits.CONFIG_OVERRIDES:
+            raise LimitError(
+                f"config {path!r} cannot be overridden: there are already "
+                f"{limits.CONFIG_OVERRIDES} overrides; clear some first"
+            )
+        others = {other: old for other, old in self._overrides.items() if other != path}
+        self._replace_overrides({**others, path: data})  # The last override wins.
+
+    def clear_override(self, path: str) -> None:
+        """Remove the override of exactly this path, if there is one."""
+        self._replace_overrides({p: data for p, data in self._overrides.items() if p != path})
+
+    def _replace_overrides(self, overrides: dict[str, bytes]) -> None:
+        values = ((path, msgspec.msgpack.decode(data)) for path, data in overrides.items())
+        try:
+            documents = documents_of(nested(values))
+        except ValueError as error:
+            raise LimitError(f"config cannot be overridden: {error}") from error
+        self._overrides = overrides
+        above = [source for source in self._above if source.layer != "override"]
+        source = next((s for s in self._above if s.layer == "override"), Source("override"))
+        # The last layer wins.
+        self._above = [*above, source] if documents else above
+        self._notify(source.replace(documents, self._clock.now()))
+
+    # Files and URLs.
+
+    def _add_readers(self, settings: ConfigSettings) -> None:
+        # Imported here because few nodes need it.
+        from microos.config._sources import FileReader, UrlReader, reason_of
+
+        for name in settings.files:
+            source, reader = Source("file", name), FileReader(name)
+            self._below.append(source)
+            # Programs find these values as soon as the node is open.
+            try:
+                source.replace(reader.read(), self._clock.now())
+            except Exception as error:  # Whatever it is, the other sources are used.
+                self._source_failed(source, reason_of(error))
+            self._kernel.on_start(partial(self._follow, source, reader, FILE_INTERVAL))
+        if settings.url:
+            source = Source("url", settings.url)
+            self._below.append(source)
+            url = UrlReader(settings.url)
+            self._kernel.on_start(partial(self._follow, source, url, settings.url_interval))
+
+    async def _follow(self, source: Source, reader: Reader, interval: float) -> None:
+        """Read a source at intervals, until cancelled."""
+        from microos.config._sources import read, reason_of
+
+        limiter = trio.CapacityLimiter(1)
+        while True:
+            try:
+                documents = await read(reader, limiter)
+            except Exception as error:  # Whatever it is, the last good documents stay in use.
+                self._source_failed(source, reason_of(error))
+            else:
+                if source.error:
+                    self._kernel.runtime.observe("config", SourceRecovered(source.name))
+                self._notify(source.replace(documents, self._clock.now()))
+            await self._clock.sleep_until(self._clock.now() + interval)
+
+    def _source_failed(self, source: Source, why: str) -> None:
+        if source.error != why:
+            self._kernel.runtime.observe("config", SourceFailed(source.name, why))
+        source.error = why
+
+    # Watches.
+
+    def watch(
+        self,
+        path: str,
+        namespace: str,
+        current: Callable[[], Any],
+        convert: Callable[[Any], T] | None = None,
+    ) -> Watch[T]:
+        """Return a watch that calls `current` after each change to the document at `path`."""
+        return self._watches.watch(f"{namespace}/{parse_path(path)[0]}", current, convert)
+
+    def _notify(self, names: Iterable[str]) -> None:
+        """Wake the watches of documents that have changed outside the cluster."""
+        for name in names:
+            self._watches.notify(f"{DEFAULT}/{name}")
+
+    def _on_event(self, event: object) -> None:
+        match event:
+            case Changed():
+                key = f"{event.namespace}/{event.name}"
+                self._watches.notify(key)
+                base, at, _ = key.partition("@")
+                if at:
+                    self._watches.notify(base)
+            case Restored():
+                for key in self._watches:
+                    self._watches.notify(key)
+
+    def _queues(self) -> tuple[QueueStatistics, ...]:
+        waiting, bound = self._watches.waiting, len(self._watches) * limits.WATCH_QUEUE
+        return (QueueStatistics("config.watches", waiting, bound, "latest", 0),)
+
+
+def _in(sources: Iterable[Source], name: str) -> list[bytes]:
+    """Return the document `name` of each source that has it."""
+    # One read of `documents` each: another thread may replace them.
+    found = (source.documents.get(name) for source in sources)
+    return [document for document in found if document is not None]

@@ -1,0 +1,325 @@
+"""Typed access to one config path: validation, the last valid value, and atomic updates."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode, encode_in_order, type_name
+from microos._base.handle import (
+    Executor,
+    Handle,
+    any_thread,
+    caller_executor,
+    in_caller,
+    in_node,
+)
+from microos._base.watch import Watch
+from microos._cluster.calls.broadcast import call_all
+from microos._cluster.calls.driver import Incoming
+from microos._cluster.combiner import Combiner
+from microos._cluster.kernel import Kernel
+from microos._values import Codec, InvalidValueError, codec_of
+from microos.config._documents import TIMEOUT
+from microos.config._layers import (
+    with_changes,
+)
+from microos.config._paths import DEFAULT, document_name
+from microos.config._resolver import ConfigResolver
+from microos.config._secrets import (
+    may_contain_secrets,
+)
+from microos.config._typed import converted
+from microos.errors import RejectedError, require_seconds
+
+T = TypeVar("T")
+
+
+class ConfigFault(msgspec.Struct, frozen=True):
+    """A field of a proposed value that a running process would reject."""
+
+    path: str
+    message: str
+
+
+class ValueIgnored(msgspec.Struct, frozen=True):
+    """A value does not have the type that the program declares. The last valid one stays in use."""
+
+    path: str
+    why: str
+
+
+class _Snapshot(msgspec.Struct, frozen=True):
+    """The value at a path before or after an update."""
+
+    data: bytes
+    """Encoded, so that one update function cannot modify the result of another."""
+    version: int
+    """Version of the document."""
+
+
+class _UpdateTarget:
+    """Adapts one path to `_cluster/combiner.py`."""
+
+    def __init__(self, kernel: Kernel, resolver: ConfigResolver, path: str, namespace: str) -> None:
+        self._kernel = kernel
+        self._resolver = resolver
+        self._path = path
+        self._namespace = namespace
+
+    async def read(self, deadline: float) -> _Snapshot:
+        cluster, path, namespace = self._resolver.cluster, self._path, self._namespace
+        await self._kernel.barrier(timeout=self._left(deadline))
+        # Values of other layers must not be written to the cluster.
+        document = cluster.machine.get(namespace, document_name(path))
+        documents = [] if document is None else [document.document]
+        data = encode_in_order(cluster.plain_at(path, documents, "sealed"))
+        if may_contain_secrets(data):
+            raise RejectedError(
+                f"config {path!r} contains a secret, which `update` would store in clear; "
+                "use `set` with secret=True"
+            )
+        return _Snapshot(data, cluster.machine.version_of(namespace, document_name(path)))
+
+    async def write(self, before: _Snapshot, after: _Snapshot, deadline: float) -> None:
+        await self._resolver.cluster.write(
+            self._path, after.data, self._namespace, self._left(deadline), if_version=before.version
+        )
+
+    async def release(self) -> None:
+        """Do nothing: `read` reserves nothing."""
+
+    def _left(self, deadline: float) -> float:
+        return max(0.0, deadline - self._kernel.runtime.clock.now())
+
+
+class Value(Handle, Generic[T]):
+    """A handle to one configuration value of a declared type.
+
+    Texts are accepted for numbers, booleans and durations: `"100"`, `"true"`, `"1m30s"`.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        resolver: ConfigResolver,
+        updates: Combiner[_Snapshot],
+        path: str,
+        of: type[T],
+        namespace: str,
+    ) -> None:
+        self._kernel = kernel
+        self._resolver = resolver
+        self._cluster = resolver.cluster
+        self._updates = updates
+        self._path = path
+        self._of = of
+        self._codec: Codec[T] = codec_of(of, f"config {path!r}")
+        self._environment = resolver.environment(path, self._codec)
+        self._namespace = namespace
+        self._valid = b""
+        """The last value that fitted the type, encoded; empty before the first one."""
+        self._fault = ""
+        """Why the present value does not fit, once this was reported."""
+
+    @property
+    def current(self) -> T:
+        """The value as this node knows it, or the type's defaults if none is set. No I/O.
+
+        If a new value does not fit the type, the last valid one stays in use, and the node logs
+        the reason once.
+
+        Raises:
+            RejectedError: The value does not fit the type, and this program has not read a valid
+                one before; or none is set, and the type has no defaults.
+        """
+        return self._valid_value(self._plain())
+
+    def _plain(self) -> Any:
+        documents = self._resolver.documents_of(self._path, self._namespace, self._environment)
+        return self._cluster.plain_at(self._path, documents, "open")
+
+    def _valid_value(self, plain: Any) -> T:
+        """Return plain data as the declared type, or else the last valid value."""
+        try:
+            value = self._typed(plain)
+        except RejectedError as error:
+            if plain is None or not self._valid:
+                raise
+            why, before = str(error.__cause__), self._fault
+            self._fault = why
+            if why != before:
+                self._kernel.runtime.observe("config", ValueIgnored(self._path, why))
+            return self._typed(msgspec.msgpack.decode(self._valid))
+        self._valid, self._fault = encode_in_order(plain), ""
+        return value
+
+    @property
+    def version(self) -> int:
+        """Version of the document as this node knows it. No I/O."""
+        name = document_name(self._path)
+        self._cluster.require("config.read", self._namespace, name)
+        return self._cluster.machine.version_of(self._namespace, name)
+
+    @in_caller
+    async def set(
+        self, value: T, *, if_version: int | None = None, timeout: float = TIMEOUT
+    ) -> int:
+        """Set the value; return the document's new version. Raises the same errors as `Config.set`.
+
+        Raises:
+            TypeError: The value is not of the declared type.
+        """
+        path, data = self._path, self._encoded(value)
+        return await in_node(
+            self._cluster.write(path, data, self._namespace, timeout, if_version=if_version)
+        )
+
+    @in_caller
+    async def update(self, change: Callable[[T], T], *, timeout: float = TIMEOUT) -> T:
+        """Replace the cluster's value by `change(value)` atomically; return the new value.
+
+        Updates that wait on one node are written together, as one change of the document. If
+        `change` raises, the value stays the same and the exception is passed on. Only the fields
+        that `change` modifies are written, so those that this type does not declare survive.
+
+        Args:
+            change: Returns the new value for the current one. May be called several times.
+            timeout: Longest wait for all attempts together [s].
+
+        Raises:
+            UnavailableError: Nothing was changed. Other writers changed the document each time, or
+                too many updates are waiting.
+            NoQuorumError, UncertainError, OverloadedError: As `Config.set`.
+            TypeError: `change` returned a value that is not of the declared type.
+        """
+        require_seconds("timeout", timeout)
+        return await in_node(self._update(change, timeout, caller_executor()))
+
+    async def _update(self, change: Callable[[T], T], timeout: float, run: Executor) -> T:
+        # `change` sees the present value, so this cannot wait until the new one is written.
+        self._cluster.require("config.write", self._namespace, document_name(self._path))
+        results: list[T] = []
+
+        def apply_change(before: _Snapshot) -> _Snapshot:
+            stored = msgspec.msgpack.decode(before.data)
+            value = self._typed(stored)
+            old = msgspec.msgpack.decode(self._encoded(value))
+            results.append(change(value))
+            new = msgspec.msgpack.decode(self._encoded(results[-1]))
+            return _Snapshot(encode_in_order(with_changes(stored, old, new)), before.version)
+
+        target = _UpdateTarget(self._kernel, self._resolver, self._path, self._namespace)
+        key = (self._namespace, self._path)
+        await self._updates.update(key, target, apply_change, timeout, run=run)
+        return results[-1]
+
+    @any_thread
+    def watch(self) -> Watch[T]:
+        """Return an async iterator over the value, now and after each change."""
+        return self._resolver.watch(self._path, self._namespace, self._plain, self._valid_value)
+
+    def _typed(self, plain: Any) -> T:
+        try:
+            return self._converted(plain)
+        except InvalidValueError as error:
+            if plain is not None:
+                raise RejectedError(
+                    f"config {self._path!r} is not a valid {type_name(self._of)}: {error}; "
+                    "set a value of this type"
+                ) from error
+            with suppress(InvalidValueError):
+                return self._converted({})
+            raise RejectedError(
+                f"config {self._path!r} is not set, and {type_name(self._of)} has no defaults; "
+                "set a value, or use a type whose fields have defaults"
+            ) from error
+
+    def _fault_of(self, plain: Any) -> ConfigFault | None:
+        """Return why a value does not fit the type; None if it does."""
+        try:
+            self._typed(plain)
+        except RejectedError as error:
+            if plain is None:
+                return ConfigFault(self._path, f"is missing, and {type_name(self._of)} needs it")
+            cause = error.__cause__
+            if isinstance(cause, InvalidValueError):
+                return ConfigFault(cause.path, cause.problem)
+            return ConfigFault(self._path, str(error))
+        return None
+
+    def _encoded(self, value: T) -> bytes:
+        return self._codec.encode(value, f"config {self._path!r}", "document")
+
+    def _converted(self, plain: Any) -> T:
+        return converted(self._path, plain, self._codec)
+
+
+FAULTS = "microos.config.faults"
+"""The endpoint at which every node validates a proposed document against its declared types."""
+
+_decode_check: Decoder[tuple[str, bytes]] = Decoder(tuple[str, bytes])
+
+
+class DeclaredValues:
+    """The typed handles that this process has created, against which new values are validated.
+
+    Args:
+        executor: Runs the application's validators when another node proposes a value.
+    """
+
+    def __init__(self, kernel: Kernel, resolver: ConfigResolver, executor: Executor) -> None:
+        self._kernel = kernel
+        self._resolver = resolver
+        self._executor = executor
+        runtime = kernel.runtime
+        self._updates: Combiner[_Snapshot] = Combiner(
+            "config.updates", runtime.clock, runtime.random("config.updates"), kernel.spawn
+        )
+        kernel.add_queues(self._updates.queues)
+        # A handle remembers its last valid value, so the same declaration must return it again.
+        self._cached: Callable[[str, Any, str], Value[Any]] = lru_cache(limits.CONFIG_VALUES)(
+            self._create
+        )
+        self._declared: deque[Value[Any]] = deque(maxlen=limits.CONFIG_VALUES)
+        kernel.serve(FAULTS, self._serve_faults)
+
+    def declare(self, path: str, of: type[T], namespace: str) -> Value[T]:
+        """Return the handle for a path and type."""
+        try:
+            return self._cached(path, of, namespace)
+        except TypeError:  # The annotations of a type may be unhashable.
+            return Value(self._kernel, self._resolver, self._updates, path, of, namespace)
+
+    def _create(self, path: str, of: Any, namespace: str) -> Value[Any]:
+        value = Value[Any](self._kernel, self._resolver, self._updates, path, of, namespace)
+        if namespace == DEFAULT:
+            self._declared.append(value)
+        return value
+
+    async def check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigFault, ...]:
+        """Ask every node to validate an encoded document. See `Config.check`."""
+        self._resolver.cluster.protect_secrets(name, data, DEFAULT, is_secret=False)
+        answers, _ = await call_all(
+            self._kernel, FAULTS, encode((name, data)), tuple[ConfigFault, ...], timeout
+        )
+        return tuple(dict.fromkeys(fault for found in answers.values() for fault in found))
+
+    async def _serve_faults(self, call: Incoming) -> bytes:
+        name, document = _decode_check(call.body)
+        found = []
+        for declared in tuple(self._declared):
+            if document_name(declared._path) != name.partition("@")[0]:
+                continue
+            documents = self._resolver.documents_with(name, document, declared._environment)
+            if documents is not None:
+                plain = self._resolver.cluster.plain_at(declared._path, documents, "open")
+                fault = await self._executor(partial(declared._fault_of, plain))
+                found += [fault] if fault else []
+        return encode(found)
