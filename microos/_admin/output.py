@@ -98,7 +98,7 @@ def project(result: type[Result], source: object, **given: Any) -> Result:
 def plain(value: Any) -> Any:
     """Return a value as JSON can represent it: keys, bytes (base64) and times become strings."""
     try:
-        return msgspec.to_builtins(value, str_keys=True)
+        return msgspec.to_builtins(value, str_keys=True, enc_hook=_read_only_mapping)
     except TypeError:  # A key is None, a boolean or a tuple, or there is a MessagePack extension.
         if isinstance(value, msgspec.Struct):
             fields = msgspec.structs.asdict(value)
@@ -108,6 +108,12 @@ def plain(value: Any) -> Any:
         if isinstance(value, Mapping):
             return {_plain_key(key): plain(part) for key, part in value.items()}
         return [plain(part) for part in value]
+
+
+def _read_only_mapping(value: Any) -> Any:
+    if not isinstance(value, Mapping):
+        raise TypeError(f"{type(value).__name__} has no JSON representation")
+    return dict(value)
 
 
 def _plain_key(key: Any) -> str:

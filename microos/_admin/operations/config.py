@@ -1,0 +1,383 @@
+"""Operations on the configuration that all nodes share."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from microos._admin.output import (
+    Notice,
+    Output,
+    TextTable,
+    plain,
+    project,
+    table,
+    time_in,
+    value_only,
+)
+from microos._admin.parameters import (
+    HIDDEN,
+    AuditLimit,
+    Cli,
+    Json,
+    Version,
+)
+from microos._admin.registry import GROUPS, Arguments, Caller, operation
+from microos._base import limits
+from microos._security.access import (
+    ADMIN,
+)
+from microos.errors import (
+    MicroosError,
+    RejectedError,
+)
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos._security.audit import AuditRecord
+    from microos.config._config import ConfigFault
+    from microos.config._layers import ConfigSource
+
+GROUPS["config"] = """Read, change and watch the configuration that all nodes share.
+
+    A PATH is the name of a document, or a field in it, such as orders.limits.per_minute.
+    """
+
+
+def _parse_path(text: str) -> str:
+    if not all(text.split(".")):
+        raise ValueError(f"expected names joined by dots, found {text!r}")
+    return text
+
+
+Name = Annotated[str, Meta(max_length=limits.CONFIG_PATH_TEXT), Cli(metavar="NAME")]
+Path = Annotated[Name, Cli(parse=_parse_path, complete="documents")]
+Reason = Annotated[str, Meta(max_length=limits.CONFIG_REASON_TEXT)]
+KeptVersion = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+
+
+class ConfigState(Struct):
+    path: str
+    value: Any
+    version: int
+    revision: int
+    is_stale: bool
+
+
+class ConfigVersionSummary(Struct):
+    """A version without its value, because all values together may be too large to send."""
+
+    name: str
+    version: int
+    time: float
+    author: str
+    reason: str
+    is_deleted: bool
+
+
+class ConfigWritten(Struct, omit_defaults=True):
+    path: str
+    version: int
+    overridden_by: str = ""
+    """The layer whose value this node uses instead."""
+    faults: tuple[ConfigFault, ...] = ()
+    """The fields that running applications reject."""
+
+
+@operation("config.list", scope="config:read", show=lambda names, _: names)
+async def list_documents(node: Node) -> list[str]:
+    """List the names of all documents."""
+    return list(node.config.paths())
+
+
+# Secrets are never sent in clear, because the user who runs a node needs no cluster secret to
+# connect to it. The command line decrypts them itself.
+@operation("config.get", scope="config:read", binary=True, show=value_only)
+async def get(
+    node: Node,
+    path: Path,
+    *,
+    latest: bool = False,
+    sealed: Annotated[bool, HIDDEN] = False,
+    timeout: float,
+) -> ConfigState:
+    """Print the value at PATH as JSON, or null if there is none.
+
+    It is the value that programs on this node read, with all `microos config sources`. With --json
+    the version and the revision are printed as well.
+
+    Args:
+        latest: Include every change made so far; asks a majority first.
+
+    Example:
+        microos config get orders.limits --latest
+    """
+    secrets: Literal["sealed", "masked"] = "sealed" if sealed else "masked"
+    if latest:
+        item = await node.config.read_latest(path, secrets=secrets, timeout=timeout)
+    else:
+        item = node.config.read(path, secrets=secrets)
+    return project(ConfigState, item, path=path)
+
+
+@operation("config.watch", scope="config:read", binary=True, show=value_only)
+async def watch(
+    node: Node,
+    path: Path,
+    *,
+    count: Annotated[int, Meta(ge=1), Cli(metavar="NUMBER")] | None = None,
+) -> AsyncIterator[ConfigState]:
+    """Print the value at PATH now and after each change, until interrupted.
+
+    Values that change quickly may be skipped. The newest value is always printed.
+
+    Args:
+        count: Exit after this many values.
+
+    Example:
+        microos config watch orders.limits --json
+    """
+    remaining = count or inf
+    async with node.config.watch(path, secrets="masked") as items:
+        async for item in items:
+            yield project(ConfigState, item, path=path)
+            remaining -= 1
+            if not remaining:
+                return
+
+
+def _show_written(written: Any, _: Arguments) -> Output:
+    path = written["path"]
+    yield f"{path} is at version {written['version']}"
+    if layer := written.get("overridden_by"):
+        yield Notice(
+            f"the node that answered still uses the value of its {layer}; see "
+            f"`microos config sources {path}`"
+        )
+    for fault in written.get("faults", ()):
+        yield Notice(
+            f"running programs refuse the value of {fault['path']!r} and keep the last valid "
+            f"one: {fault['message']}"
+        )
+
+
+@operation("config.set", scope="config:write", show=_show_written)
+async def set_value(
+    node: Node,
+    path: Path,
+    value: Json,
+    *,
+    if_version: Version | None = None,
+    reason: Reason = "",
+    secret: bool = False,
+    caller: Caller,
+) -> ConfigWritten:
+    """Set the value at PATH. VALUE is JSON, so a text needs double quotes.
+
+    If VALUE is `-`, it is read from standard input. Pass secrets in this way, because all users of
+    this machine can see arguments.
+
+    If a running program declares another type for the value, it keeps the last valid one, and the
+    command prints a warning.
+
+    Args:
+        if_version: Only if the document has this version; 0 means that it does not exist.
+        reason: Appears in the history.
+        secret: Seal the value with the cluster secret.
+
+    Examples:
+        microos config set orders '{"limits": {"per_minute": 100}}'
+        microos config set orders.limits.per_minute 200 --if-version 1
+        microos config set greeting '"hello"'
+        microos config set greeting hello --text
+        microos config set orders - < orders.json
+        echo "$PASSWORD" | microos config set db.password - --text --secret
+    """
+    from microos.config._config import CHECK_TIMEOUT
+
+    config, deadline = node.config, caller.clock.now() + caller.timeout
+    version = await config.set(
+        path, value, if_version=if_version, reason=reason, secret=secret, timeout=caller.timeout
+    )
+    written = ConfigWritten(path, version)
+    with suppress(MicroosError):  # The value is set, even if this account may not read it.
+        for source in config.sources(path):
+            if source.layer in ("environment", "override") and source.value is not None:
+                written.overridden_by = source.layer  # The last layer wins.
+        name = path.partition(".")[0]
+        document = config.read(name, secrets="sealed").value
+        left = min(CHECK_TIMEOUT, deadline - caller.clock.now())
+        written.faults = tuple(await config.check(name, document, timeout=left))
+    return written
+
+
+@operation("config.delete", scope="config:write", show="{path} is deleted")
+async def delete(
+    node: Node,
+    path: Path,
+    *,
+    if_version: Version | None = None,
+    reason: Reason = "",
+    timeout: float,
+) -> ConfigWritten:
+    """Delete the document or the field at PATH, whether or not it exists.
+
+    Args:
+        if_version: Only if the document has this version; 0 means that it does not exist.
+        reason: Appears in the history.
+    """
+    version = await node.config.delete(path, if_version=if_version, reason=reason, timeout=timeout)
+    return ConfigWritten(path, version)
+
+
+@operation(
+    "config.history",
+    scope="config:read",
+    show=table(
+        "version time author deleted reason",
+        time=time_in("time"),
+        deleted=lambda row: row["is_deleted"],
+    ),
+)
+async def history(
+    node: Node, name: Path, *, namespace: Name = "default"
+) -> list[ConfigVersionSummary]:
+    """List the last versions of the document NAME, newest first.
+
+    Args:
+        namespace: `microos` has the documents `routes` and `log-levels`.
+    """
+    return [
+        project(ConfigVersionSummary, each)
+        for each in node.config.history(name, namespace=namespace)
+    ]
+
+
+@operation(
+    "config.diff", scope="config:read", resource="config.history", show=lambda lines, _: lines
+)
+async def diff(
+    node: Node, path: Path, first: KeptVersion, second: KeptVersion | None = None
+) -> list[str]:
+    """Print how the value at PATH differs between version FIRST and SECOND, or the newest one.
+
+    Secrets are not compared.
+
+    Example:
+        microos config diff orders 3 5
+    """
+    from difflib import unified_diff
+
+    values = {each.version: each.value for each in node.config.history(path)}
+
+    def lines(version: int) -> list[str]:
+        if version not in values:
+            raise RejectedError(
+                f"config {path!r} has no version {version} in its history; choose one that "
+                "`microos config history` lists"
+            )
+        encoded = msgspec.json.encode(plain(values[version]), order="sorted").decode()
+        return [] if values[version] is None else msgspec.json.format(encoded).splitlines()
+
+    second = second or max(values, default=first)
+    names = (f"{path} version {first}", f"{path} version {second}")
+    return list(unified_diff(lines(first), lines(second), *names, lineterm=""))
+
+
+@operation(
+    "config.rollback",
+    scope="config:write",
+    # The documents of this namespace belong to commands that need other scopes.
+    scope_for=lambda given: ADMIN if given.get("namespace") == "microos" else "config:write",
+    show=_show_written,
+)
+async def rollback(
+    node: Node,
+    path: Path,
+    version: KeptVersion,
+    *,
+    if_version: Version | None = None,
+    reason: Reason = "",
+    namespace: Name = "default",
+    timeout: float,
+) -> ConfigWritten:
+    """Set the value at PATH to that of an earlier VERSION. This makes a new version.
+
+    Args:
+        if_version: Only if the document has this version; 0 means that it does not exist.
+        reason: Appears in the history.
+        namespace: `microos` has the documents `routes` and `log-levels`.
+    """
+    version = await node.config.rollback(
+        path, version, if_version=if_version, reason=reason, namespace=namespace, timeout=timeout
+    )
+    return ConfigWritten(path, version)
+
+
+def _parse_age(text: str) -> float:
+    """Return the Unix time of that many seconds ago."""
+    if not float(text) >= 0.0:
+        raise ValueError(f"{text!r} is not a number of seconds")
+    return time.time() - float(text)
+
+
+@operation(
+    "config.audit",
+    scope="config:read",
+    show=table("time actor node action target version details", time=time_in("time")),
+)
+async def audit(
+    node: Node,
+    *,
+    name: Name = "",
+    author: Annotated[str, Meta(max_length=limits.LABEL_TEXT), Cli(metavar="NODE")] = "",
+    since: Annotated[float, Cli("--last", "SECONDS", _parse_age)] = 0.0,
+    limit: AuditLimit = 100,
+    offset: Annotated[int, Meta(ge=0, le=limits.AUDIT_RECORDS_MAX)] = 0,
+    reverse: bool = False,
+    namespace: Name = "default",
+) -> list[AuditRecord]:
+    """List the last changes of all documents, newest first.
+
+    Args:
+        name: Only changes of this document.
+        author: Only changes by this node.
+        since: Only changes in the last SECONDS.
+        limit: Print at most this many.
+        offset: Number of changes to skip.
+        reverse: Print the oldest change first.
+        namespace: `microos` has the documents `routes` and `log-levels`.
+    """
+    return list(
+        node.config.audit(
+            name,
+            author=author,
+            since=since,
+            limit=limit,
+            offset=offset,
+            reverse=reverse,
+            namespace=namespace,
+        )
+    )
+
+
+def _show_sources(sources: Any, arguments: Arguments) -> Output:
+    details = "value" if arguments["path"] else "state documents age error"
+    yield TextTable(sources, f"layer name {details}")
+
+
+@operation("config.sources", scope="config:read", show=_show_sources)
+async def sources(
+    node: Node, path: Annotated[Name, Cli(complete="documents")] = ""
+) -> list[ConfigSource]:
+    """List where this node reads its configuration, or the value at PATH in each source.
+
+    Later sources win.
+    """
+    return list(node.config.sources(path))

@@ -1,0 +1,211 @@
+"""Operations on the records of the databases that nodes serve."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+
+from microos._admin.output import (
+    json_text,
+    table,
+    value_only,
+)
+from microos._admin.parameters import (
+    Cli,
+    Json,
+    Ttl,
+    Version,
+    parse_label,
+)
+from microos._admin.registry import GROUPS, operation
+from microos._base import limits
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.db._databases import ServedBy
+    from microos.db._table import Record
+
+GROUPS["db"] = "Read, search and change the records of databases that nodes serve."
+
+
+def _parse_condition(text: str) -> tuple[str, Any]:
+    """Parse FIELD=VALUE. A value that isn't JSON is taken as a string."""
+    field, value = parse_label(text)
+    try:
+        return field, msgspec.json.decode(value)
+    except msgspec.DecodeError:
+        return field, value
+
+
+Name = Annotated[str, Meta(max_length=limits.SERVICE_NAME_TEXT), Cli(complete="databases")]
+DatabaseName = Annotated[Name, Meta(min_length=1)]
+TableName = Annotated[DatabaseName, Cli(complete="tables")]
+RecordId = Annotated[str, Meta(min_length=1)]
+Conditions = Annotated[Mapping[str, Any], Cli(metavar="FIELD=VALUE", parse=_parse_condition)]
+
+
+class TableFields(Struct):
+    table: str
+    fields: Mapping[str, str]
+
+
+class RecordCount(Struct):
+    table: str
+    count: int
+
+
+class RecordWritten(Struct):
+    id: str
+    version: int
+
+
+class RecordDeleted(Struct):
+    id: str
+
+
+class DatabaseForgotten(Struct):
+    database: str
+
+
+@operation("db", scope="db:read", command=None, show=table("database kind node health"))
+async def databases(node: Node) -> list[ServedBy]:
+    """List all databases with the nodes that serve them."""
+    return list(node.db.all())
+
+
+@operation(
+    "db.tables",
+    scope="db:read",
+    resource="db",
+    command=None,
+    show=table("table fields", fields=lambda row: list(map(":".join, row["fields"].items()))),
+)
+async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[TableFields]:
+    """List the tables of a database with their indexed fields."""
+    fields = await node.db.tables(database, timeout=timeout)
+    return [TableFields(name, fields[name]) for name in sorted(fields)]
+
+
+@operation("db.read", scope="db:read", show=value_only)
+async def read(
+    node: Node, database: DatabaseName, table: TableName, id: RecordId, *, timeout: float
+) -> Record[Any] | None:
+    """Print the record ID of TABLE as JSON, or nothing if there is none.
+
+    With --json its version and times are printed as well.
+
+    Example:
+        microos db read shop orders o-1
+    """
+    return await node.db.table(table, database=database).read(id, timeout=timeout)
+
+
+@operation(
+    "db.search",
+    scope="db:read",
+    show=lambda record, _: [f"{record['id']} {json_text(record['value'])}"],
+)
+async def search(
+    node: Node,
+    database: DatabaseName,
+    table: TableName,
+    where: Conditions = {},
+    *,
+    order_by: Annotated[str, Cli(metavar="FIELD")] = "",
+    reverse: bool = False,
+    limit: Annotated[int, Meta(ge=1)] = 10,
+    timeout: float,
+) -> AsyncIterator[Record[Any]]:
+    """Print the ids and records of TABLE that fulfil all conditions.
+
+    A FIELD may end with __in, __prefix, __lt, __lte, __gt or __gte. A text that looks like a number
+    needs double quotes.
+
+    Args:
+        order_by: Sort by this field. Default: by id.
+        reverse: Print the largest values first.
+        limit: Print at most this many.
+
+    Examples:
+        microos db search shop orders customer=ann total__gte=10 --order-by total
+        microos db search shop orders 'customer__in=["ann", "bob"]' 'zip="1010"'
+    """
+    handle, after = node.db.table(table, database=database), ""
+    while limit > 0:
+        size = min(limit, limits.DB_PAGE_MAX)
+        page = await handle.search(
+            order_by=order_by, reverse=reverse, limit=size, after=after, timeout=timeout, **where
+        )
+        for record in page:
+            yield record
+        limit, after = limit - len(page), page.next
+        if not after:
+            return
+
+
+@operation("db.count", scope="db:read", show="{count}")
+async def count(
+    node: Node, database: DatabaseName, table: TableName, where: Conditions = {}, *, timeout: float
+) -> RecordCount:
+    """Print the number of records of TABLE that fulfil all conditions, as in `microos db search`.
+
+    Example:
+        microos db count shop orders customer=ann
+    """
+    handle = node.db.table(table, database=database)
+    return RecordCount(table, await handle.count(timeout=timeout, **where))
+
+
+@operation("db.put", scope="db:write", show="{table} {id} is at version {version}")
+async def put(
+    node: Node,
+    database: DatabaseName,
+    table: TableName,
+    id: RecordId,
+    value: Json,
+    *,
+    ttl: Ttl | None = None,
+    if_version: Version | None = None,
+    timeout: float,
+) -> RecordWritten:
+    """Write VALUE, which is JSON, as the record ID of TABLE. A program must have created the table.
+
+    Args:
+        ttl: Lifetime of the record. Default: until it is deleted.
+        if_version: Only if the record has this version; 0 means that it does not exist.
+
+    Example:
+        microos db put shop orders o-1 '{"customer": "ann", "total": 12}'
+    """
+    handle = node.db.table(table, database=database)
+    version = await handle.put(id, value, if_version=if_version, ttl=ttl, timeout=timeout)
+    return RecordWritten(id, version)
+
+
+@operation("db.delete", scope="db:write", show="{table} {id} is deleted")
+async def delete(
+    node: Node,
+    database: DatabaseName,
+    table: TableName,
+    id: RecordId,
+    *,
+    if_version: Version | None = None,
+    timeout: float,
+) -> RecordDeleted:
+    """Delete the record ID of TABLE, whether or not it exists.
+
+    Args:
+        if_version: Only if the record has this version; 0 means that it does not exist.
+    """
+    await node.db.table(table, database=database).delete(id, if_version=if_version, timeout=timeout)
+    return RecordDeleted(id)
+
+
+@operation("db.forget", scope="db:write", show="{database} can be another database now")
+async def forget(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseForgotten:
+    """Let nodes serve another database as DATABASE, because the present one is gone for good."""
+    await node.db.forget(database, timeout=timeout)
+    return DatabaseForgotten(database)

@@ -1,0 +1,307 @@
+"""Operations on durable events and on transient messages."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+
+from microos._admin.output import (
+    Output,
+    json_text,
+    local_time,
+    project,
+    table,
+)
+from microos._admin.parameters import (
+    DURATION,
+    WAIT_MAX,
+    Cli,
+    Json,
+    UnixTime,
+    parse_label,
+)
+from microos._admin.registry import GROUPS, Arguments, operation
+from microos._base import limits
+from microos._telemetry.log_record import quoted, shown
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.event._events import GroupInfo
+    from microos.event._record import Event
+
+GROUPS["event"] = """Publish, read and manage durable events.
+
+    In a TOPIC to read, `*` replaces one word and `**` any number of words. The default is all
+    topics but those of microos and those of dead letters.
+    """
+
+UNITS = {
+    "GiB": 1 << 30,
+    "GB": 10**9,
+    "MiB": 1 << 20,
+    "MB": 10**6,
+    "KiB": 1 << 10,
+    "KB": 1000,
+    "B": 1,
+}
+
+
+def _parse_size(text: str) -> int:
+    number = text.rstrip("BKMGibkmg")
+    unit = text[len(number) :].lower() or "b"
+    sizes = {name.lower(): size for name, size in UNITS.items()}
+    if not number.isdecimal() or unit not in sizes:
+        raise ValueError(f"expected a size such as 500MB or 2GiB, found {text!r}")
+    return int(number) * sizes[unit]
+
+
+def _parse_quota(text: str) -> tuple[str, int]:
+    topic, size = parse_label(text)
+    return topic, _parse_size(size)
+
+
+def _format_size(size: int) -> str:
+    return next(f"{size // unit}{name}" for name, unit in UNITS.items() if size % unit == 0)
+
+
+TopicName = Annotated[str, Cli(complete="topics")]
+Size = Annotated[int, Meta(ge=0), Cli(metavar="SIZE", parse=_parse_size)]
+
+
+class MessagePublished(Struct):
+    subscribers: int
+
+
+class MessageReceived(Struct):
+    topic: str
+    message: Any
+
+
+class EventPublished(Struct):
+    id: str
+
+
+class DeadLettersRetried(Struct):
+    count: int
+
+
+class GroupDeleted(Struct):
+    group: str
+
+
+class RetentionPolicy(Struct):
+    seconds: int
+    size: int
+    quotas: dict[str, int]
+
+
+@operation("publish", scope="event:write", show="{subscribers} subscribers")
+async def publish_message(node: Node, topic: TopicName, message: Json) -> MessagePublished:
+    """Send MESSAGE, which is JSON, to all subscribers of TOPIC; print how many there are.
+
+    Examples:
+        microos publish order.placed '{"id": "o-1", "total": 995}'
+        microos publish chat.lobby "good morning" --text
+    """
+    return MessagePublished(await node.publish(topic, message))
+
+
+@operation(
+    "subscribe",
+    scope="event:read",
+    show=lambda item, _: [f"{item['topic']} {json_text(item['message'])}"],
+)
+async def subscribe(
+    node: Node,
+    patterns: Annotated[tuple[str, ...], Cli(metavar="PATTERN")],
+    *,
+    group: Annotated[str, Cli(metavar="NAME")] = "",
+) -> AsyncIterator[MessageReceived]:
+    """Print each message to the topics that match PATTERN, until Ctrl-C.
+
+    In a PATTERN, `*` replaces one word and `**` any number of words.
+
+    Args:
+        group: Share the messages with the other subscribers of this group.
+
+    Examples:
+        microos subscribe order.placed
+        microos subscribe 'order.*' 'payment.**' --json
+    """
+    async with node.subscribe(*patterns, group=group) as messages:
+        async for message in messages:
+            yield MessageReceived(message.topic, message.value)
+
+
+@operation("event.publish", scope="event:write", show="{id}")
+async def publish(
+    node: Node, topic: TopicName, value: Json, *, key: str = "", id: str = "", timeout: float
+) -> EventPublished:
+    """Store an event, and print its id. VALUE is JSON, so a text needs double quotes.
+
+    Args:
+        key: Events with the same key are handled in order.
+        id: If the topic had this id in the last ten minutes, nothing is stored.
+
+    Example:
+        microos event publish order.placed '{"id": "o-1", "total": 995}' --key o-1
+    """
+    return EventPublished(
+        await node.event.topic(topic).publish(value, key=key, id=id, timeout=timeout)
+    )
+
+
+def _sendable(event: Event[Any]) -> Event[Any]:
+    """Replace a value by its JSON text if it has an integer that is too large for MessagePack."""
+    try:
+        msgspec.msgpack.encode(event.value)
+    except OverflowError:
+        return msgspec.structs.replace(event, value=json_text(event.value))
+    return event
+
+
+def _show_event(event: Any, _: Arguments) -> Output:
+    fields = {"key": event["key"], "origin": event["origin"], **event["metadata"]}
+    pairs = "".join(f" {name}={quoted(value)}" for name, value in fields.items() if value)
+    yield shown(f"{local_time(event['time'])} {event['topic']} {json_text(event['value'])}{pairs}")
+
+
+@operation("event.tail", scope="event:read", show=_show_event)
+async def tail(
+    node: Node, topic: TopicName = "**", *, since: UnixTime | None = None
+) -> AsyncIterator[Event[Any]]:
+    """Print new events, until Ctrl-C.
+
+    Args:
+        since: Begin with events of this time: 10m ago, or 2026-12-31T18:00.
+
+    Examples:
+        microos event tail 'order.*'
+        microos event tail --since 10m --json
+    """
+    async with node.event.topic(topic).subscribe(since=since) as events:
+        async for event in events:
+            yield _sendable(event)
+
+
+@operation("event.search", scope="event:read", show=_show_event)
+async def search(
+    node: Node,
+    topic: TopicName = "**",
+    *,
+    key: str = "",
+    origin: Annotated[str, Cli(metavar="NAME")] = "",
+    since: UnixTime = 0.0,
+    until: UnixTime = 0.0,
+    # The command requests one more than it prints, to learn whether there are more.
+    limit: Annotated[int, Meta(ge=1, le=limits.EVENTS_TOGETHER + 1)] = 10,
+    reverse: bool = False,
+) -> AsyncIterator[Event[Any]]:
+    """Print events that are still kept, the oldest first.
+
+    Args:
+        key: Only events with this key.
+        origin: Only events of this service or node.
+        since: Begin with events of this time: 10m ago, or 2026-12-31T18:00.
+        until: Only events before this time.
+        limit: Print at most this many.
+        reverse: Print the newest events first.
+
+    Examples:
+        microos event search 'order.*' --since 2h --limit 100
+        microos event search order.placed.dlq --reverse
+    """
+    for event in await node.event.search(
+        topic, key=key, origin=origin, since=since, until=until, limit=limit, reverse=reverse
+    ):
+        yield _sendable(event)
+
+
+@operation("event.chain", scope="event:read", show=_show_event)
+async def chain(node: Node, key: Annotated[str, Meta(min_length=1)]) -> AsyncIterator[Event[Any]]:
+    """Print all events with KEY, of all topics, the oldest first.
+
+    Example:
+        microos event chain o-1
+    """
+    for event in await node.event.chain(key):
+        yield _sendable(event)
+
+
+@operation("event.groups", scope="event:read", show=table("name patterns members behind failing"))
+async def groups(node: Node) -> list[GroupInfo]:
+    """List the groups of durable subscribers.
+
+    `behind` counts the events that a group has not handled yet, up to 10000. `failing` counts those
+    among them whose handler has raised. They will be handled again.
+
+    Example:
+        microos event groups
+    """
+    return await node.event.groups()
+
+
+@operation("event.retry", scope="event:write", show="dead letters published again: {count}")
+async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersRetried:
+    """Publish the dead letters of TOPIC again, each for the group that could not handle it.
+
+    Each dead letter is published again once.
+
+    Example:
+        microos event retry order.placed
+    """
+    return DeadLettersRetried(await node.event.retry(topic, timeout=timeout))
+
+
+@operation("event.forget", scope="event:write", show="{group} is deleted")
+async def forget(
+    node: Node,
+    group: Annotated[
+        str, Meta(min_length=1, max_length=limits.SERVICE_NAME_TEXT), Cli(complete="groups")
+    ],
+    *,
+    timeout: float,
+) -> GroupDeleted:
+    """Delete a GROUP without members, whether or not it exists.
+
+    A handler that joins it again creates a new group, which by default handles all retained
+    events again.
+
+    Example:
+        microos event forget mailer
+    """
+    await node.event.forget(group, timeout=timeout)
+    return GroupDeleted(group)
+
+
+def _show_retention(policy: Any, _: Arguments) -> Output:
+    yield f"events are kept for {policy['seconds'] / 3600:g}h, up to {_format_size(policy['size'])}"
+    for topic, size in policy["quotas"].items():
+        yield f"{topic} has a quota of {_format_size(size)}"
+
+
+@operation("event.keep", scope="event:write", show=_show_retention)
+async def keep(
+    node: Node,
+    *,
+    seconds: Annotated[float, Meta(ge=0.0, le=WAIT_MAX), DURATION] | None = None,
+    size: Size | None = None,
+    quotas: Annotated[Mapping[str, Size], Cli("--quota", "TOPIC=SIZE", _parse_quota)] = {},
+    timeout: float,
+) -> RetentionPolicy:
+    """Change how long, and how many, events are kept. Without options, print the current values.
+
+    Args:
+        seconds: Remove older events.
+        size: Remove the oldest events above this size.
+        quotas: Refuse events of a topic above this size; 0 ends the quota.
+
+    Examples:
+        microos event keep
+        microos event keep --for 48h --size 2GB --quota sensor.read=500MB
+    """
+    retention = await node.event.keep(seconds=seconds, size=size, quotas=quotas, timeout=timeout)
+    return project(RetentionPolicy, retention)

@@ -1,0 +1,90 @@
+"""Operations that hold locks and leaderships, and list their owners."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Annotated
+
+from msgspec import Meta, Struct
+
+from microos._admin.output import (
+    table,
+    time_in,
+)
+from microos._admin.parameters import (
+    HIDDEN,
+    Cli,
+    Ttl,
+)
+from microos._admin.registry import Caller, operation
+from microos._base import limits
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.sync._messages import LockOwner
+
+LockName = Annotated[str, Meta(max_length=limits.LOCK_NAME_TEXT), Cli(complete="locks")]
+
+
+class LockHeld(Struct):
+    name: str
+    token: int
+    """The fencing token."""
+
+
+@operation("lock", scope="lock:write", mutates=False)
+async def hold(
+    node: Node,
+    name: Annotated[LockName, Meta(min_length=1)],
+    *,
+    ttl: Ttl | None = None,
+    wait: Annotated[float, Meta(ge=0.0)] | None = None,
+    limit: Annotated[int, Meta(ge=1)] = 1,
+    shared: bool = False,
+    elect: Annotated[bool, HIDDEN] = False,
+    caller: Caller,
+) -> AsyncIterator[LockHeld]:
+    """Run COMMAND while holding the lock NAME; exit with the exit code of COMMAND.
+
+    COMMAND can read its fencing token from MICROOS_FENCING_TOKEN. If the lock is lost, COMMAND is
+    terminated. With --json the lock and its token are printed to standard error.
+
+    Args:
+        ttl: How long the lock stays taken if its owner stops responding. Default: the node's
+            setting sync.ttl.
+        wait: Longest wait for the lock; 0 tries once, inf waits forever. Default: the node's
+            setting sync.wait.
+        limit: How many owners may hold the lock at once. If they differ, the lowest limit counts.
+        shared: Hold it together with all others that share it.
+
+    Example:
+        microos lock nightly --wait 0 -- ./report.sh --all
+    """
+    import trio
+
+    if elect:
+        lock = node.sync.leader(name, ttl=ttl)
+    else:
+        lock = node.sync.lock(name, ttl=ttl, wait=wait, limit=limit, shared=shared)
+    async with lock as lease:
+        # Leaving the block normally, rather than by cancellation, waits for the release.
+        caller.on_cancel = released = trio.Event()
+        yield LockHeld(name, lease.token)
+        await released.wait()
+
+
+@operation(
+    "locks",
+    scope="lock:read",
+    show=table("namespace name node since waiters token", since=time_in("since")),
+)
+async def owners(node: Node, name: LockName = "") -> list[LockOwner]:
+    """List the owners of all locks, or of the lock NAME, and how many others wait.
+
+    Leaders are listed as well, in the namespace `microos.leader`.
+
+    Examples:
+        microos locks
+        microos locks nightly --json
+    """
+    return [each for each in node.sync.owners() if name in ("", each.name)]

@@ -1,0 +1,285 @@
+"""Operations on the authorization policy, and the audit log."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec import Meta, Struct
+
+from microos._admin.output import (
+    Output,
+    TextTable,
+    missing,
+    project,
+    table,
+    time_in,
+)
+from microos._admin.parameters import (
+    AuditLimit,
+    Cli,
+    UnixTime,
+)
+from microos._admin.registry import GROUPS, Arguments, operation, operations
+from microos._security.access import (
+    ADMIN,
+    ADMIN_READ,
+    ANY_ACCOUNT,
+    ANYONE,
+    COMMAND,
+    Decision,
+    Mode,
+    check_resource,
+    command_scope,
+)
+from microos.errors import (
+    ConflictError,
+)
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos._security.audit import AuditRecord
+    from microos.auth._auth import Auth
+    from microos.monitor._monitor import Refusal
+
+GROUPS["policy"] = """Decide who may call what, and who may use which data.
+
+    A RESOURCE is one of these. In it, `*` replaces any text without `/`.
+        orders.create           calls of this endpoint
+        microos.config.set      the command `microos config set`
+        kv.read/carts           a bucket of the store; also kv.write
+        config.read/orders      a document; also config.write
+        event.read/order.*      messages and events of topics; also event.write
+        db.read/shop.orders     a table of a database; also db.write
+
+    Of the rules that fit, the one with the highest priority decides. If two have the same priority,
+    the one that denies does. As soon as one rule is about an operation, such as kv.write,
+    everything else in this operation needs a rule as well.
+    """
+
+Source = Annotated[str, Cli(metavar="SERVICE")]
+
+
+class PolicyRule(Struct):
+    resource: str
+    allow: bool
+    scope: str
+    source: str
+    priority: int
+    number: int
+
+
+class RuleAdded(PolicyRule):
+    text: str
+
+
+class RuleRemoved(Struct):
+    number: int
+
+
+class PolicyMode(Struct):
+    mode: Mode
+
+
+class PolicyRules(PolicyMode):
+    rules: list[PolicyRule]
+
+
+class PolicyVerdict(Struct):
+    allowed: bool
+    why: str
+
+
+class DenialReport(Struct):
+    refusals: list[Refusal]
+    missing: tuple[str, ...]
+
+
+def decide(
+    auth: Auth, resource: str, account: str, source: str, scope: str | None = None
+) -> Decision:
+    """Return the decision of the policy. An admin operation also needs its own scope."""
+    for each in operations().values():
+        if each.scope and COMMAND + (each.resource or each.name) == resource:
+            scope = command_scope(each.scope, auth.accounts.get(account).scopes if account else ())
+            break
+    return auth.policy.explain(resource, account=account, source=source, scope=scope)
+
+
+def _show_rules(policy: Any, _: Arguments) -> Output:
+    yield f"mode: {policy['mode']}"
+    subjects = {ANYONE: "(everybody)", ANY_ACCOUNT: "(every account)"}
+    if policy["rules"]:
+        yield TextTable(
+            policy["rules"],
+            "number effect resource scope source priority",
+            effect=lambda rule: "allow" if rule["allow"] else "deny",
+            scope=lambda rule: subjects.get(rule["scope"], rule["scope"]),
+        )
+
+
+@operation("policy.list", scope="policy:read", show=_show_rules)
+async def list_rules(node: Node) -> PolicyRules:
+    """Show the mode of the rules, and all rules. The first one that fits decides."""
+    return PolicyRules(
+        node.auth.policy.mode, [project(PolicyRule, rule) for rule in node.auth.rules()]
+    )
+
+
+def _check_subject(arguments: Arguments) -> None:
+    if arguments["scope"] and arguments["everybody"]:
+        raise ValueError("--scope and --everybody exclude each other; give one of them")
+
+
+@operation("policy.allow", scope=ADMIN, resource="policy.add", check=_check_subject, show="{text}")
+async def allow(
+    node: Node,
+    resource: str,
+    *,
+    scope: str = "",
+    everybody: bool = False,
+    source: Source = "*",
+    priority: int = 0,
+    timeout: float,
+) -> RuleAdded:
+    """Add a rule that allows RESOURCE. Default: to every account.
+
+    Args:
+        scope: Only accounts with this scope.
+        everybody: Also without a token.
+        source: Only programs of this service. It may contain `*`.
+        priority: The highest one decides.
+
+    Examples:
+        microos policy allow 'orders.*' --source web --everybody
+        microos policy allow 'kv.*/carts' --scope carts
+    """
+    scope = ANYONE if everybody else scope or ANY_ACCOUNT
+    rule = await node.auth.policy.allow(
+        resource, scope=scope, source=source, priority=priority, timeout=timeout
+    )
+    return project(RuleAdded, rule, text=str(rule))
+
+
+@operation("policy.deny", scope=ADMIN, resource="policy.add", check=_check_subject, show="{text}")
+async def deny(
+    node: Node,
+    resource: str,
+    *,
+    scope: str = ANYONE,
+    everybody: bool = False,
+    source: Source = "*",
+    priority: int = 0,
+    timeout: float,
+) -> RuleAdded:
+    """Add a rule that denies RESOURCE. Default: to everybody.
+
+    Args:
+        scope: Only accounts with this scope.
+        everybody: Also without a token.
+        source: Only programs of this service. It may contain `*`.
+        priority: The highest one decides.
+
+    Example:
+        microos policy deny orders.delete --priority 10
+    """
+    rule = await node.auth.policy.deny(
+        resource, scope=scope, source=source, priority=priority, timeout=timeout
+    )
+    return project(RuleAdded, rule, text=str(rule))
+
+
+@operation("policy.remove", scope=ADMIN, show="rule {number} is removed")
+async def remove(node: Node, number: Annotated[int, Meta(ge=1)], *, timeout: float) -> RuleRemoved:
+    """Remove the rule with this NUMBER."""
+    await node.auth.policy.remove_rule(number, timeout=timeout)
+    return RuleRemoved(number)
+
+
+@operation("policy.mode", scope=ADMIN, show="mode: {mode}")
+async def set_mode(node: Node, mode: Mode, *, timeout: float) -> PolicyMode:
+    """Switch the rules off, let them only report what they would refuse, or enforce them.
+
+    Before they are enforced, the command lists what they would have refused lately. It then needs
+    --yes. While they are enforced, commands need a token (`microos token issue`).
+
+    Examples:
+        microos policy mode permissive
+        microos policy mode enforce
+    """
+    await node.auth.policy.set_mode(mode, timeout=timeout)
+    return PolicyMode(mode)
+
+
+def _show_verdict(verdict: Any, arguments: Arguments) -> Output:
+    text = f"{'allowed' if verdict['allowed'] else 'refused'}: {verdict['why']}"
+    is_call = "/" not in arguments["resource"] and not arguments["resource"].startswith(COMMAND)
+    # The node doesn't know which scopes the endpoints of other nodes declare.
+    if verdict["allowed"] and is_call and arguments["scope"] is None:
+        text += "; if the endpoint declares a scope, pass it with --scope"
+    yield text
+
+
+@operation("policy.explain", scope="policy:read", show=_show_verdict)
+async def explain(
+    node: Node, resource: str, *, account: str = "", source: Source = "", scope: str | None = None
+) -> PolicyVerdict:
+    """Print whether the rules allow RESOURCE, and which one decides.
+
+    Args:
+        account: Its name. Default: without a token.
+        source: The service of the program.
+        scope: The scope that the endpoint declares.
+
+    Examples:
+        microos policy explain orders.create --account ann --source web
+        microos policy explain microos.config.set --account ann
+    """
+    check_resource(resource)
+    return project(PolicyVerdict, decide(node.auth, resource, account, source, scope))
+
+
+def _show_denials(report: Any, _: Arguments) -> Output:
+    columns = "count last resource account source enforced why"
+    yield TextTable(report["refusals"], columns, last=time_in("last"))
+    yield from missing(report["missing"])
+
+
+@operation("policy.refused", scope="policy:read", show=_show_denials)
+async def denials(node: Node, *, timeout: float) -> DenialReport:
+    """List what all nodes have refused, and what they would refuse if the rules were enforced.
+
+    The list begins when the nodes start. LAST is the time of the last refusal.
+    """
+
+    def is_still_denied(denial: Refusal) -> bool:
+        try:
+            return not decide(node.auth, denial.resource, denial.account, denial.source).allowed
+        except ConflictError:
+            return False  # The account was deleted.
+
+    report = await node.monitor.refusals(timeout=timeout / 2)
+    current = [each for each in report.refusals if each.enforced or is_still_denied(each)]
+    return DenialReport(current, report.missing)
+
+
+@operation(
+    "audit",
+    scope=ADMIN_READ,
+    show=table("time actor node action target details", time=time_in("time")),
+)
+async def audit(node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100) -> list[AuditRecord]:
+    """List who has changed accounts, rules and config, and who has logged in, newest first.
+
+    ACTOR is an account, or the service whose program did it.
+
+    Args:
+        since: Only changes since this time: 10m ago, or 2026-12-31T18:00.
+        limit: Print at most this many.
+
+    Example:
+        microos audit --since 24h
+    """
+    records = [each for each in node.auth.audit(limit=limit) if each.time >= since]
+    for namespace in ("default", "microos"):
+        records += node.config.audit(since=since, limit=limit, namespace=namespace)
+    return sorted(records, key=lambda record: record.revision, reverse=True)[:limit]

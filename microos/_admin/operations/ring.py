@@ -1,0 +1,142 @@
+"""Operations that show which nodes own the keys of the store, and remove a dead owner."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from msgspec import UNSET, Struct, UnsetType
+
+from microos._admin.output import (
+    Output,
+    TextTable,
+    project,
+    properties,
+)
+from microos._admin.parameters import (
+    MemberName,
+)
+from microos._admin.registry import GROUPS, Arguments, operation
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.ring.ring import Owner
+
+GROUPS["ring"] = "Show which nodes own the keys of the store, and give up a dead node."
+
+
+class RingMemberStatus(Struct):
+    name: str
+    weight: int
+    zone: str
+    first: int
+    copies: int
+    node: str
+
+
+class FormerOwner(Struct):
+    """A node that still owns slots, but isn't a member of the newest epoch."""
+
+    name: str
+    copies: int
+    gone: str
+    node: str
+
+
+class RingStatus(Struct):
+    epoch: int
+    revision: int
+    paused: str
+    under_replicated: int
+    joint: int
+    members: list[RingMemberStatus]
+    former: list[FormerOwner]
+    slots: list[list[list[str]]] | UnsetType = UNSET
+    """For each slot its replica set, followed by the next one while its owners change."""
+
+
+class OwnersRemoved(Struct):
+    node: str
+    owners: int
+
+
+def _show_ring(ring: Any, _: Arguments) -> Output:
+    summary = ("epoch", "revision", "under_replicated", "joint", "paused")
+    yield properties({key: ring[key] for key in summary})
+    yield TextTable(ring["members"], "name weight zone first copies node")
+    if ring["former"]:
+        yield TextTable(ring["former"], "name copies gone node")
+    if "slots" in ring:
+        padded = enumerate([*sets, (), ()] for sets in ring["slots"])
+        rows = ({"slot": slot, "owners": sets[0], "next": sets[1]} for slot, sets in padded)
+        yield TextTable(rows, "slot owners next")
+
+
+@operation("ring", scope="ring:read", command="ring show", show=_show_ring)
+async def show(node: Node, *, slots: bool = False) -> RingStatus:
+    """Show the ring as the node sees it: its epoch, its members and slots that change owners.
+
+    `under_replicated` counts the slots that may lack a copy on a living node. While it is 0, any
+    single node can be stopped without losing data. `joint` counts the slots that change owners.
+
+    For each member, `first` counts the slots whose first owner it is and `copies` all slots that
+    it owns. `former` owners are being replaced. `gone` says why a former owner cannot come back.
+
+    Args:
+        slots: Also list the owners of each of the 1024 slots.
+
+    Example:
+        microos ring show --json
+    """
+    ring, names = node.kv._ring(), {member.node: member.name for member in node.members()}
+    members = {member.owner: member for member in ring.members}
+    first = Counter(row[0] for chain in ring.chains for row in chain[:1])
+    proofs = {owner: proof.name.lower() for owner, proof in ring.gone.items()}
+
+    def name(owner: Owner) -> str:
+        return names.get(owner.node, owner.node)
+
+    return RingStatus(
+        epoch=ring.number,
+        revision=ring.revision,
+        paused=ring.paused,
+        under_replicated=node.kv.statistics().under_replicated,
+        joint=sum(len(chain) == 2 for chain in ring.chains),
+        members=[
+            project(
+                RingMemberStatus,
+                member,
+                name=name(owner),
+                first=first[owner],
+                copies=len(ring.slots_of(owner)),
+            )
+            for owner, member in members.items()
+        ],
+        former=[
+            FormerOwner(name(owner), len(held), proofs.get(owner, ""), owner.node)
+            for owner, held in ring.holdings.items()
+            if owner not in members or owner in ring.gone
+        ],
+        slots=[[list(map(name, row)) for row in chain] for chain in ring.chains]
+        if slots
+        else UNSET,
+    )
+
+
+@operation(
+    "ring.gone",
+    scope="ring:write",
+    confirm="data stored only on {dead} may be lost for good",
+    show="{dead} was declared gone; owners removed: {owners}",
+)
+async def declare_gone(node: Node, dead: MemberName, *, timeout: float) -> OwnersRemoved:
+    """Declare that the dead node DEAD (a name or an id) will never come back with its data.
+
+    Dead nodes are normally replaced automatically after `ring.replace_after`. This command is
+    needed only if so many nodes died together that some keys have no majority of owners left.
+    The ring then continues without the data that only those nodes had. A living node is refused.
+
+    Example:
+        microos ring gone n3 --yes
+    """
+    return OwnersRemoved(dead, await node.kv.declare_gone(dead, timeout=timeout))

@@ -1,0 +1,269 @@
+"""Operations that list services, call them, and route their traffic."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from microos._admin.output import (
+    Acknowledged,
+    Notice,
+    Output,
+    Renderer,
+    TextTable,
+    json_text,
+    missing,
+    project,
+    table,
+    time_in,
+)
+from microos._admin.parameters import (
+    Cli,
+    EndpointName,
+    Json,
+    ServiceName,
+    UnixTime,
+)
+from microos._admin.registry import Arguments, operation
+from microos._base import limits
+from microos.errors import (
+    RejectedError,
+)
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.discovery._discovery import Change
+    from microos.discovery._record import Subscription
+    from microos.monitor._checks import CheckResult
+    from microos.monitor._monitor import ServiceHealth
+    from microos.router._explain import Ranked
+
+EndpointSchemas = dict[str, Any]
+"""The JSON schemas that an application has declared, which have no fixed shape."""
+
+
+class ServiceSummary(Struct):
+    service: str
+    health: str
+    instances: int
+    endpoints: tuple[str, ...]
+    stale: bool
+    """Whether the node has lost contact with most members."""
+
+
+class InstanceStatus(Struct):
+    service: str
+    version: str
+    node: str
+    name: str
+    address: str
+    labels: Mapping[str, str]
+    endpoints: tuple[str, ...]
+    state: str
+    subscriptions: tuple[Subscription, ...]
+    health: str
+    zone: str
+    stale: bool
+
+
+class HealthReport(Struct):
+    services: list[ServiceHealth]
+    checks: list[CheckResult]
+    missing: tuple[str, ...]
+
+
+class TrafficShare(Struct):
+    service: str
+    version: str
+    share: str
+
+
+def _catalog(columns: str) -> Renderer:
+    def show(rows: Any, _: Arguments) -> Output:
+        yield TextTable(rows, columns)
+        if any(row["stale"] for row in rows):
+            yield Notice("the node has lost contact with most members; this may be outdated")
+
+    return show
+
+
+@operation(
+    "services",
+    scope="service:read",
+    command=None,
+    show=_catalog("service health instances endpoints"),
+)
+async def services(node: Node) -> list[ServiceSummary]:
+    """List all services and their endpoints."""
+    discovery = node.discovery
+    return [
+        ServiceSummary(
+            each.service,
+            each.health,
+            len(discovery.instances(each.service)),
+            discovery.endpoints(each.service),
+            discovery.is_stale,
+        )
+        for each in node.monitor.services()
+    ]
+
+
+@operation(
+    "instances",
+    scope="service:read",
+    command=None,
+    show=_catalog("service version address state health name endpoints labels"),
+)
+async def instances(node: Node, service: ServiceName) -> list[InstanceStatus]:
+    """List the instances of a service."""
+    stale = node.discovery.is_stale
+    return [
+        project(InstanceStatus, each, stale=stale) for each in node.discovery.instances(service)
+    ]
+
+
+def _show_changes(changes: Any, _: Arguments) -> Output:
+    rows = [
+        {**(each["after"] or each["before"]), "time": each["time"], "change": each["kind"]}
+        for each in changes
+    ]
+    columns = "time change service name version address state health"
+    yield TextTable(rows, columns, time=time_in("time", "%H:%M:%S"))
+
+
+@operation("changes", scope="service:read", command=None, show=_show_changes)
+async def changes(
+    node: Node,
+    service: ServiceName = "",
+    *,
+    after: UnixTime = 0.0,
+    limit: Annotated[int, Meta(ge=1, le=limits.CHANGES_KEPT)] = 100,
+    offset: Annotated[int, Meta(ge=0)] = 0,
+) -> list[Change]:
+    """List the recent changes of instances, newest first."""
+    return list(node.discovery.history(service, after=after, limit=limit, offset=offset))
+
+
+@operation(
+    "schema",
+    scope="service:read",
+    show=lambda schemas, _: [msgspec.json.format(json_text(schemas))],
+)
+async def schema(node: Node, endpoint: EndpointName) -> EndpointSchemas:
+    """Print the arguments and the result of a function, as JSON schemas.
+
+    Example:
+        microos schema orders.place
+    """
+    service, _, name = endpoint.rpartition(".")
+    schemas = node.discovery.schema(service, name)
+    if schemas is None:
+        raise RejectedError(
+            f"no instance describes {endpoint}; `microos services` lists all functions"
+        )
+    return schemas
+
+
+def _show_health(report: Any, _: Arguments) -> Output:
+    yield TextTable(report["services"], "service health passing warning critical")
+    if failed := [check for check in report["checks"] if check["state"] != "passing"]:
+        yield TextTable(failed, "service check node state note", check=lambda row: row["name"])
+    yield from missing(report["missing"])
+
+
+@operation("health", scope="service:read", show=_show_health)
+async def health(node: Node, service: ServiceName = "", *, timeout: float) -> HealthReport:
+    """Show the health of all services, or of SERVICE, and the checks that do not pass.
+
+    The numbers count the instances of a service by their health. --json lists all checks.
+
+    Examples:
+        microos health
+        microos health orders --json
+    """
+    checked = await node.monitor.checks(service=service, timeout=timeout / 2)
+    matching = [each for each in node.monitor.services() if service in ("", each.service)]
+    return HealthReport(matching, checked.checks, checked.missing)
+
+
+@operation("call", scope="service:write", show=lambda result, _: [msgspec.json.encode(result)])
+async def call(
+    node: Node,
+    endpoint: EndpointName,
+    arguments: Annotated[tuple[Json, ...], Cli(metavar="ARGUMENT")] = (),
+    *,
+    idempotent: bool = False,
+    on: Annotated[str, Cli(metavar="NAME", complete="members")] | None = None,
+    version: Annotated[str, Cli(metavar="VERSION")] | None = None,
+    labels: Annotated[Mapping[str, str], Cli("--label")] = {},
+    fallback: Literal["none", "any"] = "none",
+    timeout: float,
+) -> AsyncIterator[Json]:
+    """Call a function of a service and print its result as one line of JSON.
+
+    If the function yields a stream, each item is a line, until the stream ends or Ctrl-C. Then
+    --timeout does not apply.
+
+    Each ARGUMENT is JSON, so a text needs double quotes. Put -- before arguments that begin with
+    a minus. The node chooses the instance. In the result, bytes are base64.
+
+    Args:
+        idempotent: The call may safely run twice, so retry it even if it may have run.
+        on: Only call the instance on this node: its name or id.
+        version: Only call instances of this version.
+        labels: Only call instances with this label.
+        fallback: With `any`, call another instance if no selected one is usable.
+
+    Examples:
+        microos call stock.left '"book"'
+        microos call stock.left book --text
+        microos call payments.charge '"o-1"' '"4711"' 995 --idempotent --timeout 2
+        microos call orders.place '{"id": "o-1", "item": "book", "count": 1}'
+        microos call stock.left '"book"' --on shop-2
+    """
+    from microos.router._selection import select
+    from microos.service._stream import Stream
+
+    only = select(on, version, labels, fallback)
+    called = node._call_json(endpoint, arguments, idempotent=idempotent, timeout=timeout, only=only)
+    if not isinstance(called, Stream):
+        yield msgspec.json.decode(await called)
+        return
+    async with called as items:
+        async for item in items:
+            yield msgspec.json.decode(item)
+
+
+@operation("routes", scope="route:read", command=None, show=table("service version share"))
+async def routes(node: Node, service: ServiceName = "") -> list[TrafficShare]:
+    """List the traffic splits of a service, or those of all services."""
+    return [
+        TrafficShare(name, version, f"{100 * share:g}%")
+        for name, shares in sorted(node.routes.all().items())
+        for version, share in sorted(shares.items())
+        if service in ("", name.partition("@")[0])
+    ]
+
+
+@operation("route", scope="route:write", command=None)
+async def split(
+    node: Node, service: ServiceName, shares: dict[str, float], *, timeout: float
+) -> Acknowledged:
+    """Send fractions of a service's calls to versions or labels. No shares end the split."""
+    await node.routes.split(service, shares, timeout=timeout)
+    return Acknowledged()
+
+
+def _show_ranking(ranked: Any, arguments: Arguments) -> Output:
+    if not ranked:
+        yield Notice(f"no instance of {arguments['endpoint'].rpartition('.')[0]} is known")
+    yield TextTable(ranked, "node version zone score reasons")
+
+
+@operation("explain", scope="route:read", command=None, show=_show_ranking)
+async def explain(node: Node, endpoint: EndpointName) -> list[Ranked]:
+    """List the instances of an endpoint as the router ranks them, with its reasons."""
+    return list(node.router.explain(endpoint))

@@ -1,0 +1,255 @@
+"""Operations on the logs, metrics and traces of the whole cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from microos._admin.output import (
+    Notice,
+    Output,
+    TextTable,
+    missing,
+    project,
+    table,
+    time_in,
+)
+from microos._admin.parameters import (
+    HIDDEN,
+    Cli,
+    ServiceName,
+)
+from microos._admin.registry import GROUPS, Arguments, operation
+from microos._base import limits
+from microos._telemetry.log_record import quoted, shown
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.log._logs import FoundLines
+    from microos.metrics._traffic import Reports
+    from microos.trace._traces import FoundTraces
+    from microos.trace._tree import Row
+
+GROUPS["log"] = "Change what the programs of the cluster log."
+
+Level = Literal["debug", "info", "warning", "error", "critical"]
+
+ERROR_WIDTH = 60
+"""Tables truncate errors to this many characters."""
+
+
+class LogLevelSet(Struct):
+    logger: str
+    level: str
+    """Empty if the logger has its own level again."""
+
+
+class MetricDescription(Struct):
+    name: str
+    kind: str
+    labels: tuple[str, ...]
+    help: str
+
+
+class MetricTotal(Struct, kw_only=True):
+    """The sum of a metric over all nodes. Only a histogram has quantiles."""
+
+    name: str
+    value: float
+    p50: float | UnsetType = UNSET
+    p90: float | UnsetType = UNSET
+    p99: float | UnsetType = UNSET
+    missing: tuple[str, ...]
+
+
+class TraceTree(Struct):
+    id: str
+    spans: list[Row]
+    missing: tuple[str, ...]
+
+
+@operation("logs", scope="log:read")
+async def logs(
+    node: Node,
+    *,
+    service: ServiceName = "",
+    level: Level = "info",
+    text: str = "",
+    trace: Annotated[str, Cli(metavar="ID")] = "",
+    after: Annotated[Mapping[str, float], HIDDEN] = {},
+    limit: Annotated[int, Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100,
+    timeout: float,
+) -> FoundLines:
+    """Print the newest log lines of all nodes.
+
+    Args:
+        service: Only nodes with this service.
+        level: The lowest level.
+        text: Only lines that contain it.
+        trace: Only lines of this request.
+        limit: How many lines, the newest.
+
+    Examples:
+        microos logs --level warning
+        microos logs --service orders --follow
+        microos logs --trace 4bf92f3577b34da6a3ce929d0e0e4736
+    """
+    return await node.logs.read(
+        service=service,
+        level=level,
+        text=text,
+        trace=trace,
+        after=after,
+        limit=limit,
+        timeout=timeout / 2,
+    )
+
+
+@operation(
+    "log.level", scope="log:write", show=lambda _, given: [f"{given['logger']} {given['level']}"]
+)
+async def set_level(
+    node: Node,
+    logger: Annotated[str, Meta(min_length=1, max_length=limits.CONFIG_PATH_TEXT)],
+    level: Literal[Level, "default"],
+    *,
+    seconds: Annotated[float, Meta(gt=0.0), Cli("--for")] | None = None,
+    timeout: float,
+) -> LogLevelSet:
+    """Set the LEVEL of a Python LOGGER, and of those below it, in all processes.
+
+    Args:
+        seconds: Afterwards, the logger gets its own level back. Default: no end.
+
+    Examples:
+        microos log level shop.orders debug --for 300
+        microos log level shop.orders default
+    """
+    chosen = "" if level == "default" else level
+    await node.logs.set_level(logger, chosen, seconds=seconds or inf, timeout=timeout)
+    return LogLevelSet(logger, chosen)
+
+
+@operation("metrics", scope="metrics:read", command=None, show=table("name kind labels help"))
+async def list_metrics(node: Node) -> list[MetricDescription]:
+    """List the metrics that this node has."""
+    families = sorted(node.metrics.collect(), key=lambda family: family.name)
+    return [project(MetricDescription, each, labels=each.label_names) for each in families]
+
+
+def _show_total(total: Any, _: Arguments) -> Output:
+    quantiles = "".join(f" {key}={total[key]:.4g}" for key in ("p50", "p90", "p99") if key in total)
+    yield f"{total['value']:.15g}{quantiles}"
+    yield from missing(total["missing"])
+
+
+@operation("metrics.cluster", scope="metrics:read", command=None, show=_show_total)
+async def sum_metric(
+    node: Node,
+    name: Annotated[str, Meta(min_length=1, max_length=limits.LABEL_TEXT)],
+    labels: Mapping[str, str] = {},
+    *,
+    timeout: float,
+) -> MetricTotal:
+    """Return the sum of a metric over all nodes."""
+    summed = await node.metrics.cluster(name, timeout=timeout / 2, **labels)
+    total = MetricTotal(name=summed.name, value=summed.value, missing=summed.missing)
+    if summed.distribution.count:
+        total.p50, total.p90, total.p99 = map(summed.quantile, (0.5, 0.9, 0.99))
+    return total
+
+
+@operation("history", scope="node:read", command=None, binary=True)
+async def history(node: Node, *, timeout: float) -> Reports:
+    """Return the newest traffic reports of all nodes."""
+    return await node.history.read(is_live=True, timeout=min(timeout / 2, 0.8))
+
+
+def _show_traces(matches: Any, _: Arguments) -> Output:
+    yield TextTable(
+        matches["traces"],
+        "time id ms name node error",
+        time=time_in("time", "%H:%M:%S"),
+        ms=lambda row: f"{row['duration'] * 1000:.1f}",
+        error=lambda row: row.get("error", "")[:ERROR_WIDTH],
+    )
+    yield from missing(matches["missing"])
+
+
+@operation("traces", scope="trace:read", show=_show_traces)
+async def search_traces(
+    node: Node,
+    *,
+    service: ServiceName = "",
+    text: str = "",
+    failed: bool = False,
+    slower: Annotated[float, Meta(ge=0.0)] = 0.0,
+    until: Annotated[float, HIDDEN] | None = None,
+    limit: Annotated[int, Meta(ge=1, le=limits.TRACES_FOUND_MAX)] = 10,
+    timeout: float,
+) -> FoundTraces:
+    """List the newest requests of the cluster.
+
+    Failed and slow requests are stored for an hour, up to `trace.rate` per second and node. All
+    others can be found while the nodes have them in memory.
+
+    Args:
+        service: Only if this service took part.
+        text: Only if the name contains it.
+        failed: Only those with an error.
+        slower: Only those that took at least this long.
+        limit: Print at most this many.
+
+    Examples:
+        microos traces --failed
+        microos traces --service orders --slower 0.5
+    """
+    return await node.trace.search(
+        service=service,
+        text=text,
+        failed=failed,
+        slower=slower,
+        until=inf if until is None else until,
+        limit=limit,
+        timeout=timeout / 2,
+    )
+
+
+def _show_trace(trace: Any, arguments: Arguments) -> Output:
+    rows = trace["spans"]
+    if not rows:
+        yield Notice(f"no node knows the trace {arguments['id']}; it may be too old")
+    # An error passes through all callers, so only its origin is shown.
+    passed_on = {row["span"].get("parent") for row in rows if row["span"].get("error")}
+    width = max((len(row["span"]["node"]) for row in rows), default=0)
+    for row in rows:
+        span, indent = row["span"], "  " * row["depth"]
+        fields = "".join(f" {key}={quoted(v)}" for key, v in span.get("fields", {}).items())
+        times = f"{row['start'] * 1000:>9.1f} {span['duration'] * 1000:>9.1f} ms"
+        yield shown(
+            f"{times}  {span['node']:<{width}}  {indent}{span['kind']} {span['name']}{fields}"
+        )
+        notes = [event[1] for event in span.get("events", ())]
+        if span.get("error") and span["id"] not in passed_on:
+            notes.append(span["error"])
+        for note in notes:
+            yield shown(f"{'':>23}{'':<{width}}  {indent}  {note}")
+    yield from missing(trace["missing"])
+
+
+@operation("trace", scope="trace:read", show=_show_trace)
+async def read_trace(node: Node, id: str, *, timeout: float) -> TraceTree:
+    """Show what happened for one request, on all nodes that took part in it.
+
+    The ID is in the output of `microos traces`, and in log lines.
+
+    Example:
+        microos trace 4bf92f3577b34da6a3ce929d0e0e4736
+    """
+    from microos.trace._tree import rows_of
+
+    trace = await node.trace.read(id, timeout=timeout / 2)
+    return TraceTree(trace.id, rows_of(trace.spans), trace.missing)
