@@ -62,7 +62,7 @@ EXEMPT = {
     "trace/_export.py": ("*", "a thread that sends traces to real servers"),
     "trace/_web.py": ("*", "requests to real programs"),
     "trace/_otel.py": ("*", "the spans of real programs"),
-    "metrics/_sender.py": ("*", "real threads"),
+    "_telemetry/background_sender.py": ("*", "real threads"),
     "_telemetry/process_metrics.py": ("*", "figures of the real process"),
     "metrics/_statsd.py": ("*", "a real socket"),
     "metrics/_otlp.py": ("*", "a real collector"),

@@ -33,7 +33,6 @@ ROOT = Path(__file__).parents[1]
 NODE_MODULES = (
     "microos._cli.exits",
     "microos._cli.daemon",
-    "microos._cli.printer",
     "microos._cli.secrets",
 )
 """The command-line modules that `microos-node` needs. They work without the extra `cli`."""

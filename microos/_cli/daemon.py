@@ -9,12 +9,13 @@ node could have taken. `recover.py` contains `microos-node recover`.
 from __future__ import annotations
 
 import argparse
+import logging
+import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from importlib.metadata import version
-from logging import Handler
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +23,12 @@ from microos._base import limits
 from microos._base.extras import missing_extra
 from microos._base.types import Address, parse_address
 from microos._cli.exits import failed, unwritten
-from microos._cli.printer import LINES_MAX, LineWriter, Printer
 from microos._cli.secrets import read_secret
+from microos._telemetry.log_record import record
 from microos.errors import MicroosError, SettingsError
-from microos.log._output import node_file
+from microos.log._file import DAY, RotatingLogFile
+from microos.log._formats import NODE, ConsoleFormatter, EcsFormatter
+from microos.log._output import LogOutput, StandardStream, install, log_node_event, uninstall
 from microos.settings import PRESETS, Settings
 
 BIND = "127.0.0.1:7946"
@@ -33,6 +36,9 @@ BIND = "127.0.0.1:7946"
 
 LOG_FILE = "log.json"
 """Name of the log file in the data directory."""
+
+LOG_FILE_SIZE = 1_000_000
+"""Bytes at which the log file rotates. It is small because the data directory's disk may be."""
 
 NO_FILE = "none"
 
@@ -71,23 +77,27 @@ def main(arguments: Sequence[str] | None = None) -> None:
         except OSError as error:
             sys.exit(unwritten("microos-node", error))
         return
-    log, file = LineWriter(sys.stdout), _log_file(options.log_file, settings)
+    stdout = _start_logging(settings, options.log_file, as_json=options.json_log)
     try:
-        printer = Printer(log.write, as_json=options.json_log, file=file)
-        code = _run(settings, options.service, options.db, options.http, log, printer)
+        code = _run(settings, options.service, options.db, options.http, stdout)
     finally:
-        log.close()
-        if file is not None:
-            file.close()
+        uninstall()
     sys.exit(code)
 
 
-def _log_file(chosen: str | None, settings: Settings) -> Handler | None:
-    """Return what writes the log to a file, or None if there is none."""
-    if chosen == NO_FILE or (chosen is None and settings.data_dir is None):
-        return None
-    path = Path(chosen) if chosen else Path(settings.data_dir or "") / LOG_FILE
-    return node_file(path, {"service.name": "microos-node", "service.version": version("microos")})
+def _start_logging(settings: Settings, file: str | None, *, as_json: bool) -> LogOutput:
+    """Send the log to standard output and to the log file, and return the former."""
+    fields = {"service.name": "microos-node", "service.version": version("microos")}
+    stream = StandardStream(None if sys.stdout is None else 1, "standard output")
+    formatter = EcsFormatter(fields) if as_json else ConsoleFormatter(has_colors=os.isatty(1))
+    outputs = [LogOutput(formatter, stream)]
+    if file != NO_FILE and (file is not None or settings.data_dir is not None):
+        path = Path(file) if file else Path(settings.data_dir or "") / LOG_FILE
+        outputs.append(LogOutput(EcsFormatter(fields), RotatingLogFile(path, LOG_FILE_SIZE, DAY)))
+    # Database drivers log every request at the level `info`.
+    install(outputs, logging.WARNING)
+    logging.getLogger(NODE).setLevel(logging.INFO)
+    return outputs[0]
 
 
 def parser() -> argparse.ArgumentParser:
@@ -174,7 +184,11 @@ def parser() -> argparse.ArgumentParser:
         help="serve health, metrics, the login page and the API there; needs the extra `http`",
     )
     add("--print-settings", action="store_true", help="print all settings with comments and exit")
-    add("--json-log", action="store_true", help="log one JSON object per line")
+    add(
+        "--json-log",
+        action="store_true",
+        help="write ECS JSON to standard output, as in the log file",
+    )
     add(
         "--log-file",
         metavar="FILE",
@@ -243,8 +257,7 @@ def _run(
     services: Sequence[tuple[str, str]],
     databases: Sequence[tuple[str, str]],
     http: Address | None,
-    log: LineWriter,
-    printer: Printer,
+    stdout: LogOutput,
 ) -> int:
     # Imported here because trio and the node take long to import. Help, version and checking of
     # settings do not need them.
@@ -277,14 +290,15 @@ def _run(
             return failed("microos-node", error)
 
     def queues() -> tuple[QueueStatistics, ...]:
-        return (QueueStatistics("log", log.waiting, LINES_MAX, "drop_newest", log.drops),)
+        log = stdout.sender
+        return (QueueStatistics("log", log.queued, log.capacity, "drop_newest", log.dropped),)
 
     failures: list[str] = []
 
     async def run_node() -> None:
         """Run the node until a signal arrives, it leaves, or it fails."""
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-            open_node = opener(external, (), settings, (), printer.note, False, may_share=False)
+            open_node = opener(external, (), settings, (), None, False, may_share=False)
             async with open_node(in_own_loop) as node:
                 node._lifecycle.add_queues(queues)
                 for name, release in services:
@@ -296,12 +310,12 @@ def _run(
                     except (ValueError, ImportError) as error:
                         raise SettingsError([f"--db {name}: {error}"]) from error
                 # The HTTP server outlives the handover, so that liveness probes keep passing.
-                async with _answering(server, node, printer), trio.open_nursery() as nursery:
+                async with _answering(server, node), trio.open_nursery() as nursery:
                     stopping = trio.Event()
 
                     async def fail() -> None:
                         failures.append(await node.wait_failed())
-                        printer.line("error", "node.failed", {"why": failures[0]})
+                        log_node_event(record("error", "node.failed", {"why": failures[0]}))
                         stopping.set()
 
                     async def leave() -> None:
@@ -311,7 +325,9 @@ def _run(
                     async def receive_signals() -> None:
                         event = "node.leaving"
                         async for number in signals:
-                            printer.line("info", event, {"signal": signal.Signals(number).name})
+                            log_node_event(
+                                record("info", event, {"signal": signal.Signals(number).name})
+                            )
                             if event == "node.aborting":
                                 node.abort_shutdown()
                             event = "node.aborting"
@@ -329,12 +345,12 @@ def _run(
         return failed("microos-node", error)
     if failures:
         return 1
-    printer.line("info", "node.left", {})
+    log_node_event(record("info", "node.left", {}))
     return 0
 
 
 @asynccontextmanager
-async def _answering(server: Any, node: Any, printer: Printer) -> AsyncIterator[None]:
+async def _answering(server: Any, node: Any) -> AsyncIterator[None]:
     """Let the HTTP server, if there is one, answer while the block runs."""
     if server is None:
         yield
@@ -343,7 +359,7 @@ async def _answering(server: Any, node: Any, printer: Printer) -> AsyncIterator[
 
     node._http_address = str(server.address)
     server.start(node._for_threads)
-    printer.line("info", "http.listening", {"address": str(server.address)})
+    log_node_event(record("info", "http.listening", {"address": str(server.address)}))
     try:
         yield
     finally:

@@ -11,7 +11,6 @@ given runtime; the simulator uses it. `opener` is for programs that do not run u
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import (
@@ -51,8 +50,7 @@ from microos.errors import (
     report_shutdown,
     without_groups,
 )
-from microos.log._formats import NODE, add_ids, record_of_node
-from microos.log._recent import recent
+from microos.log._output import log_node_event
 from microos.service import _current as current
 from microos.service._service import Service
 from microos.service._types import is_async
@@ -157,19 +155,14 @@ def _reporting(observe: Callable[[str, object], None] | None) -> Callable[[str, 
     Args:
         observe: Default: log the notes that matter to operators.
     """
-    notes, logger = NoteConverter(), logging.getLogger(NODE)
+    notes = NoteConverter()
 
     def report(source: str, note: object) -> None:
         if observe is not None:
             observe(source, note)
         found = notes.record_of(source, note)
-        if found is None:
-            return
-        record = record_of_node(found)
-        add_ids(record)
-        recent.add(record)
-        if observe is None and logger.isEnabledFor(record.levelno):
-            logger.handle(record)
+        if found is not None:
+            log_node_event(found, emit=observe is None)
 
     return report
 
@@ -215,6 +208,9 @@ async def _open_system(  # det: closed by its own `async with`
         ) as node:
             # Not a system task of trio: its exception would end the whole run as an internal error.
             clock.spawn = node._lifecycle.spawn
+            if not current.nodes:
+                names = [(service.name, service.version) for service in services]
+                identify(node.name, names[0] if names else None)
             handlers = {
                 endpoint.handler.__code__: endpoint.name
                 for service in services
@@ -240,9 +236,6 @@ async def _open_system(  # det: closed by its own `async with`
                 from microos.trace._export import exporters_of  # Few programs need it.
 
                 node.trace._exporters = exporters_of(settings.trace, runtime.observe)
-            if not current.nodes:
-                names = [(service.name, service.version) for service in services]
-                identify(node.name, names[0] if names else None)
             current.opened(node._for_program)
             metrics = partial(_metrics_of, node)
             registry.add_source(metrics)

@@ -42,7 +42,18 @@ PLAIN = {float, bool, type(None)}
 SPAN = "microos_span"
 """Attribute of a record: the ids of the trace and of the span in which it was written."""
 
-USUAL = {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName", "color_message", SPAN}
+IDENTITY = "microos_identity"
+"""Attribute of a record: `identity` when it was logged, so that all outputs show the same names."""
+
+USUAL = {
+    *vars(logging.makeLogRecord({})),
+    "message",
+    "asctime",
+    "taskName",
+    "color_message",
+    SPAN,
+    IDENTITY,
+}
 """Attributes of every record. Others were passed as `extra`."""
 
 
@@ -154,7 +165,7 @@ class EcsFormatter(logging.Formatter):
             "@timestamp": f"{self._time}.{int(record.msecs):03}Z",
             "log.level": record.levelname.lower(),
             "message": event.text if event.text.isascii() else text_of(event.text),
-            **identity,
+            **getattr(record, IDENTITY, identity),
             **self._fields,
             "process.pid": record.process,
             "log.logger": record.name,

@@ -1,344 +1,185 @@
-"""Writes the log of a process without delaying it.
+"""Writes the log of a process without blocking it.
 
-    record ─▶ bounded queue ─▶ thread ─▶ standard error, file
+                       ┌─▶ sender ─▶ standard error (standard output for `microos-node`)
+    record ─▶ handler ─┼─▶ sender ─▶ file
+                       └─▶ sender ─▶ in-memory buffer for `node.logs`
 
-If an output hangs or its disk is full, further lines are dropped, and the next line says how many.
+Each output has its own `BackgroundSender`. If one hangs or its disk is full, only that output drops
+lines, and its next line says how many.
 
-Nothing here takes a lock that a signal handler or a fork could find taken: the queue has none, and
-the thread writes to descriptors, without the buffers of Python.
+Logging takes no lock that a signal handler or a forked child could find held: the queues have none,
+and the outputs bypass Python's buffers.
 """
 
 from __future__ import annotations
 
-import atexit
-import fcntl
 import logging
-import math
 import os
-import stat
 import sys
 import threading
-import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
 from pathlib import Path
-from queue import SimpleQueue
 from types import TracebackType
-from typing import Any, Protocol
-
-import msgspec
+from typing import Any
 
 from microos._base import limits
-from microos._telemetry.log_record import text_of
-from microos.log._formats import NODE, ConsoleFormatter, EcsFormatter, add_ids, immutable
+from microos._telemetry.background_sender import BackgroundSender, flush
+from microos._telemetry.identity import identity
+from microos._telemetry.log_record import LogRecord, text_of
+from microos.log._file import DAY, RotatingLogFile
+from microos.log._formats import (
+    IDENTITY,
+    NODE,
+    ConsoleFormatter,
+    EcsFormatter,
+    add_ids,
+    immutable,
+    record_of_node,
+)
 from microos.log._logger import RATE, Event, set_rate
 from microos.log._recent import recent
-
-DAY = 86_400.0
-FILES = 7
-"""Older files are removed."""
-
-NODE_FILE_SIZE = 1_000_000
-"""Length of the log file of `microos-node`. Its data directory may be on a small disk [bytes]."""
-
-LOOK = 1.0
-"""How often a file is checked: another program may have moved or deleted it [s]."""
-
-CLOSE_TIMEOUT = 2.0
-"""Longest wait for the remaining lines when the process ends [s]."""
-
-PAUSE = 0.02
-"""How long the first line waits for others [s]. Otherwise the thread would interrupt the program
-for each line. That takes more time than to write it."""
 
 SERVERS = ("uvicorn", "uvicorn.error", "uvicorn.access", "gunicorn.error", "gunicorn.access")
 """Loggers that write elsewhere unless they are told not to."""
 
 
-class Target(Protocol):
-    """A destination of log lines."""
+class StandardStream:
+    """Standard output or standard error as a destination for formatted lines.
 
-    @property
-    def name(self) -> str: ...
-
-    def write(self, data: bytes) -> None:
-        """Write all of it, or raise OSError."""
-
-    def reopen(self) -> None:
-        """Open it again in a forked process."""
-
-    def close(self) -> None: ...
-
-
-class Console:
-    """Standard error."""
-
-    name = "standard error"
-
-    def __init__(self) -> None:
-        # A copy: the program may close its standard error, and open another file in its place.
-        self._descriptor = os.dup(2)
-
-    def write(self, data: bytes) -> None:
-        _write_all(self._descriptor, data)
-
-    def reopen(self) -> None:
-        pass
-
-    def close(self) -> None:
-        os.close(self._descriptor)
-
-
-class File:
-    """A file that is replaced by a new one when it is too long or too old.
-
-    A file belongs to one process. Further processes write to files of their own, with their id in
-    the name. It is opened by the first line, or by `reopen`.
+    Args:
+        descriptor: None, for a process that was started without the stream, drops every line.
     """
 
-    def __init__(self, path: Path, size_max: int, age_max: float) -> None:
-        self._wanted = self._path = path
-        self._descriptor = -1
-        self._is_regular = True
-        self._looked_at = -math.inf
-        self._size = 0
-        self._size_max = size_max
-        self._age_max = age_max
+    def __init__(self, descriptor: int | None, name: str) -> None:
+        # The application may close the original descriptor and open another file in its place.
+        self._descriptor = -1 if descriptor is None else os.dup(descriptor)
+        self._name = name
+        self._is_torn = False
 
-    @property
-    def name(self) -> str:
-        return str(self._path)
-
-    def _open(self) -> None:
-        self._path = self._wanted
-        self._descriptor = _opened(self._path)
-        self._is_regular = stat.S_ISREG(os.fstat(self._descriptor).st_mode)
-        if not self._is_regular:  # Such as /dev/stdout.
-            return
-        try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            self.close()
-            name = f"{self._wanted.stem}.{os.getpid()}{self._wanted.suffix}"
-            self._path = self._wanted.with_name(name)
-            self._descriptor = _opened(self._path)
-            self._remove_old()
-        self._size = os.fstat(self._descriptor).st_size
-        self._began = _first_time(self._path)
-        self._looked_at = time.monotonic()
-
-    def _remove_old(self) -> None:
-        """Remove the files of other processes that have not been written for long."""
-        oldest, stem = time.time() - FILES * self._age_max, f"{self._wanted.stem}."
-        for file in self._wanted.parent.iterdir():
-            is_ours = file.name.startswith(stem) and file.name[len(stem) : len(stem) + 1].isdigit()
-            with suppress(OSError):
-                if is_ours and file.stat().st_mtime < oldest:
-                    file.unlink()
+    def __str__(self) -> str:
+        return self._name
 
     def write(self, data: bytes) -> None:
-        now = time.monotonic()
-        if self._is_regular and now >= self._looked_at + LOOK:
-            self._looked_at = now
-            if not self._is_in_place():
-                self.close()
-                self._open()
-        if not self._is_regular:
-            _write_all(self._descriptor, data)
-            return
-        is_long = self._size + len(data) > self._size_max
-        if self._size and (is_long or time.time() >= self._began + self._age_max):
-            self._replace()
-        end = os.lseek(self._descriptor, 0, os.SEEK_END)
-        try:
-            _write_all(self._descriptor, data)
-        except OSError:
-            with suppress(OSError):  # Leave no part of a line.
-                os.ftruncate(self._descriptor, end)
-            raise
-        self._size += len(data)
-
-    def _is_in_place(self) -> bool:
-        try:
-            return os.path.samestat(os.stat(self._path), os.fstat(self._descriptor))
-        except OSError:
-            return False
-
-    def _replace(self) -> None:
-        """Rename the files to `.1`, `.2` and so on, and begin a new one."""
-        try:
-            for number in range(FILES, 0, -1):
-                older = f"{self._path}.{number}"
-                with suppress(FileNotFoundError):
-                    os.replace(f"{self._path}.{number - 1}" if number > 1 else self._path, older)
-        except OSError:  # The folder is read-only. Continue, and try again after as much.
-            self._size, self._began = 0, time.time()
-            return
-        self.close()
-        self._open()
-
-    def reopen(self) -> None:
-        self.close()
-        self._open()
+        """Write all of `data`, or raise `OSError`. A truncated line is terminated first."""
+        if self._is_torn:
+            data = b"\n" + data
+        while data:
+            data = data[os.write(self._descriptor, data) :]
+            self._is_torn = bool(data)
 
     def close(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1  # Another file may get the number.
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
 
 
-def _opened(path: Path) -> int:
-    return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
+class LogOutput:
+    """Formats records and writes them to one destination, in the background."""
 
-
-def _write_all(descriptor: int, data: bytes) -> None:
-    while data:
-        data = data[os.write(descriptor, data) :]
-
-
-def _first_time(path: Path) -> float:
-    """Return the time of the first line of a file, or now if there is none."""
-    try:
-        with path.open(encoding="utf-8") as file:
-            text = msgspec.json.decode(file.readline(limits.LOG_LINE_MAX))["@timestamp"]
-        return datetime.fromisoformat(text).timestamp()
-    except (OSError, ValueError, LookupError, TypeError):
-        return time.time()
-
-
-class Sink:
-    """Formats records and writes them to a target. It never raises."""
-
-    def __init__(self, formatter: logging.Formatter, target: Target) -> None:
+    def __init__(
+        self, formatter: logging.Formatter, destination: StandardStream | RotatingLogFile
+    ) -> None:
         self._formatter = formatter
-        self.target = target
-        self._lost = 0
-        """Lines that were not written since the last one that was."""
+        self.destination = destination
+        self._reported_drops = 0
+        self.sender = BackgroundSender(
+            "microos-log",
+            self._write,
+            self._report_failure,
+            capacity=limits.LOG_LINES_MAX,
+            after_fork=self._detach_from_parent,
+        )
 
-    def write(self, record: logging.LogRecord) -> None:
-        try:
-            data = self._formatted(record)
-            if self._lost:
-                data = self._formatted(_notice(self._lost)) + data
-            self.target.write(data)
-            self._lost = 0
-        except OSError as error:
-            if not self._lost:
-                _report_to_stderr(f"cannot write the log to {self.target.name}: {error.strerror}")
-            self._lost += 1
+    def _write(self, record: logging.LogRecord) -> None:
+        data, dropped = self._encode(record), self.sender.dropped
+        if count := dropped - self._reported_drops:
+            data = self._encode(_warning("log lines were dropped", count=count)) + data
+        self.destination.write(data)
+        self._reported_drops = dropped
 
-    def _formatted(self, record: logging.LogRecord) -> bytes:
+    def _encode(self, record: logging.LogRecord) -> bytes:
         try:
-            text = self._formatter.format(record)
+            line = self._formatter.format(record)
         except Exception as error:
-            event = Event("a log line has no text", {"logger": record.name, "why": text_of(error)})
-            text = self._formatter.format(_record(event))
-        return f"{text}\n".encode("utf-8", "backslashreplace")
+            notice = _warning("a log line has no text", logger=record.name, why=text_of(error))
+            line = self._formatter.format(notice)
+        return f"{line}\n".encode("utf-8", "backslashreplace")
+
+    def _report_failure(self, error: Exception) -> None:
+        reason = getattr(error, "strerror", None) or repr(error)
+        message = f"microos.log: cannot write the log to {self.destination}: {reason}\n"
+        # Standard error may be closed or replaced. Its buffer is bypassed because Python would
+        # retry a failed write at exit, and change the exit code.
+        with suppress(Exception):
+            os.write(sys.stderr.fileno(), message.encode())
+
+    def _detach_from_parent(self) -> None:
+        self._reported_drops = 0
+        if isinstance(self.destination, RotatingLogFile):
+            self.destination.close()  # The child's first line opens a file of its own.
 
 
-def _notice(count: int) -> logging.LogRecord:
-    return _record(Event("log lines were dropped", {"count": count}))
-
-
-def _record(event: Event) -> logging.LogRecord:
+def _warning(message: str, **fields: Any) -> logging.LogRecord:
+    event = Event(message, fields)
     return logging.LogRecord("microos.log", logging.WARNING, __file__, 0, event, (), None)
 
 
-def _report_to_stderr(text: str) -> None:
-    with suppress(Exception):  # It may be closed, or replaced by any object.
-        sys.stderr.write(f"microos.log: {text}\n")
+def _remember(record: logging.LogRecord) -> None:
+    if record.name != NODE:  # `log_node_event` has added it already.
+        recent.add(record)
 
 
-class DroppingQueueHandler(logging.Handler):
-    """Passes records to a thread, and never waits."""
+class BackgroundHandler(logging.Handler):
+    """Passes records to the outputs and to the in-memory buffer, and never waits for them."""
 
-    def __init__(self, sinks: list[Sink]) -> None:
+    def __init__(self, outputs: Sequence[LogOutput]) -> None:
         super().__init__()
-        self.sinks = sinks
-        self._start()
+        self.outputs = outputs
+        buffer = BackgroundSender(
+            "microos-log",
+            _remember,
+            lambda _: None,  # The outputs report records that can't be formatted.
+            capacity=limits.LOG_LINES_MAX,
+            after_fork=lambda: None,
+        )
+        self._senders = [*(output.sender for output in outputs), buffer]
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Pass a record on, without the lock that other handlers take."""
+        """Emit a record without taking the handler's lock."""
         if self.filter(record):
             self.emit(record)
         return True
 
-    def _start(self) -> None:
-        self._queue: SimpleQueue[logging.LogRecord | None] = SimpleQueue()
-        self._dropped = 0
-        self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="microos-log", daemon=True)
-        self._thread.start()
-
     def emit(self, record: logging.LogRecord) -> None:
-        """Queue a record."""
+        """Queue a record. Critical ones are urgent, so that the last line of `fatal` survives."""
         record = immutable(record)
         add_ids(record)
-        if self._is_closed:  # The process is ending.
-            self._write(record)
-        elif self._queue.qsize() < limits.LOG_LINES_MAX or (
-            # The last line of `fatal` must not be dropped.
-            record.levelno >= logging.CRITICAL and self._queue.qsize() < 2 * limits.LOG_LINES_MAX
-        ):
-            if self._dropped:
-                count, self._dropped = self._dropped, 0
-                self._queue.put(_notice(count))
-            self._queue.put(record)
-        else:
-            self._dropped += 1
-
-    def _run(self) -> None:
-        while (record := self._queue.get()) is not None:
-            if self._queue.empty():
-                time.sleep(PAUSE)
-            self._write(record)
-
-    def _write(self, record: logging.LogRecord) -> None:
-        for sink in self.sinks:
-            sink.write(record)
-        if record.name != NODE:  # Its lines are there already.
-            with suppress(Exception):  # Classes of the user raise what they like.
-                recent.add(record)
-
-    def finish(self) -> None:
-        """Write all lines that wait. Later ones are written at once."""
-        if not self._is_closed:
-            self._is_closed = True
-            self._queue.put(None)
-            self._thread.join(CLOSE_TIMEOUT)
+        setattr(record, IDENTITY, identity.copy())
+        is_urgent = record.levelno >= logging.CRITICAL
+        for sender in self._senders:
+            if sender.has_exited:
+                sender.send_now(record)
+            else:
+                sender.put(record, is_urgent)
 
     def close(self) -> None:
-        self.finish()
-        sinks, self.sinks = self.sinks, []
-        for sink in sinks:
-            sink.target.close()
+        """Write the queued lines. Later ones are written synchronously."""
+        flush(self._senders)
         super().close()
 
-    def continue_in_child(self) -> None:
-        """Start the thread again, which a fork does not copy."""
-        for sink in self.sinks:
-            with suppress(OSError):
-                sink.target.reopen()
-        self._start()
-        processes = sys.modules.get("multiprocessing.util")
-        if processes is not None:
-            # Children of multiprocessing do not call the functions of `atexit`.
-            processes.register_after_fork(
-                self, lambda handler: processes.Finalize(None, handler.finish, exitpriority=0)
-            )
+
+def log_node_event(event: LogRecord, *, emit: bool = True) -> None:
+    """Keep an event of a node for `node.logs` and, if `emit` is set, pass it to `logging`."""
+    record = record_of_node(event)
+    add_ids(record)
+    recent.add(record)
+    logger = logging.getLogger(NODE)
+    if emit and logger.isEnabledFor(record.levelno):
+        logger.handle(record)
 
 
-def node_file(path: Path, fields: Mapping[str, Any]) -> DroppingQueueHandler:
-    """Return a handler that writes ECS JSON to a file, for the lines of one node.
-
-    Args:
-        fields: Added to each line.
-    """
-    return DroppingQueueHandler([Sink(EcsFormatter(fields), File(path, NODE_FILE_SIZE, DAY))])
-
-
-_handler: DroppingQueueHandler | None = None
+_handler: BackgroundHandler | None = None
 _setup_lock = threading.Lock()
 
 
@@ -374,40 +215,53 @@ def setup(
         ValueError: The level is unknown, or `rate_max` is not positive.
         OSError: The file cannot be written.
     """
-    global _handler
     number = logging.getLevelNamesMapping().get(str(level).upper(), level)
     if not isinstance(number, int):
         raise ValueError(f"unknown level {level!r}; use debug, info, warning or error")
     if not rate_max > 0.0:
         raise ValueError(f"rate_max is {rate_max}; use a positive number, or math.inf for no limit")
     with _setup_lock:
-        root = logging.getLogger()
-        if _handler is not None:
-            root.removeHandler(_handler)
-            _handler.close()
-            _handler = None
+        uninstall()
         set_rate(rate_max)
-        sinks: list[Sink] = []
+        outputs: list[LogOutput] = []
         if file is not None:
-            target = File(Path(file), size_max, age_max)
             Path(file).parent.mkdir(parents=True, exist_ok=True)
-            target.reopen()
-            sinks.append(Sink(EcsFormatter(fields or {}), target))
+            destination = RotatingLogFile(Path(file), size_max, age_max)
+            destination.open()
+            outputs.append(LogOutput(EcsFormatter(fields or {}), destination))
         if console and sys.stderr is not None:
             formatter = ConsoleFormatter(has_colors=os.isatty(2))
-            sinks.append(Sink(formatter, Console()))
-        _handler = DroppingQueueHandler(sinks)
-        for handler in list(root.handlers):
-            if type(handler) is logging.StreamHandler:
-                root.removeHandler(handler)
-        for name in SERVERS:
-            logger = logging.getLogger(name)
-            logger.handlers.clear()
-            logger.propagate = True
-        root.addHandler(_handler)
-        root.setLevel(number)
+            outputs.append(LogOutput(formatter, StandardStream(2, "standard error")))
+        install(outputs, number)
         if sys.excepthook is sys.__excepthook__:
             sys.excepthook = _log_uncaught
+
+
+def install(outputs: Sequence[LogOutput], level: int) -> None:
+    """Send all records of the process to `outputs`, and set the level of the root logger."""
+    global _handler
+    root = logging.getLogger()
+    for handler in list(root.handlers):
+        if type(handler) is logging.StreamHandler:
+            root.removeHandler(handler)
+    for name in SERVERS:
+        logger = logging.getLogger(name)
+        logger.handlers.clear()
+        logger.propagate = True
+    _handler = BackgroundHandler(outputs)
+    root.addHandler(_handler)
+    root.setLevel(level)
+
+
+def uninstall() -> None:
+    """Remove the handler that `install` added, after it has written the queued lines."""
+    global _handler
+    if _handler is not None:
+        logging.getLogger().removeHandler(_handler)
+        _handler.close()
+        for output in _handler.outputs:
+            output.destination.close()
+        _handler = None
 
 
 def _log_uncaught(
@@ -417,23 +271,14 @@ def _log_uncaught(
     if issubclass(kind, Exception) and _handler is not None:
         logger = logging.getLogger("microos.log")
         logger.critical("the program has ended", exc_info=(kind, error, traceback))
-        if any(type(sink.target) is Console for sink in _handler.sinks):
+        if any(isinstance(output.destination, StandardStream) for output in _handler.outputs):
             return
     sys.__excepthook__(kind, error, traceback)
 
 
-def finish() -> None:
-    """Write all lines that wait."""
-    if _handler is not None:
-        _handler.finish()
-
-
-def _continue_in_child() -> None:
+def _reset_lock_in_child() -> None:
     global _setup_lock
     _setup_lock = threading.Lock()
-    if _handler is not None:
-        _handler.continue_in_child()
 
 
-atexit.register(finish)
-os.register_at_fork(after_in_child=_continue_in_child)
+os.register_at_fork(after_in_child=_reset_lock_in_child)

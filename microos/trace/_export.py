@@ -8,19 +8,16 @@ Source: the JSON of Zipkin's API v2.
 
 from __future__ import annotations
 
-import atexit
-import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from queue import Full, Queue
 from typing import Any
 from urllib.request import Request, urlopen
 
 import msgspec
 
-from microos._base.backoff import Backoff
+from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.span import Span
 from microos.settings import TraceSettings
+from microos.trace._traces import TraceExporter
 
 TRACES_MAX = 1000
 """Traces that wait for the server."""
@@ -29,10 +26,7 @@ TIMEOUT = 10.0
 """Longest wait for the server [s]."""
 
 ATTEMPTS_MAX = 5
-RETRY_BACKOFF = Backoff(1.0, 60.0)
-
-STOP_TIMEOUT = 2.0
-"""Longest wait for the remaining traces when the process ends [s]."""
+"""Attempts per trace. They are limited because a server may reject a trace permanently."""
 
 ZIPKIN_KINDS = {
     "call": "CLIENT",
@@ -90,59 +84,26 @@ class ExportFailed(msgspec.Struct, frozen=True):
     why: str
 
 
-class Exporter:
-    """Sends traces to one server.
-
-    Args:
-        url: For messages.
-        observe: Called with ("traces", `ExportFailed`), from another thread.
-    """
-
-    def __init__(self, url: str, send: Send, observe: Callable[[str, object], None]) -> None:
-        self._url = url
-        self._observe = observe
-        self._send = send
-        self._queue: Queue[Sequence[Span]] = Queue(TRACES_MAX)
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="microos-trace", daemon=True)
-        self._thread.start()
-
-    def put(self, spans: Sequence[Span]) -> None:
-        """Send the spans of one trace soon. They are dropped if too many traces wait."""
-        with suppress(Full):
-            self._queue.put_nowait(spans)
-
-    def stop(self) -> None:
-        """Send the remaining traces. The process waits a moment for that when it ends."""
-        self.put(())
-        self._stop.set()
-        atexit.register(self._thread.join, STOP_TIMEOUT)
-
-    def _run(self) -> None:
-        failures, is_last = 0, False
-        while spans := self._queue.get():
-            for _ in range(ATTEMPTS_MAX):  # The server may refuse this trace for good.
-                try:
-                    self._send(spans)
-                except Exception as error:  # Whatever it is, the thread continues.
-                    if not failures:
-                        self._observe("traces", ExportFailed(self._url, str(error)))
-                    if is_last:
-                        return
-                    is_last = self._stop.wait(RETRY_BACKOFF.delay(failures))
-                    failures += 1
-                else:
-                    failures = 0
-                    break
+def start_exporter(url: str, send: Send, observe: Callable[[str, object], None]) -> TraceExporter:
+    """Start a sender for one server. It reports `ExportFailed` from its own thread."""
+    return BackgroundSender(
+        "microos-trace",
+        send,
+        lambda error: observe("traces", ExportFailed(url, str(error))),
+        capacity=TRACES_MAX,
+        attempts=ATTEMPTS_MAX,
+    )
 
 
-def exporters_of(settings: TraceSettings, observe: Callable[[str, object], None]) -> list[Exporter]:
+def exporters_of(
+    settings: TraceSettings, observe: Callable[[str, object], None]
+) -> list[TraceExporter]:
     """Return an exporter for each server in the settings."""
     found = []
     if settings.zipkin:
-        found.append(Exporter(settings.zipkin, _to_zipkin(settings.zipkin), observe))
+        found.append(start_exporter(settings.zipkin, _to_zipkin(settings.zipkin), observe))
     if settings.otlp:
         from microos.trace._otel import to_otlp  # Imported here because it needs an extra.
 
-        found.append(Exporter(settings.otlp, to_otlp(settings.otlp, TIMEOUT), observe))
+        found.append(start_exporter(settings.otlp, to_otlp(settings.otlp, TIMEOUT), observe))
     return found

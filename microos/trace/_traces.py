@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Annotated, Protocol
+from typing import Annotated
 
 import msgspec
 
@@ -29,6 +29,8 @@ from microos._base.types import NodeId
 from microos._cluster.calls.broadcast import call_all
 from microos._cluster.calls.driver import Incoming, Later, Outcome
 from microos._cluster.kernel import Kernel
+from microos._cluster.statistics import QueueStatistics
+from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.span import Span
 from microos._telemetry.span_recorder import OWN, OpenSpan
 from microos.errors import MicroosError
@@ -70,11 +72,8 @@ TIMEOUT = 2.0
 """For each of these requests [s]."""
 
 
-class Exporter(Protocol):
-    """Sends traces to another system (`trace/_export.py`)."""
-
-    def put(self, spans: Sequence[Span]) -> None: ...
-    def stop(self) -> None: ...
+TraceExporter = BackgroundSender[Sequence[Span]]
+"""Sends traces to another system (`trace/_export.py`)."""
 
 
 class TraceSummary(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -179,7 +178,7 @@ class Traces(Handle):
         """Spans that other nodes have sent, by trace."""
         self._listed: dict[str, TraceSummary] = {}
         """Stored traces, the oldest first."""
-        self._exporters: Sequence[Exporter] = ()
+        self._exporters: Sequence[TraceExporter] = ()
         """They receive each trace that this node has stored."""
         kernel.serve(SPANS, self._answer_spans)
         kernel.serve(SEARCH, self._answer_search)
@@ -188,6 +187,13 @@ class Traces(Handle):
         kernel.serve_inline(LIST, self._list)
         kernel.on_start(self._run)
         kernel.on_leave(self._leave)
+        kernel.add_queues(self._queues)
+
+    def _queues(self) -> tuple[QueueStatistics, ...]:
+        return tuple(
+            QueueStatistics("trace.export", each.queued, each.capacity, "drop_newest", each.dropped)
+            for each in self._exporters
+        )
 
     # Reading.
 

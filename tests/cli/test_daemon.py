@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -13,11 +14,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from microos._base.limits import LOG_LINES_MAX
 from microos._base.types import Address, BootId, NodeId
 from microos._cli.daemon import main
-from microos._cli.printer import LINES_MAX, LineWriter, Printer
+from microos._telemetry.identity import identity
+from microos._telemetry.log_record import NoteConverter
 from microos.gossip.members import State
 from microos.gossip.notes import Died, Joined, Refuted, Updated
+from microos.log._formats import ConsoleFormatter, EcsFormatter, record_of_node
+from microos.log._output import LogOutput, StandardStream
 from microos.settings import Settings
 
 
@@ -87,56 +92,68 @@ def test_checking_settings_does_not_import_trio() -> None:
     assert (ended.returncode, ended.stdout) == (2, "[]\n"), ended.stderr
 
 
-class Lines:
-    """A printer that keeps its lines."""
+NOW = datetime(2026, 1, 2, 3, 4, 5, 678901, UTC)
 
-    def __init__(self, *, as_json: bool = False) -> None:
-        self.lines: list[str] = []
-        self.printer = Printer(
-            self.lines.append,
-            as_json=as_json,
-            wall=lambda: datetime(2026, 1, 2, 3, 4, 5, 678901, UTC),
-        )
+
+def formatted(formatter: logging.Formatter, *notes: object) -> list[str]:
+    """Return the log lines for notes of the gossip protocol."""
+    identity.clear()
+    converter = NoteConverter()
+    events = [converter.record_of("gossip", note) for note in notes]
+    records = [record_of_node(event) for event in events if event is not None]
+    for record in records:
+        record.created, record.msecs, record.process = NOW.timestamp(), 678.0, 7
+    return [formatter.format(record) for record in records]
+
+
+def write_lines(descriptor: int | None, *lines: str) -> LogOutput:
+    """Queue lines for a standard output with this descriptor."""
+    output = LogOutput(logging.Formatter(), StandardStream(descriptor, "standard output"))
+    for line in lines:
+        output.sender.put(logging.makeLogRecord({"msg": line}))
+    return output
+
+
+def close(output: LogOutput) -> None:
+    output.sender.stop()
+    output.sender._thread.join()
+    output.destination.close()
 
 
 JOINED = Joined(NodeId("f1"), 'a b="c"\n', Address("::1", 7))
 
 
 def test_names_of_other_nodes_cannot_forge_log_lines() -> None:
-    out = Lines()
+    died = Died(NodeId("f1"), BootId(3), refused=True)
 
-    out.printer.note("gossip", JOINED)
-    out.printer.note("gossip", Died(NodeId("f1"), BootId(3), refused=True))
+    lines = formatted(ConsoleFormatter(has_colors=False), JOINED, died)
 
-    assert out.lines == [
-        '2026-01-02T03:04:05.678Z info gossip.joined node=f1 name="a b=\\"c\\"\\n" '
-        "address=[::1]:7\n",
-        '2026-01-02T03:04:05.678Z warning gossip.died node="a b=\\"c\\"\\n" boot=3 refused=yes\n',
+    clock = f"{NOW.astimezone():%H:%M:%S}.678"
+    assert lines == [
+        f'{clock} info    microos: gossip.joined node=f1 name="a b=\\"c\\"\\n" address=[::1]:7',
+        f'{clock} warning microos: gossip.died node="a b=\\"c\\"\\n" boot=3 refused=yes',
     ]
 
 
 def test_the_json_log_has_one_object_per_line() -> None:
-    out = Lines(as_json=True)
+    lines = formatted(EcsFormatter({}), JOINED, Refuted(NodeId("f1"), State.DEAD))
 
-    out.printer.note("gossip", JOINED)
-    out.printer.note("gossip", Refuted(NodeId("f1"), State.DEAD))
-
-    assert [json.loads(line) for line in out.lines] == [
+    common = {
+        "@timestamp": "2026-01-02T03:04:05.678Z",
+        "log.level": "info",
+        "ecs.version": "1.6.0",
+        "process.pid": 7,
+        "log.logger": "microos",
+    }
+    assert [json.loads(line) for line in lines] == [
         {
-            "time": "2026-01-02T03:04:05.678Z",
-            "level": "info",
-            "event": "gossip.joined",
-            "node": "f1",
-            "name": 'a b="c"\n',
-            "address": "[::1]:7",
+            **common,
+            "message": "gossip.joined",
+            "labels.node": "f1",
+            "labels.name": 'a b="c"\n',
+            "labels.address": "[::1]:7",
         },
-        {
-            "time": "2026-01-02T03:04:05.678Z",
-            "level": "info",
-            "event": "gossip.refuted",
-            "node": 'a b="c"\n',
-            "was": "dead",
-        },
+        {**common, "message": "gossip.refuted", "labels.node": 'a b="c"\n', "labels.was": "dead"},
     ]
 
 
@@ -144,38 +161,29 @@ def test_notes_that_do_not_matter_to_operators_are_not_logged() -> None:
     class Unknown(msgspec.Struct):
         pass
 
-    out = Lines()
-
-    out.printer.note("gossip", Updated(NodeId("f1")))
-    out.printer.note("gossip", Unknown())
-
-    assert out.lines == []
+    assert formatted(EcsFormatter({}), Updated(NodeId("f1")), Unknown()) == []
 
 
 def test_lines_lost_to_a_full_disk_are_counted() -> None:
     with open("/dev/full", "w", encoding="utf-8") as full:
-        writer = LineWriter(full)
-        writer.write("one\n")
-        writer.write("two\n")
-        writer.close()
+        output = write_lines(full.fileno(), "one", "two")
+    close(output)
 
-    assert writer.drops == 2
+    assert output.sender.dropped == 2
 
 
 def test_lines_are_dropped_if_the_reader_of_a_pipe_is_slow_or_gone() -> None:
     reading, writing = os.pipe()
-    with os.fdopen(writing, "w") as pipe:
-        writer = LineWriter(pipe)
-        for _ in range(3 * LINES_MAX):
-            writer.write("x" * 1000 + "\n")  # Returns at once although nothing is read.
-        assert writer.waiting <= LINES_MAX
-        assert writer.drops >= LINES_MAX
+    output = write_lines(writing, *["x" * 1000] * 3 * LOG_LINES_MAX)  # Nothing is being read.
+    assert output.sender.queued <= LOG_LINES_MAX
+    assert output.sender.dropped >= LOG_LINES_MAX
 
-        os.close(reading)
-        writer.close()
+    os.close(reading)
+    os.close(writing)
+    close(output)
 
-    assert writer.waiting == 0
-    assert writer.drops > 2 * LINES_MAX
+    assert output.sender.queued == 0
+    assert output.sender.dropped > 2 * LOG_LINES_MAX
 
 
 def test_a_line_after_a_truncated_one_starts_on_a_new_line(
@@ -185,7 +193,9 @@ def test_a_line_after_a_truncated_one_starts_on_a_new_line(
     room = [3, 0, 100]
     """Free bytes at each write."""
 
-    def write(_: int, data: bytes) -> int:
+    def write(descriptor: int, data: bytes) -> int:
+        if descriptor == sys.stderr.fileno():
+            return len(data)
         free = room.pop(0)
         if not free:
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -193,21 +203,18 @@ def test_a_line_after_a_truncated_one_starts_on_a_new_line(
         return len(data[:free])
 
     monkeypatch.setattr(os, "write", write)
-    writer = LineWriter(sys.__stdout__)
-    writer.write("first\n")
-    writer.write("second\n")
-    writer.close()
+    output = write_lines(1, "first", "second")
+    close(output)
 
-    assert disk == b"fir\nsecond\n"
-    assert writer.drops == 1
+    assert disk == b"fir\nlog lines were dropped count=1\nsecond\n"
+    assert output.sender.dropped == 1
 
 
 def test_a_process_without_standard_output_drops_all_lines() -> None:
-    writer = LineWriter(None)
-    writer.write("one\n")
-    writer.close()
+    output = write_lines(None, "one")
+    close(output)
 
-    assert writer.drops == 1
+    assert output.sender.dropped == 1
 
 
 def test_a_failure_to_print_the_settings_is_reported_on_one_line() -> None:

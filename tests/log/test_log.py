@@ -23,8 +23,10 @@ from hypothesis import strategies as st
 
 from microos import log
 from microos._base import limits
+from microos._telemetry.background_sender import flush
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord
+from microos.log import _file as log_file
 from microos.log import _output as output
 from microos.log._formats import ConsoleFormatter, EcsFormatter, event_of, record_of_node
 
@@ -61,15 +63,12 @@ def restored() -> Iterator[None]:
     level = root.level
     yield
     log._logger.set_rate(log._logger.RATE)
-    if output._handler is not None:
-        root.removeHandler(output._handler)
-        output._handler.close()
-        output._handler = None
+    output.uninstall()
     root.setLevel(level)
 
 
 def lines_of(file: Path) -> list[dict[str, Any]]:
-    output.finish()
+    flush()
     return [json.loads(line) for line in file.read_text().splitlines()]
 
 
@@ -203,7 +202,7 @@ def test_an_output_that_fails_does_not_stop_the_others(
     log.setup(file="/dev/full")
     for number in range(3):
         log.get("shop").info("order placed", number=number)
-    output.finish()
+    flush()
 
     shown = capfd.readouterr().err
     assert shown.count("order placed") == 3
@@ -215,7 +214,7 @@ def test_rotation_keeps_every_line(restored: None, tmp_path: Path) -> None:
     log.setup(console=False, file=file, size_max=10_000, fields={"service.name": "shop"})
     for number in range(150):
         log.get("shop").info("order placed", number=number)
-    output.finish()
+    flush()
 
     files = sorted(file.parent.iterdir())
     found = [json.loads(line) for each in files for line in each.read_text().splitlines()]
@@ -224,12 +223,38 @@ def test_rotation_keeps_every_line(restored: None, tmp_path: Path) -> None:
     assert sorted(line["labels.number"] for line in found) == [*range(150)]
 
 
+def test_seven_backups_are_kept(restored: None, tmp_path: Path) -> None:
+    log.setup(console=False, file=tmp_path / "shop.json", size_max=1)
+    for number in range(10):
+        log.get("shop").info("order placed", number=number)
+    flush()
+
+    found = {
+        file.name: json.loads(file.read_text())["labels.number"] for file in tmp_path.iterdir()
+    }
+    assert found == {"shop.json": 9, **{f"shop.json.{age}": 9 - age for age in range(1, 8)}}
+
+
+def test_logging_continues_after_a_library_has_closed_all_handlers(
+    restored: None, tmp_path: Path
+) -> None:
+    file = tmp_path / "shop.json"
+    log.setup(console=False, file=file)
+    assert output._handler is not None
+    output._handler.close()  # `logging.config.dictConfig` does this, and uvicorn calls it.
+    output._handler.outputs[0].destination.close()
+
+    log.get("shop").info("order placed")
+
+    assert [line["message"] for line in lines_of(file)] == ["order placed"]
+
+
 def test_a_file_that_is_too_old_is_replaced(restored: None, tmp_path: Path) -> None:
     file = tmp_path / "shop.json"
     log.setup(console=False, file=file, age_max=0.0)
     for number in range(3):
         log.get("shop").info("order placed", number=number)
-    output.finish()
+    flush()
     assert len(list(tmp_path.iterdir())) >= 3
 
 
@@ -238,14 +263,14 @@ def test_a_hanging_output_does_not_delay_the_caller_and_drops_are_counted(
 ) -> None:
     monkeypatch.setattr(limits, "LOG_LINES_MAX", 10)
     release, began = threading.Event(), threading.Event()
-    write = output.Console.write
+    write = output.StandardStream.write
 
-    def hang(console: output.Console, data: bytes) -> None:
+    def hang(console: output.StandardStream, data: bytes) -> None:
         began.set()
         release.wait(10.0)
         write(console, data)
 
-    monkeypatch.setattr(output.Console, "write", hang)
+    monkeypatch.setattr(output.StandardStream, "write", hang)
     log.setup()
     logger = log.get("shop")
     logger.info("first")
@@ -255,10 +280,10 @@ def test_a_hanging_output_does_not_delay_the_caller_and_drops_are_counted(
     logger.critical("no stock")  # `fatal` writes such a line.
     release.set()
     assert output._handler is not None
-    while output._handler._queue.qsize():
+    while output._handler.outputs[0].sender.queued:
         pass
     logger.info("last")
-    output.finish()
+    flush()
     logger.info("at the end of the process")
 
     text = capfd.readouterr().err
@@ -355,7 +380,7 @@ def test_the_end_of_a_process_writes_everything_but_does_not_wait_for_ever(tmp_p
     code = f"""
 import os, socket
 from microos import log, metrics
-from microos.log import _output as output
+from microos._telemetry.background_sender import flush
 from microos.metrics._otlp import Otlp
 from microos.metrics._statsd import Statsd
 os.environ["OTEL_EXPORTER_OTLP_TIMEOUT"] = "1000"
@@ -373,7 +398,7 @@ sender.__exit__(None, None, None)
 print(daemon.recv(1000).decode())
 log.setup(console=False, file={str(tmp_path / "shop.json")!r})
 for number in range(200): log.get("shop").info("order placed", number=number)
-output.finish(); output.finish()
+flush(); flush()
 log.setup(console=False, file={str(tmp_path / "pipe")!r}, rate_max=1e9)
 for number in range(5000): log.get("shop").info("order placed", number=number)
 """
@@ -456,21 +481,21 @@ assert orders.labels().value == took.labels().read().count > 20_000
 def test_a_deleted_folder_costs_lines_but_writes_into_no_other_file(
     restored: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(output, "LOOK", 0.0)
+    monkeypatch.setattr(log_file, "WATCH_INTERVAL", 0.0)
     folder = tmp_path / "logs"
     log.setup(console=False, file=folder / "shop.json")
     (folder / "shop.json").unlink()
     folder.rmdir()
     log.get("shop").info("lost")
-    while output._handler is not None and output._handler.sinks[0]._lost == 0:
+    while output._handler is not None and output._handler.outputs[0].sender.dropped == 0:
         pass
     with (tmp_path / "other").open("wb"):  # It may get the descriptor.
         log.get("shop").info("lost as well")
-        while output._handler is not None and output._handler.sinks[0]._lost == 1:
+        while output._handler is not None and output._handler.outputs[0].sender.dropped == 1:
             pass
         folder.mkdir()
         log.get("shop").info("written")
-        output.finish()
+        flush()
     assert (tmp_path / "other").read_bytes() == b""
     lines = (folder / "shop.json").read_text().splitlines()
     assert [json.loads(line)["message"] for line in lines] == [
@@ -483,15 +508,17 @@ def test_the_file_of_a_node_is_opened_as_soon_as_it_can_be(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "logs" / "node.json"
-    handler = output.node_file(file, {})
+    destination = log_file.RotatingLogFile(file, 1_000_000, log_file.DAY)
+    handler = output.BackgroundHandler([output.LogOutput(EcsFormatter({}), destination)])
     for number in range(3):
         handler.handle(record_of_node(LogRecord("info", "node.ready", {"number": number})))
-        while handler.sinks[0]._lost == number:
+        while handler.outputs[0].sender.dropped == number:
             pass
     file.parent.mkdir()
-    monkeypatch.setattr(output, "LOOK", 0.0)
+    monkeypatch.setattr(log_file, "WATCH_INTERVAL", 0.0)
     handler.handle(record_of_node(LogRecord("info", "node.left", {})))
     handler.close()
+    destination.close()
 
     messages = [json.loads(line)["message"] for line in file.read_text().splitlines()]
     assert messages == ["log lines were dropped", "node.left"]
@@ -505,7 +532,7 @@ log.setup(console=False, file="/dev/stdout", size_max=100)
 for number in range(5): log.get("shop").info("order placed", number=number)
 log.setup(console=False, file={str(tmp_path / "shop.json")!r}, size_max=1000)
 def refuse(*_): raise PermissionError(13, "read-only")
-os.replace = refuse
+os.rename = refuse
 for number in range(30): log.get("shop").info("order placed", number=number)
 """
     ended = subprocess.run(
@@ -518,12 +545,12 @@ for number in range(30): log.get("shop").info("order placed", number=number)
 def test_a_file_that_was_moved_away_is_written_anew(
     restored: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(output, "LOOK", 0.0)
+    monkeypatch.setattr(log_file, "WATCH_INTERVAL", 0.0)
     file = tmp_path / "shop.json"
     log.setup(console=False, file=file)
     file.rename(tmp_path / "moved.json")
     log.get("shop").info("order placed")
-    output.finish()
+    flush()
     assert "order placed" in file.read_text()
 
 
@@ -545,7 +572,7 @@ def test_a_value_that_changes_later_is_written_as_it_was(restored: None, tmp_pat
     log.get("shop").info("order placed", items=items)
     logging.getLogger("shop").info("order of %s placed", items)
     items.append("b")
-    output.finish()
+    flush()
 
     first, second = [json.loads(line) for line in file.read_text().splitlines()]
     assert first["labels.items"] == '["a"]'
@@ -584,7 +611,7 @@ def test_setup_takes_over_the_logs_of_the_web_server(
     server.propagate = False
     log.setup(level=logging.INFO)
     logging.getLogger("uvicorn.error").error("the application failed")
-    output.finish()
+    flush()
 
     assert capfd.readouterr().err.count("uvicorn.error: the application failed") == 1
 
@@ -594,14 +621,15 @@ def test_a_line_that_does_not_fit_on_the_disk_leaves_no_part(tmp_path: Path) -> 
     code = f"""
 import resource, signal
 from microos import log
+from microos._telemetry.background_sender import flush
 from microos.log import _output as output
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 log.setup(console=False, file={str(file)!r})
 resource.setrlimit(resource.RLIMIT_FSIZE, (1000, resource.RLIM_INFINITY))
 for number in range(20):
     log.get("shop").info("order placed", number=number)
-while output._handler._queue.qsize(): pass
-output.finish()
+while output._handler.outputs[0].sender.queued: pass
+flush()
 resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 log.get("shop").info("last")
 """

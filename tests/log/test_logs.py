@@ -109,6 +109,17 @@ def test_a_node_writes_its_log_to_its_data_directory(tmp_path: Path) -> None:
     assert (died["service.name"], died["service.node.name"]) == ("microos-node", "a")
 
 
+def test_the_daemon_writes_the_same_json_to_standard_output_and_to_its_file(tmp_path: Path) -> None:
+    with Processes(tmp_path) as nodes:
+        (node,) = nodes.form(1, "--json-log")
+        assert node.terminate() == 0
+
+    lines = node.log_text().splitlines()
+    assert lines == (node.data / "log.json").read_text().splitlines()
+    messages = [json.loads(line)["message"] for line in lines]
+    assert {"node.opened", "node.ready", "node.leaving", "node.left"} <= set(messages)
+
+
 def test_a_level_is_set_in_all_processes_and_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import resource
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -12,24 +11,20 @@ from pathlib import Path
 
 import pytest
 
+from microos._telemetry.background_sender import flush
+from microos.log._file import DAY, RotatingLogFile
 from microos.log._formats import EcsFormatter
-from microos.log._output import DAY, Console, File, Sink, Target
+from microos.log._output import LogOutput, StandardStream
 
 
-def console(path: Path) -> Target:
-    """Return the output for standard error, which leads to a file."""
-    before = os.dup(2)
+def console(path: Path) -> StandardStream:
+    """Return a standard stream that is redirected to a file."""
     with path.open("ab") as file:
-        os.dup2(file.fileno(), 2)
-    try:
-        return Console()
-    finally:
-        os.dup2(before, 2)
-        os.close(before)
+        return StandardStream(file.fileno(), "standard error")
 
 
-def file(path: Path) -> Target:
-    return File(path, 1_000_000, DAY)
+def file(path: Path) -> RotatingLogFile:
+    return RotatingLogFile(path, 1_000_000, DAY)
 
 
 @contextmanager
@@ -45,22 +40,23 @@ def full_disk(path: Path) -> Iterator[None]:
 
 @pytest.mark.parametrize("open_output", [console, file])
 def test_every_output_has_all_lines_or_says_how_many_it_lacks(
-    open_output: Callable[[Path], Target], tmp_path: Path
+    open_output: Callable[[Path], StandardStream | RotatingLogFile], tmp_path: Path
 ) -> None:
     path = tmp_path / "log"
-    sink = Sink(EcsFormatter({}), open_output(path))
+    output = LogOutput(EcsFormatter({}), open_output(path))
 
     def write(*texts: str) -> None:
         for text in texts:
-            sink.write(logging.LogRecord("shop", logging.INFO, "", 0, text, (), None))
+            output.sender.send_now(logging.LogRecord("shop", logging.INFO, "", 0, text, (), None))
 
     write("a", "two\nlines")
-    sink.target.reopen()  # As in a process that was forked.
+    output._detach_from_parent()
     write("b")
     with full_disk(path):
         write("lost", "lost")
     write("c", "d")
-    sink.target.close()
+    flush([output.sender])
+    output.destination.close()
 
     lines = [json.loads(line) for line in path.read_text().splitlines()]
     assert [line["message"] for line in lines] == [

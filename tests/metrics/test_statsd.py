@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 
 from microos.metrics import Counter, Gauge, Histogram, Registry
-from microos.metrics import _sender as sender
 from microos.metrics._statsd import PACKET_MAX, Dialect, Encoder, Statsd, packets
 from microos.testing import eventually
 from tests.proc.processes import free_port
@@ -187,12 +186,11 @@ def test_nothing_is_sent_twice_by_further_blocks_or_by_children(
     orders = Counter("orders", "Orders placed.", ["path"], registry=registry)
     orders.labels("/a b").inc(5)
     for _ in range(3):
-        with Statsd(f"127.0.0.1:{daemons[0].port}", registry=registry):
+        with Statsd(f"127.0.0.1:{daemons[0].port}", registry=registry) as running:
             orders.labels("/a_b").inc(10)  # It gets the same name as the other series.
             if os.fork() == 0:
                 orders.labels("/a b").inc(100)
-                for running in list(sender._running):
-                    running.__exit__(None, None, None)
+                running.__exit__(None, None, None)
                 os._exit(0)
             os.wait()
 

@@ -25,7 +25,7 @@ from microos._telemetry import span_recorder as recorder
 from microos._telemetry.span import Event, Span
 from microos.settings import TraceSettings
 from microos.trace import _otel as otel
-from microos.trace._export import ATTEMPTS_MAX, Exporter, ExportFailed, exporters_of
+from microos.trace._export import ATTEMPTS_MAX, ExportFailed, exporters_of, start_exporter
 from tests.proc.processes import Processes, eventually
 
 shop = microos.Service("shop")
@@ -191,7 +191,7 @@ def test_every_exporter_repeats_a_refused_trace_and_loses_nothing_of_it(
 ) -> None:
     notes: list[object] = []
     (exporter,) = exporters_of(settings_for(server.address), lambda _, note: notes.append(note))
-    monkeypatch.setattr(exporter._stop, "wait", lambda pause: False)
+    monkeypatch.setattr(exporter._stopping, "wait", lambda pause: False)
     exporter.put(SPANS[:2])
     exporter.put(SPANS[2:])
     exporter.stop()
@@ -316,8 +316,8 @@ def test_a_trace_that_the_server_refuses_does_not_stop_the_others(
         if sent[-1] == "bad":
             raise ValueError("the server refuses it")
 
-    exporter = Exporter("http://127.0.0.1", send, lambda *note: None)
-    monkeypatch.setattr(exporter._stop, "wait", lambda pause: False)
+    exporter = start_exporter("http://127.0.0.1", send, lambda *note: None)
+    monkeypatch.setattr(exporter._stopping, "wait", lambda pause: False)
     for trace in ("a", "bad", "b"):
         exporter.put([Span(trace, "a", "span", "work", "n", "", 0.0, 1.0)])
     exporter.stop()

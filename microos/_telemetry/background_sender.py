@@ -1,0 +1,204 @@
+"""Delivers logs, metrics and traces from a thread, so that a slow destination delays nothing.
+
+    put ─▶ bounded queue ─▶ thread ─▶ send
+
+Invariants:
+- `put` never blocks and takes no lock, so it is safe in signal handlers and during a fork.
+- Every item is either sent or counted in `dropped`, unless the process exits first.
+- A run of consecutive failures is reported once.
+- At exit, all senders together get `FLUSH_TIMEOUT` to deliver what is still queued.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from enum import Enum
+from queue import SimpleQueue
+from typing import Any, Generic, TypeVar
+from weakref import WeakSet
+
+from microos._base.backoff import Backoff
+
+T = TypeVar("T")
+
+FLUSH_TIMEOUT = 2.0
+"""Seconds that `flush` waits, so that a hung destination can't keep the process from exiting."""
+
+LINGER = 0.02
+"""Seconds that an item waits for more to arrive. Waking up for each log line would cost the
+application more than writing it does."""
+
+RETRY_BACKOFF = Backoff(1.0, 60.0)
+
+
+class _Signal(Enum):
+    STOP = 0
+
+
+class BackgroundSender(Generic[T]):
+    """A daemon thread that passes queued items to `send`, in order.
+
+    Args:
+        name: The name of the thread.
+        send: Delivers one item, and signals failure by raising any exception.
+        on_failure: Called from the thread with the first exception after a success.
+        capacity: The queue length at which new items are dropped.
+        attempts: How often to try each item. Above 1, every failure is followed by a backoff.
+        after_fork: Called in a forked child, before the sender restarts there with an empty queue.
+            Without it, the sender doesn't run in children.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        send: Callable[[T], None],
+        on_failure: Callable[[Exception], None],
+        *,
+        capacity: int = 0,
+        attempts: int = 1,
+        after_fork: Callable[[], None] | None = None,
+    ) -> None:
+        self._name = name
+        self._send = send
+        self._on_failure = on_failure
+        self.capacity = capacity
+        self._attempts = attempts
+        self._after_fork = after_fork
+        self._start()
+        _senders.add(self)
+
+    def _start(self) -> None:
+        self._queue: SimpleQueue[T | _Signal] = SimpleQueue()
+        self._stopping = threading.Event()
+        self._consecutive_failures = 0
+        # The counts are separate because different threads update them.
+        self._overflowed = self._undelivered = 0
+        self.has_exited = False
+        """Whether the thread is done. From then on, only `send_now` delivers items."""
+        self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+        self._thread.start()
+
+    @property
+    def queued(self) -> int:
+        """The number of items that are waiting to be sent."""
+        return self._queue.qsize()
+
+    @property
+    def dropped(self) -> int:
+        """The number of items that were lost to a full queue or a failing destination."""
+        return self._overflowed + self._undelivered
+
+    def put(self, item: T, is_urgent: bool = False) -> None:
+        """Queue an item, or drop it if the queue is full. Urgent items get twice the capacity."""
+        if self._queue.qsize() < (2 * self.capacity if is_urgent else self.capacity):
+            self._queue.put(item)
+        else:
+            self._overflowed += 1
+
+    def send_now(self, item: T) -> None:
+        """Make one attempt in the calling thread."""
+        if not self._attempt(item):
+            self._undelivered += 1
+
+    def stop(self) -> None:
+        """Tell the thread to exit once the queue is empty, without waiting for it."""
+        if not self._stopping.is_set():
+            self._stopping.set()
+            self._queue.put(_Signal.STOP)
+
+    def _items(self) -> Iterator[T]:
+        while (item := self._queue.get()) is not _Signal.STOP:
+            if self._queue.empty():
+                time.sleep(LINGER)
+            yield item
+        while not self._queue.empty():
+            if (item := self._queue.get()) is not _Signal.STOP:
+                yield item
+
+    def _run(self) -> None:
+        is_last_chance = False
+        for item in self._items():
+            for _ in range(self._attempts):
+                if self._consecutive_failures and self._attempts > 1:
+                    if is_last_chance:  # The destination is down, and the process wants to exit.
+                        continue
+                    delay = RETRY_BACKOFF.delay(self._consecutive_failures - 1)
+                    is_last_chance = self._stopping.wait(delay)
+                if self._attempt(item):
+                    break
+            else:
+                self._undelivered += 1
+        self.has_exited = True
+
+    def _attempt(self, item: T) -> bool:
+        try:
+            self._send(item)
+        except Exception as error:  # Destinations run third-party code, which can raise anything.
+            self._consecutive_failures += 1
+            if self._consecutive_failures == 1:
+                self._on_failure(error)
+            return False
+        self._consecutive_failures = 0
+        return True
+
+
+class PeriodicSender(BackgroundSender[None]):
+    """A `BackgroundSender` that calls `send` every `interval` seconds and when it is stopped."""
+
+    def __init__(
+        self,
+        name: str,
+        send: Callable[[], None],
+        on_failure: Callable[[Exception], None],
+        *,
+        interval: float,
+        after_fork: Callable[[], None],
+    ) -> None:
+        self._interval = interval
+        super().__init__(name, lambda _: send(), on_failure, after_fork=after_fork)
+
+    def _items(self) -> Iterator[None]:
+        while not self._stopping.wait(self._interval):
+            yield None
+        yield None
+
+
+_senders: WeakSet[BackgroundSender[Any]] = WeakSet()
+
+
+def flush(senders: Iterable[BackgroundSender[Any]] = _senders) -> None:
+    """Stop the senders (by default, all), and wait up to `FLUSH_TIMEOUT` for them to finish."""
+    running = [sender for sender in list(senders) if sender in _senders]
+    for sender in running:
+        sender.stop()
+    deadline = time.monotonic() + FLUSH_TIMEOUT
+    for sender in running:
+        sender._thread.join(max(0.0, deadline - time.monotonic()))
+        if not sender.has_exited:
+            _senders.discard(sender)  # It hangs, so don't wait for it a second time.
+
+
+def _restart_in_child() -> None:
+    for sender in list(_senders):
+        if sender._after_fork is None:
+            _senders.remove(sender)
+            continue
+        sender._after_fork()
+        if sender._stopping.is_set():
+            sender.has_exited = True
+        else:
+            sender._start()
+    if multiprocessing := sys.modules.get("multiprocessing.util"):
+        # Its children exit without running the `atexit` functions.
+        multiprocessing.register_after_fork(
+            flush, lambda _: multiprocessing.Finalize(None, flush, exitpriority=0)
+        )
+
+
+atexit.register(flush)
+os.register_at_fork(after_in_child=_restart_in_child)

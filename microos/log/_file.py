@@ -1,0 +1,111 @@
+"""A log file that rotates by size and by age, and that only one process writes to.
+
+`logging.handlers` renames the backups and reopens a file that logrotate has moved. It doesn't
+support several processes, so the first process locks the file and each other one adds its process
+id to the name.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import glob
+import os
+import stat
+import time
+from contextlib import suppress
+from datetime import datetime
+from logging.handlers import RotatingFileHandler, WatchedFileHandler
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from microos._base import limits
+
+DAY = 86_400.0
+BACKUP_COUNT = 7
+
+WATCH_INTERVAL = 1.0
+"""Seconds between checks whether another process has moved or deleted the file."""
+
+
+class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
+    """A destination for formatted lines. It opens the file when the first one arrives.
+
+    It has `write` in place of `emit`, which would format each record twice, swallow errors, and
+    leave half a line behind when the disk fills up.
+    """
+
+    stream: Any
+
+    def __init__(self, path: Path, size_max: int, age_max: float) -> None:
+        super().__init__(path, maxBytes=size_max, backupCount=BACKUP_COUNT, delay=True)
+        self._path = Path(self.baseFilename)
+        self._age_max = age_max
+        self._next_watch = 0.0
+
+    def __str__(self) -> str:
+        return self.baseFilename
+
+    def _open(self) -> Any:
+        # The stream is unbuffered, so that a forked child has nothing to write a second time.
+        stream = open(self._path, "ab", buffering=0)  # noqa: SIM115
+        self._is_regular = stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
+        try:
+            if self._is_regular:
+                fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            stream.close()
+            own_path = self._path.with_stem(f"{self._path.stem}.{os.getpid()}")
+            stream = open(own_path, "ab", buffering=0)  # noqa: SIM115
+            self._remove_stale_files()
+        self.baseFilename = os.fspath(stream.name)
+        status = os.fstat(stream.fileno())
+        self.dev, self.ino = status.st_dev, status.st_ino
+        if self._is_regular:
+            self._rotate_at = _first_timestamp(self.baseFilename) + self._age_max
+            self._rotate_above = self.maxBytes
+        return stream
+
+    def _remove_stale_files(self) -> None:
+        """Delete the files of other processes that are older than the oldest possible backup."""
+        cutoff = time.time() - BACKUP_COUNT * self._age_max
+        for file in self._path.parent.glob(f"{glob.escape(self._path.stem)}.[0-9]*"):
+            with suppress(OSError):
+                if file.stat().st_mtime < cutoff:
+                    file.unlink()
+
+    def open(self) -> None:
+        """Open the file if it is closed. Raises `OSError` if that fails."""
+        self.stream = self.stream or self._open()
+
+    def write(self, data: bytes) -> None:
+        """Append all of `data`, or raise `OSError` and leave none of it in the file."""
+        self.open()
+        if self._is_regular and (now := time.monotonic()) >= self._next_watch:
+            self._next_watch = now + WATCH_INTERVAL
+            self.reopenIfNeeded()
+        size = self.stream.seek(0, os.SEEK_END) if self._is_regular else 0
+        if size and (size + len(data) > self._rotate_above or time.time() >= self._rotate_at):
+            with suppress(OSError):  # In a read-only directory, keep appending and retry later.
+                self.doRollover()
+            self.open()
+            size = self.stream.seek(0, os.SEEK_END)
+            self._rotate_above, self._rotate_at = size + self.maxBytes, time.time() + self._age_max
+        try:
+            while data:
+                data = data[self.stream.write(data) :]
+        except OSError:
+            with suppress(OSError):
+                self.stream.truncate(size)
+            raise
+
+
+def _first_timestamp(path: str) -> float:
+    """Return the Unix time of the first line of a file, or the current time if it has none."""
+    try:
+        with open(path, encoding="utf-8") as file:
+            timestamp = msgspec.json.decode(file.readline(limits.LOG_LINE_MAX))["@timestamp"]
+        return datetime.fromisoformat(timestamp).timestamp()
+    except (OSError, ValueError, LookupError, TypeError):
+        return time.time()
