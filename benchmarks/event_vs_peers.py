@@ -169,7 +169,7 @@ def ours(kind: str, name: str, port: str, seeds: str) -> None:
 
             @asynccontextmanager
             async def leading() -> AsyncIterator[Work]:
-                group: Any = node._lifecycle._group
+                group: Any = node._kernel.log.group
                 with trio.fail_after(60.0):
                     while node.statistics().leader != node.name:
                         group.consensus.transfer(node.id)

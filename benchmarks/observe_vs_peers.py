@@ -186,7 +186,7 @@ def record(nodes: list[microos.Node], *, is_on: bool) -> None:
     """Let nodes record spans and durations, or not."""
     nothing = NoSpan()
     for node in nodes:
-        recorder: Any = node._lifecycle.recorder
+        recorder: Any = node._kernel.telemetry.recorder
         for method in ("span", "handler"):
             if is_on:
                 vars(recorder).pop(method, None)

@@ -112,7 +112,7 @@ def test_opening_a_node_loads_no_rare_module() -> None:
         "trio.run(main)"
     )
 
-    assert "microos._cluster.lifecycle" in loaded
+    assert "microos._cluster.kernel" in loaded
     assert not loaded & (RARE | EXPENSIVE - {"trio", "ssl"})
 
 

@@ -300,7 +300,7 @@ def _run(
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             open_node = opener(external, (), settings, (), None, False, may_share=False)
             async with open_node(in_own_loop) as node:
-                node._lifecycle.add_queues(queues)
+                node._kernel.telemetry.add_queues(queues)
                 for name, release in services:
                     if "://" not in release:
                         node.discovery.announce(name, version=release)
@@ -336,7 +336,7 @@ def _run(
                     for task in (fail, leave, receive_signals):
                         nursery.start_soon(task)
                     await stopping.wait()
-                    await node._lifecycle.stop()
+                    await node._kernel.shutdown.stop()
                     nursery.cancel_scope.cancel()
 
     try:

@@ -21,7 +21,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._cluster.lifecycle import Lifecycle
+from microos._cluster.kernel import Kernel
 from microos._security.keyring import SealError
 from microos._storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos.auth import _machine as accounts
@@ -72,7 +72,7 @@ _decode_file: Decoder[EventFile] = Decoder(EventFile)
 
 
 async def backup(
-    node: Lifecycle,
+    node: Kernel,
     events: EventLog | None,
     buckets: durable_machine.DurableNames,
     *,
@@ -93,7 +93,7 @@ async def backup(
         LimitError: There are too many events for a backup.
     """
     numbers: tuple[int, ...] = MACHINES if events is None else (*MACHINES, *EVENT_MACHINES)
-    has_log = node.has_log
+    has_log = node.log.is_local
     if has_log:
         numbers += BUCKET_MACHINES
     epoch, mark, state = await node.epochs.copy_state(numbers, stale=stale, timeout=timeout)
@@ -101,7 +101,7 @@ async def backup(
         empty = Machines(epoch, (durable_machine.DurableMachine(), buckets))
         state += empty.freeze_only(BUCKET_MACHINES)
     elif not has_log and stale:  # The last resort after all nodes with a log were lost.
-        node.note("node", BackupIncomplete(tuple(sorted(buckets.names))))
+        node.telemetry.note("node", BackupIncomplete(tuple(sorted(buckets.names))))
     elif not has_log:
         raise UnavailableError(
             f"node {node.name!r} is an observer and doesn't hold the durable buckets; back up a "
@@ -128,7 +128,7 @@ async def backup(
     return sealed
 
 
-async def restore(node: Lifecycle, events: EventLog, data: bytes, *, timeout: float) -> None:
+async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float) -> None:
     """Replace the data of the cluster by those of a backup, in a new epoch.
 
     Raises:
@@ -152,7 +152,7 @@ async def restore(node: Lifecycle, events: EventLog, data: bytes, *, timeout: fl
         raise RejectedError(f"the backup cannot be restored; nothing was changed: {why}") from error
 
 
-def _opened(node: Lifecycle, data: bytes) -> tuple[SnapshotMark, Head, tuple[bytes, ...]]:
+def _opened(node: Kernel, data: bytes) -> tuple[SnapshotMark, Head, tuple[bytes, ...]]:
     """Return the position, the head and the other chunks of a backup."""
     if not data.startswith(MAGIC):
         if node.keyring is None:

@@ -24,7 +24,7 @@ from microos._base import limits
 from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._cluster.calls.driver import CallerStreams, Handler, Incoming
 from microos._cluster.calls.streams import ItemReceiver
-from microos._cluster.lifecycle import Lifecycle
+from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter, OwnLoop, adapt_middleware
@@ -103,26 +103,26 @@ class Node(Handle):
 
     def __init__(
         self,
-        lifecycle: Lifecycle,
+        kernel: Kernel,
         services: Sequence[Service] = (),
         middleware: Sequence[Callable[..., Any]] = (),
         program: MakeAdapter = in_own_loop,
     ) -> None:
-        self._lifecycle = lifecycle
+        self._kernel = kernel
         self._token = trio.lowlevel.current_trio_token()
-        settings, runtime = lifecycle.settings, lifecycle.runtime
-        self._portal = Portal(lifecycle.spawn)
+        settings, runtime = kernel.settings, kernel.runtime
+        self._portal = Portal(kernel.tasks.spawn)
         threads = ThreadBridge(self._portal, settings.rpc.threads, runtime.observe)
         adapter = program(self._portal, threads)
         runtime.loop.ping = adapter.ping
-        lifecycle.leases.overdue.callbacks.append(self._portal.abandon_cleanups)
+        kernel.shutdown.leases.overdue.callbacks.append(self._portal.abandon_cleanups)
         self._for_program = adapter.wrap(self)
         """This node, as the program uses it."""
         self._for_threads = threads.wrap(self)
         middleware = [adapt_middleware(each, adapter) for each in middleware]
-        self.discovery = Discovery(lifecycle)
+        self.discovery = Discovery(kernel)
         self.router = Router(
-            lifecycle,
+            kernel,
             self.discovery,
             middleware=middleware,
             timeout=settings.rpc.timeout,
@@ -133,28 +133,28 @@ class Node(Handle):
         names = [service.name for service in services]
         # The name of a client has a random suffix, which no config document could anticipate.
         scopes = [*names, settings.name] if settings.name else names
-        self.config = Config(lifecycle, lifecycle.name, scopes, adapter.run_function)
-        self.sync = Sync(lifecycle, settings.sync, lifecycle.name)
+        self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
+        self.sync = Sync(kernel, settings.sync, kernel.name)
         in_program = Runner(adapter, self._for_program)
         in_threads = Runner(threads, self._for_threads)
         tasks = bind_leader_tasks(
             services, program=in_program, threads=in_threads, clock=runtime.clock
         )
-        LeaderTasks(lifecycle, self.sync, tasks)
-        driver = StoreDriver(lifecycle, settings.kv, participates=settings.ring.participate)
-        losses = LossReporter(lifecycle, driver).machine
-        self.kv = Kv(lifecycle, driver, DurableStore(lifecycle), losses, settings.kv.timeout)
-        self.routes = Routes(lifecycle, self.router, self.config)
-        self.metrics = Metrics(lifecycle, self.statistics)
-        self.trace = Traces(lifecycle, self.kv, settings.trace, lifecycle.name, "".join(names[:1]))
-        self.logs = Logs(lifecycle, lifecycle.name, self.discovery, self.config)
-        self.history = History(lifecycle, self.statistics)
+        LeaderTasks(kernel, self.sync, tasks)
+        driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
+        losses = LossReporter(kernel, driver).machine
+        self.kv = Kv(kernel, driver, DurableStore(kernel), losses, settings.kv.timeout)
+        self.routes = Routes(kernel, self.router, self.config)
+        self.metrics = Metrics(kernel, self.statistics)
+        self.trace = Traces(kernel, self.kv, settings.trace, kernel.name, "".join(names[:1]))
+        self.logs = Logs(kernel, kernel.name, self.discovery, self.config)
+        self.history = History(kernel, self.statistics)
         self._http_address = ""
         """HOST:PORT of the HTTP server of `microos-node`."""
         self._services = (*services, node_service(self))
         self._has_left = trio.Event()
         checks = bind_checks(services, program=in_program, threads=in_threads, clock=runtime.clock)
-        self.monitor = Monitor(lifecycle, lifecycle.name, self.discovery, checks)
+        self.monitor = Monitor(kernel, kernel.name, self.discovery, checks)
         self._bind = partial(
             serve_endpoints,
             program=in_program,
@@ -164,19 +164,19 @@ class Node(Handle):
             entropy=runtime.entropy,
             middleware=of_kind("handler", middleware),
             settings=settings.rpc,
-            access=lifecycle.access,
+            access=kernel.access,
             instances=self.discovery._count_recent,
         )
         endpoints = self._bind(self._services)
         self._handlers = Durations(
-            lifecycle.metrics,
+            kernel.telemetry.metrics,
             "microos_handler_duration_seconds",
             "Duration of the handlers of this node.",
             "endpoint",
         )
         endpoints = {name: self._observed(name, each) for name, each in endpoints.items()}
         for name, handler in endpoints.items():
-            lifecycle.serve(name, handler)
+            kernel.calls.serve(name, handler)
 
         def subscriber(endpoint: Endpoint) -> Subscriber:
             second = [parameter.kind for parameter in endpoint.parameters[1:]]
@@ -193,43 +193,43 @@ class Node(Handle):
             for service in self._services
             for endpoint, subscription in service.subscribers
         }
-        self._messages = Messages(lifecycle, self.discovery, subscribers)
-        origin = names[0] if names else lifecycle.name
-        self._auth = AuthDriver(lifecycle, settings.auth, lifecycle.name, names)
-        self.auth = Auth(lifecycle, self._auth)
-        self.event = Events(lifecycle, self._messages, name=lifecycle.name, origin=origin)
+        self._messages = Messages(kernel, self.discovery, subscribers)
+        origin = names[0] if names else kernel.name
+        self._auth = AuthDriver(kernel, settings.auth, kernel.name, names)
+        self.auth = Auth(kernel, self._auth)
+        self.event = Events(kernel, self._messages, name=kernel.name, origin=origin)
         if settings.event.platform and not settings.client:
-            PlatformEvents(lifecycle, self.event, lifecycle.name)
+            PlatformEvents(kernel, self.event, kernel.name)
         for service in self._services:
             for endpoint, durable in service.durable_subscribers:
                 self.event._groups_of_node.add(durable, subscriber(endpoint))
         self.db = Databases(
-            lifecycle,
+            kernel,
             self.discovery,
             self.router,
             self.config,
             self.event,
-            lifecycle.name,
+            kernel.name,
             self._offer,
         )
-        control = ControlConnections(self, runtime.clock, lifecycle.access)
-        lifecycle.on_control(control.serve)
-        lifecycle.add_queues(self._portal_queues)
-        lifecycle.add_queues(control.queues)
+        control = ControlConnections(self, runtime.clock, kernel.access)
+        kernel.transport.on_control(control.serve)
+        kernel.telemetry.add_queues(self._portal_queues)
+        kernel.telemetry.add_queues(control.queues)
 
     def _offer(self, service: Service) -> None:
         """Run a service of microos from now on."""
         for name, handler in self._bind([service]).items():
-            self._lifecycle.serve(name, self._observed(name, handler))
+            self._kernel.calls.serve(name, self._observed(name, handler))
         own = Runner(OwnLoop(), None)
-        clock = self._lifecycle.runtime.clock
+        clock = self._kernel.runtime.clock
         self.monitor._add_checks(bind_checks([service], program=own, threads=own, clock=clock))
         tasks = bind_leader_tasks([service], program=own, threads=own, clock=clock)
-        LeaderTasks(self._lifecycle, self.sync, tasks)
+        LeaderTasks(self._kernel, self.sync, tasks)
 
     def _observed(self, name: str, handler: Handler) -> Handler:
         """Return a handler whose runs are spans, and are counted."""
-        recorder, durations = self._lifecycle.recorder, self._handlers
+        recorder, durations = self._kernel.telemetry.recorder, self._handlers
 
         async def run(call: Incoming) -> bytes | Reply:
             with recorder.handler(name, call.span, call.metadata, durations):
@@ -358,13 +358,13 @@ class Node(Handle):
         results = ItemReceiver[T](
             name,
             codec.hint,
-            clock=self._lifecycle.runtime.clock,
-            idle=self._lifecycle.settings.rpc.idle,
+            clock=self._kernel.runtime.clock,
+            idle=self._kernel.settings.rpc.idle,
             at_caller=True,
             decode=codec.decode,
         )
         begin = partial(call, streams=CallerStreams(None, results))
-        return Stream(begin, results, self._lifecycle.spawn)
+        return Stream(begin, results, self._kernel.tasks.spawn)
 
     @any_thread
     def _call_json(
@@ -437,16 +437,16 @@ class Node(Handle):
     @property
     def id(self) -> str:
         """The node's id, 32 hex digits. It is kept in the data directory."""
-        return self._lifecycle.node
+        return self._kernel.node
 
     @property
     def name(self) -> str:
-        return self._lifecycle.name
+        return self._kernel.name
 
     @property
     def address(self) -> str:
         """HOST:PORT on which the node listens."""
-        return str(self._lifecycle.address)
+        return str(self._kernel.local.address)
 
     @property
     def http_token(self) -> str:
@@ -456,24 +456,24 @@ class Node(Handle):
         """
         import hmac  # Imported here because few programs need it.
 
-        keyring = self._lifecycle.keyring
-        key = keyring.first if keyring else self._lifecycle.cluster_id
+        keyring = self._kernel.keyring
+        key = keyring.first if keyring else self._kernel.local.cluster_id
         return hmac.digest(key, b"microos http 1", "sha256").hex() if key else ""
 
     @property
     def cluster(self) -> str:
         """The label of the cluster."""
-        return self._lifecycle.settings.cluster
+        return self._kernel.settings.cluster
 
     @property
     def _has_secret(self) -> bool:
         """Whether the cluster has a secret, so that all its traffic is encrypted."""
-        return self._lifecycle.keyring is not None
+        return self._kernel.keyring is not None
 
     @any_thread
     def members(self) -> tuple[Member, ...]:
         """Return all known members including this node, sorted by id. No I/O."""
-        return self._lifecycle.members()
+        return self._kernel.members.all()
 
     async def wait_ready(self, timeout: float = math.inf) -> None:
         """Wait until this node has joined the cluster, has caught up, and holds its own data.
@@ -489,12 +489,12 @@ class Node(Handle):
             NoQuorumError: The node was not ready within `timeout` seconds; the message says why.
         """
         require_seconds("timeout", timeout)
-        clock = self._lifecycle.runtime.clock
+        clock = self._kernel.runtime.clock
         deadline = clock.now() + timeout
-        await self._lifecycle.wait_ready(timeout)
+        await self._kernel.readiness.wait_ready(timeout)
         with clock.timeout_at(deadline):
             await self.event._groups_of_node.wait_joined()
-            await self._lifecycle.wait_data()
+            await self._kernel.readiness.wait_data()
             await self._auth.own_token.has_tried.wait()
         waiting = self.event._groups_of_node.waiting()
         if waiting:
@@ -502,7 +502,7 @@ class Node(Handle):
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its group "
                 "of subscribers; wait longer, or look at the warnings in the log"
             )
-        if missing := self._lifecycle.missing_data():
+        if missing := self._kernel.readiness.missing_data():
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {missing}; wait longer, or run "
                 "`microos doctor`",
@@ -511,7 +511,7 @@ class Node(Handle):
 
     async def wait_failed(self) -> str:
         """Wait until the node fails because of its own files; return the reason."""
-        return await self._lifecycle.wait_failed()
+        return await self._kernel.readiness.wait_failed()
 
     async def leave(self) -> None:
         """Leave the cluster for good, as `microos leave` does. End the block afterwards.
@@ -522,9 +522,9 @@ class Node(Handle):
         Raises:
             ShutdownError: The node has left without handing over all its data.
         """
-        await self._lifecycle.leave()
-        if self._lifecycle.shutdown_error is not None:
-            raise self._lifecycle.shutdown_error
+        await self._kernel.shutdown.leave()
+        if self._kernel.shutdown.error is not None:
+            raise self._kernel.shutdown.error
 
     @any_thread
     def abort_shutdown(self) -> None:
@@ -535,7 +535,7 @@ class Node(Handle):
         node's block raises `ShutdownError`. A call before the shutdown takes effect when it begins.
         """
         with suppress(trio.RunFinishedError):
-            self._token.run_sync_soon(self._lifecycle.abort_shutdown)
+            self._token.run_sync_soon(self._kernel.shutdown.abort)
 
     async def wait_left(self) -> None:
         """Wait until `microos leave` has removed this node. The process should then exit."""
@@ -568,7 +568,7 @@ class Node(Handle):
         log = self._event_log()
         buckets = self.kv._durable.declared
         return await backup(
-            self._lifecycle, log if events else None, buckets, stale=stale, timeout=timeout
+            self._kernel, log if events else None, buckets, stale=stale, timeout=timeout
         )
 
     async def restore(self, data: bytes, *, timeout: float = 30.0) -> None:
@@ -586,7 +586,7 @@ class Node(Handle):
         from microos._node.backup import restore  # Rarely needed.
 
         require_seconds("timeout", timeout)
-        await restore(self._lifecycle, self._event_log(), data, timeout=timeout)
+        await restore(self._kernel, self._event_log(), data, timeout=timeout)
 
     def _event_log(self) -> EventLog:
         log = self.event._log
@@ -601,14 +601,14 @@ class Node(Handle):
 
         Two nodes with the same index have the same digest. Cost: O(state).
         """
-        return self._lifecycle.state()
+        return self._kernel.log.digest()
 
     def statistics(self) -> NodeStatistics:
         """Return the node's current state and counters, and every queue with its bound. No I/O."""
-        return self._lifecycle.statistics()
+        return self._kernel.statistics()
 
     def __repr__(self) -> str:
-        return f"<Node {self.name} {self.address} {self._lifecycle.reason() or 'ready'}>"
+        return f"<Node {self.name} {self.address} {self._kernel.readiness.reason() or 'ready'}>"
 
 
 @in_caller

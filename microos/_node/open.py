@@ -3,7 +3,7 @@
     async with microos.open(seeds=["10.0.0.1:7946"]) as node:
         await node.wait_ready()
 
-`open` checks the settings, opens the files, starts the node (`_cluster/lifecycle.py`) and attaches
+`open` checks the settings, opens the files, starts the node (`_cluster/kernel.py`) and attaches
 the features to its kernel. The node stops when the block ends. `open_in_runtime` does the same in a
 given runtime; the simulator uses it. `opener` is for programs that do not run under trio
 (`microos.aio` and `microos.blocking`).
@@ -28,7 +28,8 @@ import trio
 from microos._base import forks
 from microos._base.clock import SystemClock
 from microos._base.types import Address
-from microos._cluster.lifecycle import Lifecycle
+from microos._cluster.kernel import Kernel
+from microos._cluster.local_node import open_local_node
 from microos._cluster.notes import NoLocalSocket
 from microos._cluster.runtime import Runtime, system
 from microos._cluster.workers.sharing import Sharing
@@ -187,7 +188,7 @@ async def _open_system(  # det: closed by its own `async with`
 
     def keep_in_use(disk: SystemDisk) -> None:
         # Otherwise the next process would end sessions that still protect threads of this one.
-        if node is not None and not node._lifecycle.leases.has_code_ended:
+        if node is not None and not node._kernel.shutdown.leases.has_code_ended:
             disk.keep_in_use()
 
     async with AsyncExitStack() as stack:
@@ -207,7 +208,7 @@ async def _open_system(  # det: closed by its own `async with`
             runtime, settings, services, middleware, program, stop=True, has_socket=has_socket
         ) as node:
             # Not a system task of trio: its exception would end the whole run as an internal error.
-            clock.spawn = node._lifecycle.spawn
+            clock.spawn = node._kernel.tasks.spawn
             if not current.nodes:
                 names = [(service.name, service.version) for service in services]
                 identify(node.name, names[0] if names else None)
@@ -220,14 +221,14 @@ async def _open_system(  # det: closed by its own `async with`
             if handlers and node._for_program is node:
                 from microos._portal.blocked_loop import BlockedLoop  # A node alone needs none.
 
-                node._lifecycle.spawn(BlockedLoop(handlers, runtime.observe).run)
+                node._kernel.tasks.spawn(BlockedLoop(handlers, runtime.observe).run)
             if sharing is not None:
-                await sharing.start(node._lifecycle)
+                await sharing.start(node._kernel)
             if settings.client:
                 await _connect(node, settings, must_connect=must_connect)
             elif sharing is not None and disk is None:
                 with suppress(NoQuorumError):  # The node logs what it is waiting for.
-                    await node._lifecycle.wait_ready(
+                    await node._kernel.readiness.wait_ready(
                         CONNECT_TIMEOUT if sharing.member_settings.seeds else SIBLING_TIMEOUT
                     )
             else:
@@ -239,8 +240,8 @@ async def _open_system(  # det: closed by its own `async with`
             current.opened(node._for_program)
             metrics = partial(_metrics_of, node)
             registry.add_source(metrics)
-            recorders.append(node._lifecycle.recorder)
-            node._lifecycle.spawn(node.logs._levels.run)
+            recorders.append(node._kernel.telemetry.recorder)
+            node._kernel.tasks.spawn(node.logs._levels.run)
             process = forks.process
             try:
                 yield node
@@ -248,12 +249,12 @@ async def _open_system(  # det: closed by its own `async with`
                 if process != forks.process and node._for_program is node:
                     forks.exit_child(sys.exception())
                 registry.remove_source(metrics)
-                recorders.remove(node._lifecycle.recorder)
+                recorders.remove(node._kernel.telemetry.recorder)
                 current.closed(node._for_program)
                 for exporter in node.trace._exporters:
                     exporter.stop()
                 if sharing is not None:
-                    await sharing.prepare_stop(node._lifecycle)
+                    await sharing.prepare_stop(node._kernel)
 
 
 async def _enter_directory(
@@ -292,7 +293,7 @@ async def _run_member(
     observe: Callable[[str, object], None],
     settings: Settings,
     disk: SystemDisk,
-    body: Callable[[Lifecycle], Awaitable[None]],
+    body: Callable[[Kernel], Awaitable[None]],
 ) -> None:
     """Run the member of a shared directory beside this process's own node, while `body` runs."""
 
@@ -303,8 +304,8 @@ async def _run_member(
     clock = SystemClock()
     runtime = system(clock, disk, observe_once, is_shared=True)
     async with open_in_runtime(runtime, settings, stop=True, has_socket=True) as member:
-        clock.spawn = member._lifecycle.spawn
-        await body(member._lifecycle)
+        clock.spawn = member._kernel.tasks.spawn
+        await body(member._kernel)
 
 
 def _metrics_of(node: Node) -> Sequence[Family]:
@@ -323,17 +324,17 @@ async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> Non
     Raises:
         NoMemberError: `must_connect` is set, and no node of the cluster has answered in time.
     """
-    clock = node._lifecycle.runtime.clock
+    clock = node._kernel.runtime.clock
     deadline = clock.now() + CONNECT_TIMEOUT
     try:
-        await node._lifecycle.wait_ready(CONNECT_TIMEOUT)
+        await node._kernel.readiness.wait_ready(CONNECT_TIMEOUT)
         with clock.timeout_at(deadline):
             await node._auth.own_token.has_tried.wait()
     except NoQuorumError as error:
         if must_connect:
             start = "run `microos-node`, or " if settings.seeds == (DEFAULT_NODE,) else ""
             raise NoMemberError(
-                f"this client found no cluster: {node._lifecycle.reason()}; {start}pass the "
+                f"this client found no cluster: {node._kernel.readiness.reason()}; {start}pass the "
                 "addresses of its nodes as seeds=[...] or MICROOS_SEEDS",
                 reason="none_usable",
             ) from error
@@ -344,9 +345,11 @@ async def _join(node: Node) -> None:
 
     Do not wait if no seed answers: this node may be the first.
     """
-    lifecycle, clock = node._lifecycle, node._lifecycle.runtime.clock
+    kernel, clock = node._kernel, node._kernel.runtime.clock
     deadline = clock.now() + CONNECT_TIMEOUT
-    while not (lifecycle.is_ready or lifecycle.finds_nobody or clock.now() > deadline):
+    while not (
+        kernel.readiness.is_ready or kernel.readiness.finds_nobody or clock.now() > deadline
+    ):
         await clock.sleep_until(clock.now() + JOIN_LOOK)
 
 
@@ -383,7 +386,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
             return None
 
     service = services[0].name if services else ""
-    lifecycle = await Lifecycle.open(runtime, settings, service, listen_locally)
+    kernel = Kernel(await open_local_node(runtime, settings, service, listen_locally))
     nursery_open, block_ended, stopped = trio.Event(), trio.Event(), trio.Event()
     tasks: trio.Nursery
     has_started = False
@@ -397,39 +400,39 @@ async def open_in_runtime(  # det: closed by its own `async with`
                 try:
                     await block_ended.wait()
                     if stop and has_started:
-                        await lifecycle.stop()
+                        await kernel.shutdown.stop()
                 finally:
                     stopped.set()
                 tasks.cancel_scope.cancel()
 
     try:
-        node = Node(lifecycle, services, middleware, program)
+        node = Node(kernel, services, middleware, program)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_tasks)
             try:
                 await nursery_open.wait()
-                await lifecycle.start(tasks)
+                await kernel.start(tasks)
                 node._announce()
                 has_started = True
                 yield node
             finally:
                 block_ended.set()
                 if stop and has_started:
-                    await _wait_stopped(lifecycle, stopped)
+                    await _wait_stopped(kernel, stopped)
     except BaseExceptionGroup as group:
         error = _unwrapped(group)
         if stop:
-            lifecycle.conclude_shutdown()
-            if lifecycle.shutdown_error is not None:
-                report_shutdown(lifecycle.shutdown_error, error)
+            kernel.shutdown.conclude_interrupted()
+            if kernel.shutdown.error is not None:
+                report_shutdown(kernel.shutdown.error, error)
         raise error from group.__cause__
     finally:
-        lifecycle.close()
-    if stop and lifecycle.shutdown_error is not None:
-        raise lifecycle.shutdown_error
+        kernel.close()
+    if stop and kernel.shutdown.error is not None:
+        raise kernel.shutdown.error
 
 
-async def _wait_stopped(lifecycle: Lifecycle, stopped: trio.Event) -> None:
+async def _wait_stopped(kernel: Kernel, stopped: trio.Event) -> None:
     """Wait for the shutdown, and abort it on Ctrl-C.
 
     Trio's cancellation is level-triggered, so a second one can't be told from the first.
@@ -438,7 +441,7 @@ async def _wait_stopped(lifecycle: Lifecycle, stopped: trio.Event) -> None:
         with trio.CancelScope(shield=True):
             await stopped.wait()
     except KeyboardInterrupt:
-        lifecycle.abort_shutdown()
+        kernel.shutdown.abort()
         raise
 
 

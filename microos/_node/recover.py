@@ -10,7 +10,8 @@ from pathlib import Path
 from microos._base.clock import SystemClock
 from microos._cluster.formation.recovery import Recovery
 from microos._cluster.formation.recovery import recover as recover_files
-from microos._cluster.lifecycle import Lifecycle
+from microos._cluster.kernel import Kernel
+from microos._cluster.local_node import open_local_node
 from microos._cluster.runtime import Runtime, system
 from microos._node.node import Node
 from microos._storage.files import load_identity
@@ -42,15 +43,15 @@ async def recover_in_runtime(runtime: Runtime, directory: Path, *, confirmed: bo
     label = identity.label if identity is not None else ""
     # The node never starts. Its features register the replicated machines.
     settings = Settings.local(cluster=label, bind="127.0.0.1:0", data_dir=directory)
-    lifecycle = await Lifecycle.open(runtime, settings)
+    kernel = Kernel(await open_local_node(runtime, settings))
     try:
-        Node(lifecycle)
+        Node(kernel)
         return await recover_files(
-            lifecycle._files,
-            lifecycle._log,
-            lifecycle._machines,
-            lifecycle._save_files,
+            kernel.local.files,
+            kernel.local.recovered_log,
+            kernel.machines.all,
+            kernel.machines.save_files,
             confirmed=confirmed,
         )
     finally:
-        lifecycle.close()
+        kernel.close()

@@ -53,11 +53,11 @@ class AuthDriver(Handle):
         access.known, access.verify = self.issuer.tokens.known, self.issuer.verify
         access.learn = self._learn
         # Without a cluster secret, rules cannot be enforced.
-        access.is_known = kernel.settings.secret is None or kernel.has_state
+        access.is_known = kernel.settings.secret is None or kernel.local.has_state
         if settings.client_id:
             access.renewed = self.own_token.renewed
-        kernel.register(self.log.machine, self._on_event)
-        kernel.on_start(self._run)
+        kernel.machines.register(self.log.machine, self._on_event)
+        kernel.tasks.on_start(self._run)
 
     def new_secret(self) -> str:
         """Return a random 256-bit secret."""
@@ -76,7 +76,7 @@ class AuthDriver(Handle):
         identity = await self.issuer.verify(token)
         self._access.check_command(verb, identity, scope, over_http=True)
         if changes:
-            self._kernel.note("auth", ChangeAllowed(identity.name, verb, changes))
+            self._kernel.telemetry.note("auth", ChangeAllowed(identity.name, verb, changes))
         return identity
 
     def _on_event(self, event: object) -> None:
@@ -104,5 +104,5 @@ class AuthDriver(Handle):
 
     async def _learn(self, timeout: float) -> None:
         """Apply all accounts and rules that were committed before."""
-        await self._kernel.barrier(timeout=timeout)
+        await self._kernel.log.barrier(timeout=timeout)
         self._access.is_known = True

@@ -72,13 +72,13 @@ class Issuer:
         self._looked_for_key = -inf
         self._had_leader = -inf
         """When this node last had a leader, as far as it is known [s]."""
-        kernel.follow(LeaderChanged, self._leader_changed)
-        kernel.on_secret(self._seal_again)
+        kernel.telemetry.follow(LeaderChanged, self._leader_changed)
+        kernel.reencryption.register(self._seal_again)
 
     def name(self) -> str:
         """Return the name of this cluster in tokens: `auth.issuer`, or its label and id."""
         kernel = self._kernel
-        return self._settings.issuer or f"{kernel.settings.cluster}:{kernel.cluster_id.hex()}"
+        return self._settings.issuer or f"{kernel.settings.cluster}:{kernel.local.cluster_id.hex()}"
 
     def _leader_changed(self, note: LeaderChanged) -> None:
         if note.leader is None:
@@ -150,13 +150,13 @@ class Issuer:
     def _expect_recent(self) -> None:
         """Raise a NoQuorumError if this node may have missed changes for too long."""
         now = self._clock.now()
-        if self._kernel.has_leader:
+        if self._kernel.log.has_leader:
             self._had_leader = now
         elif now - self._had_leader > ACCESS_LIFETIME:
             since = "since its start" if self._had_leader == -inf else "for an hour"
             raise NoQuorumError(
                 f"no token was issued: this node has been cut off from the cluster {since}, so it "
-                f"does not know which accounts are valid; {self._kernel.reason()}"
+                f"does not know which accounts are valid; {self._kernel.readiness.reason()}"
             )
 
     # Signing keys.

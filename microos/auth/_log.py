@@ -59,7 +59,9 @@ class AuthLog:
             NoQuorumError, UncertainError, OverloadedError: As for all changes.
         """
         require_seconds("timeout", timeout)
-        answer = decode_answer(await self._kernel.submit(NUMBER, encode(command), timeout=timeout))
+        answer = decode_answer(
+            await self._kernel.log.submit(NUMBER, encode(command), timeout=timeout)
+        )
         if isinstance(answer, Refused):
             raise by_name(answer.error, answer.message, answer.reason)
         return answer
@@ -74,7 +76,7 @@ class AuthLog:
             if self._caught_up < now:
                 self._caught_up = self._clock.now()
                 try:
-                    await self._kernel.barrier(timeout=BARRIER)
+                    await self._kernel.log.barrier(timeout=BARRIER)
                     self._is_current = True
                 except MicroosError:
                     # Otherwise, each forged token would keep a thread of a web application waiting.

@@ -140,7 +140,7 @@ class Logins(Handle):
         if not is_current:
             raise NoQuorumError(
                 f"this node does not know the {what}, and cannot learn whether others do; try "
-                f"again: {self._kernel.reason()}"
+                f"again: {self._kernel.readiness.reason()}"
             )
         raise UnauthorizedError(
             f"the {what} is unknown or expired; log in again", reason="invalid_grant"

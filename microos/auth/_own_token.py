@@ -70,7 +70,7 @@ class OwnToken:
                 pause = RENEW_AFTER * (own.expires - self._clock.wall())
             except MicroosError as error:
                 self._fault = str(error)
-                self._kernel.note("auth", NoToken(self._settings.client_id, self._fault))
+                self._kernel.telemetry.note("auth", NoToken(self._settings.client_id, self._fault))
             self.has_tried.set()
             with self._clock.timeout_at(self._clock.now() + pause):
                 await self._must_renew.wait()

@@ -70,7 +70,9 @@ class SecretChecker:
             account = present
             fits = await self._fits(name, secret, account, address)
         if account is None or not fits or account.is_disabled:
-            self._kernel.note("auth", WrongSecret("" if account is None else account.name))
+            self._kernel.telemetry.note(
+                "auth", WrongSecret("" if account is None else account.name)
+            )
             raise UnauthorizedError("the name or the secret is wrong", reason="invalid_client")
         return account
 

@@ -122,7 +122,7 @@ class Config(Handle):
             self._cluster.value_at(path, documents, secrets),
             self._machine.version_of(namespace, name),
             0 if stored is None else stored.revision,
-            not self._kernel.has_leader,
+            not self._kernel.log.has_leader,
         )
 
     async def read_latest(
@@ -139,7 +139,7 @@ class Config(Handle):
             NoQuorumError: No majority of the voters answered in time.
         """
         require_seconds("timeout", timeout)
-        await self._kernel.barrier(timeout=timeout)
+        await self._kernel.log.barrier(timeout=timeout)
         return self.read(path, namespace=namespace, secrets=secrets)
 
     def paths(self, *, namespace: str = DEFAULT) -> tuple[str, ...]:
@@ -293,7 +293,7 @@ class Config(Handle):
         parse_path(path)
         require_seconds("timeout", timeout)
         deadline = self._clock.now() + timeout
-        await self._kernel.barrier(timeout=timeout)
+        await self._kernel.log.barrier(timeout=timeout)
         data = self._cluster.earlier_value(path, version, namespace)
         reason = reason or f"rollback to version {version}"
         remaining = max(0.0, deadline - self._clock.now())

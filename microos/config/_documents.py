@@ -59,9 +59,9 @@ class ClusterDocuments:
         self._clock = kernel.runtime.clock
         self._hlc = HybridClock()
         self.machine = ConfigMachine()
-        kernel.register(self.machine, on_event)
-        kernel.on_secret(self._reencrypt)
-        kernel.add_handover("config", self._unclaimed)
+        kernel.machines.register(self.machine, on_event)
+        kernel.reencryption.register(self._reencrypt)
+        kernel.shutdown.add_handover("config", self._unclaimed)
 
     def require(self, operation: str, namespace: str, name: str) -> None:
         """Raise an UnauthorizedError unless the policy allows this operation on a document."""
@@ -125,8 +125,10 @@ class ClusterDocuments:
             command = Patch(namespace, name, tuple(fields), data, *about)
         else:
             command = Put(namespace, name, data, *about)
-        with self._kernel.recorder.span("config", f"change {name}"):
-            data = await self._kernel.submit(self.machine.number, encode(command), timeout=timeout)
+        with self._kernel.telemetry.recorder.span("config", f"change {name}"):
+            data = await self._kernel.log.submit(
+                self.machine.number, encode(command), timeout=timeout
+            )
         answer = decode_answer(data)
         if isinstance(answer, Refused):
             raise by_name(answer.error, answer.message, answer.reason)
@@ -204,7 +206,7 @@ class ClusterDocuments:
                 about = item.version, self._author(), stamp, "seal with the new secret"
                 command = Put(namespace, name, encode_in_order(new), *about)
                 # A document that has changed meanwhile is refused, and sealed with the new secret.
-                await self._kernel.submit(self.machine.number, encode(command), timeout=TIMEOUT)
+                await self._kernel.log.submit(self.machine.number, encode(command), timeout=TIMEOUT)
 
     def _author(self) -> str:
         """Return this node's name, prefixed with the account of a running admin operation."""
@@ -217,7 +219,11 @@ class ClusterDocuments:
     def _unclaimed(self) -> Backlog | None:
         """Report the documents if they will be lost when the last nodes stop."""
         kernel, count = self._kernel, self.machine.count
-        if not (count and kernel.has_log) or kernel.is_log_durable() or kernel.staying():
+        if (
+            not (count and kernel.log.is_local)
+            or kernel.log.is_durable()
+            or kernel.members.staying()
+        ):
             return None
         return Backlog(remaining=count, description=f"{count} documents", has_recipient=False)
 

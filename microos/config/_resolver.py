@@ -70,7 +70,7 @@ class ConfigResolver:
         self._machine = self.cluster.machine
         self._watches = Watches()
         self._access.on_change.append(self._watches.check)
-        kernel.add_queues(self._queues)
+        kernel.telemetry.add_queues(self._queues)
         self._below: list[Source] = []
         """Layers below the cluster, lowest first."""
         self._above: list[Source] = []
@@ -133,14 +133,14 @@ class ConfigResolver:
     def layers(self, name: str) -> list[tuple[ConfigSource, list[bytes]]]:
         """Return the status of each layer with its documents for `name`, lowest layer first."""
         now = self._clock.now()
-        has_leader = self._kernel.has_leader
+        has_leader = self._kernel.log.has_leader
         cluster = ConfigSource(
             "cluster",
             "",
             "ok" if has_leader else "stale",
             len(self._machine.names(DEFAULT)),
             0.0 if has_leader else None,
-            "" if has_leader else self._kernel.reason(),
+            "" if has_leader else self._kernel.readiness.reason(),
         )
         return [
             *((source.describe(now), _in([source], name)) for source in self._below),
@@ -206,12 +206,12 @@ class ConfigResolver:
                 source.replace(reader.read(), self._clock.now())
             except Exception as error:  # Whatever it is, the other sources are used.
                 self._source_failed(source, reason_of(error))
-            self._kernel.on_start(partial(self._follow, source, reader, FILE_INTERVAL))
+            self._kernel.tasks.on_start(partial(self._follow, source, reader, FILE_INTERVAL))
         if settings.url:
             source = Source("url", settings.url)
             self._below.append(source)
             url = UrlReader(settings.url)
-            self._kernel.on_start(partial(self._follow, source, url, settings.url_interval))
+            self._kernel.tasks.on_start(partial(self._follow, source, url, settings.url_interval))
 
     async def _follow(self, source: Source, reader: Reader, interval: float) -> None:
         """Read a source at intervals, until cancelled."""

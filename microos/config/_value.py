@@ -75,7 +75,7 @@ class _UpdateTarget:
 
     async def read(self, deadline: float) -> _Snapshot:
         cluster, path, namespace = self._resolver.cluster, self._path, self._namespace
-        await self._kernel.barrier(timeout=self._left(deadline))
+        await self._kernel.log.barrier(timeout=self._left(deadline))
         # Values of other layers must not be written to the cluster.
         document = cluster.machine.get(namespace, document_name(path))
         documents = [] if document is None else [document.document]
@@ -280,15 +280,15 @@ class DeclaredValues:
         self._executor = executor
         runtime = kernel.runtime
         self._updates: Combiner[_Snapshot] = Combiner(
-            "config.updates", runtime.clock, runtime.random("config.updates"), kernel.spawn
+            "config.updates", runtime.clock, runtime.random("config.updates"), kernel.tasks.spawn
         )
-        kernel.add_queues(self._updates.queues)
+        kernel.telemetry.add_queues(self._updates.queues)
         # A handle remembers its last valid value, so the same declaration must return it again.
         self._cached: Callable[[str, Any, str], Value[Any]] = lru_cache(limits.CONFIG_VALUES)(
             self._create
         )
         self._declared: deque[Value[Any]] = deque(maxlen=limits.CONFIG_VALUES)
-        kernel.serve(FAULTS, self._serve_faults)
+        kernel.calls.serve(FAULTS, self._serve_faults)
 
     def declare(self, path: str, of: type[T], namespace: str) -> Value[T]:
         """Return the handle for a path and type."""

@@ -216,8 +216,8 @@ class Databases(Handle):
                 raise
         except MicroosError:
             pass  # The check of the service reports the error, and connects again.
-        self._kernel.on_leave(served.close)
-        self._kernel.add_queues(served.queues)
+        self._kernel.shutdown.on_leave(served.close)
+        self._kernel.telemetry.add_queues(served.queues)
         self._offer(service)
         served.announce()
 

@@ -257,7 +257,7 @@ class ServedDatabase:
         paths = re.findall(IN_BRACES, self._template)
         if any(self._config.get(path) is None for path in paths):
             # This node may not have caught up with the config.
-            await self._kernel.barrier(timeout=CLAIM_TIMEOUT)
+            await self._kernel.log.barrier(timeout=CLAIM_TIMEOUT)
         values = [self._config.get(path) for path in paths]
         if None in values:
             path = paths[values.index(None)]

@@ -176,8 +176,8 @@ class Discovery(Handle):
         """Cancels the next `_rebuild` without a change of the members."""
         self._malformed = 0
         """Number of unreadable records and schemas received from other nodes."""
-        kernel.on_members(self._rebuild)
-        kernel.add_queues(self._queues)
+        kernel.members.on_change(self._rebuild)
+        kernel.telemetry.add_queues(self._queues)
 
     # The services of this node.
 
@@ -217,7 +217,9 @@ class Discovery(Handle):
                 f"expected a service name of 1..{limits.SERVICE_NAME_TEXT} characters, "
                 f"found {len(service)}"
             )
-        if not (is_internal(service) or self._kernel.may_announce(self._kernel.node, service)):
+        if not (
+            is_internal(service) or self._kernel.members.may_announce(self._kernel.node, service)
+        ):
             raise UnauthorizedError(
                 f"this node may not announce {service!r}; create a join token with "
                 f"--service {service}, and start with it and an empty data directory"
@@ -275,7 +277,7 @@ class Discovery(Handle):
                 f"found {len(data)}; announce fewer services or smaller schemas"
             )
         self._own = own
-        self._kernel.announce(data)
+        self._kernel.members.announce(data)
 
     # The services of all nodes.
 
@@ -354,7 +356,7 @@ class Discovery(Handle):
         count, expiry = self._recent.get(service, (0, -inf))
         if now < expiry:
             return count
-        members = self._kernel.members()
+        members = self._kernel.members.all()
         # A dead node may only be cut off, unless a live one has taken over its name or address.
         live = [member for member in members if member.state <= State.SUSPECT]
         taken = {member.name for member in live} | {member.address for member in live}
@@ -415,10 +417,13 @@ class Discovery(Handle):
             limit: Maximum number of heartbeats.
             offset: Number of the newest heartbeats to leave out.
         """
-        heard, behind = self._kernel.last_heard(), self._clock.wall() - self._clock.now()
+        heard, behind = (
+            self._kernel.members.gossip.last_heard(),
+            self._clock.wall() - self._clock.now(),
+        )
         found = [
             Heartbeat(m.node, m.name, m.state.name.lower(), heard[m.node] + behind)
-            for m in listed_members(self._kernel.members())
+            for m in listed_members(self._kernel.members.all())
             if m.node in heard and node in ("", m.node, m.name)
         ]
         found.sort(key=lambda heartbeat: heartbeat.time, reverse=True)
@@ -428,7 +433,7 @@ class Discovery(Handle):
         """Publish a new snapshot and notify the watchers of changed services."""
         listed: dict[str, list[tuple[Instance, ServiceRecord]]] = {}
         records: dict[bytes, tuple[ServiceRecord, ...]] = {}
-        members = self._kernel.members()
+        members = self._kernel.members.all()
         self._recent.clear()
         kept = self._guard.update(members, self._clock.now())
         self._stop_timer()
@@ -466,11 +471,11 @@ class Discovery(Handle):
                 self._watches.notify(name)
 
     def _may_announce(self, member: Member, service: str) -> bool:
-        if is_internal(service) or self._kernel.may_announce(member.node, service):
+        if is_internal(service) or self._kernel.members.may_announce(member.node, service):
             return True
-        self._kernel.counters["admission.service"] += 1
+        self._kernel.runtime.counters["admission.service"] += 1
         resource, why = f"cluster.announce/{service}", "the join token does not allow the service"
-        self._kernel.report_refusal(Refused(resource, "", member.name, why, True))
+        self._kernel.access_control.report_refusal(Refused(resource, "", member.name, why, True))
         return False
 
     def _read(

@@ -108,7 +108,7 @@ class Events(Handle):
         if isinstance(self._store, EventLog):
             self._store.on_expired = self._groups_of_node.expired
         self._durations = Durations(
-            kernel.metrics,
+            kernel.telemetry.metrics,
             "microos_event_publish_duration_seconds",
             "Time to store events.",
             "topic",
@@ -149,7 +149,9 @@ class Events(Handle):
             MicroosError: As `EventStore.publish`; `UncertainError` if some of them are stored.
         """
         ids: list[str] = []
-        with self._kernel.recorder.span("publish", topic, durations=self._durations) as span:
+        with self._kernel.telemetry.recorder.span(
+            "publish", topic, durations=self._durations
+        ) as span:
             packed = span._packed(0)
             # A dead letter gets a new time, so that a search for the last minutes finds it.
             now = int(self._clock.wall() * 1e6)
@@ -369,7 +371,7 @@ class Events(Handle):
             require_read(self._access, selection.patterns)
             until, page = self._clock.now() + READ_WAIT, None
             try:
-                with self._kernel.until_rules_change():
+                with self._kernel.access_control.until_rules_change():
                     page = await self._store.read(after, selection, until=until)
             except (UnavailableError, UncertainError):
                 # A subscription continues when the server or a member answers again.
@@ -426,7 +428,7 @@ class Events(Handle):
         """
         if all(each.name != group for each in await self.groups()):
             raise RejectedError(f"there is no group {group!r}; `microos event groups` lists them")
-        data = await self._kernel.submit(
+        data = await self._kernel.log.submit(
             GroupMachine.number, encode(Forget(group)), timeout=timeout
         )
         answer = decode_answer(data)

@@ -75,22 +75,22 @@ class EventLog:
         """A thousand chunks may be removed at once. They do not fit into memory together."""
         self._has_old_files = False
         """Files of removed chunks may still exist."""
-        kernel.register(self.machine, self._on_event, members_only=True)
-        kernel.serve(READ, self._answer, while_draining=True)
+        kernel.machines.register(self.machine, self._on_event, members_only=True)
+        kernel.calls.serve(READ, self._answer, while_draining=True)
         if self.machine.keeps_files:
-            kernel.on_snapshot(self._store.save)
-            kernel.on_start(self._keep_space)
+            kernel.machines.on_snapshot(self._store.save)
+            kernel.tasks.on_start(self._keep_space)
 
     def _on_event(self, event: object) -> None:
         if isinstance(event, Restored):
             self._replication.wake()
-            self._has_old_files |= not self._kernel.has_log
+            self._has_old_files |= not self._kernel.log.is_local
         # A node that starts applies old entries. The leader of that time has reported them.
-        reports = self._kernel.leads() and self._kernel.health.phase == "ready"
+        reports = self._kernel.log.leads() and self._kernel.members.health.phase == "ready"
         if isinstance(event, Removed):
             if reports:
                 chunk = self.machine.chunk_in_memory(event.closed)
-                self._kernel.spawn(partial(self._expired, chunk or event.closed))
+                self._kernel.tasks.spawn(partial(self._expired, chunk or event.closed))
             self.machine.forget(event.closed.file)
             self._has_old_files = True
         elif isinstance(event, EventsRefused | EventsAccepted) and reports:
@@ -125,13 +125,13 @@ class EventLog:
 
     async def end(self) -> int:
         """See `EventStore`."""
-        return self.machine.last if self._kernel.has_log else await self._remote.end()
+        return self.machine.last if self._kernel.log.is_local else await self._remote.end()
 
     async def read(self, after: int, selection: Selection, *, until: float) -> Page:
         """See `EventStore`."""
         if after < self.machine.last or self._clock.now() >= until:
             await trio.lowlevel.checkpoint()  # In all other cases it waits below.
-        while self._kernel.has_log:  # This node may become an observer meanwhile.
+        while self._kernel.log.is_local:  # This node may become an observer meanwhile.
             if after < self.machine.last:
                 page = await self._next(after, selection)
                 if page.events or page.missing or self._clock.now() >= until:
@@ -159,7 +159,7 @@ class EventLog:
         self, selection: Selection, *, limit: int, offset: int = 0, reverse: bool = False
     ) -> Page:
         """See `EventStore`."""
-        if not self._kernel.has_log:
+        if not self._kernel.log.is_local:
             return await self._remote.search(selection, limit=limit, offset=offset, reverse=reverse)
         found: list[Found] = []
         size, position = 0, self.machine.last
@@ -229,7 +229,7 @@ class EventLog:
 
     async def _answer(self, call: Incoming) -> bytes:
         """Answer a node without a log."""
-        if not self._kernel.has_log:
+        if not self._kernel.log.is_local:
             raise UnavailableError("this node has no log; ask another one")
         request = _decode_request(call.body)
         if request.after is not None:
@@ -275,7 +275,7 @@ class EventLog:
                 if self.machine.is_paused or (self._has_old_files and not self._expiring.locked()):
                     self._has_old_files = False
                     await self._store.remove_old()
-                if self._kernel.leads():
+                if self._kernel.log.leads():
                     free, size = await self._kernel.runtime.disk.space()
                     is_short = free < min(SPACE_KEPT, size * SPACE_KEPT_SHARE)
                     if is_short or self.machine.is_paused:  # This also removes old events.

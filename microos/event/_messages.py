@@ -185,14 +185,14 @@ class Messages:
         self._published = 0
         self._confirmed = trio.lowlevel.ParkingLot()
         self._durations = Durations(
-            kernel.metrics,
+            kernel.telemetry.metrics,
             "microos_publish_duration_seconds",
             "Time to send a message to all its subscribers.",
             "topic",
         )
-        kernel.serve_inline(ENDPOINT, self._receive)
+        kernel.calls.serve_inline(ENDPOINT, self._receive)
         # Registered after discovery, which must process the new members first.
-        kernel.on_members(self._targets.clear)
+        kernel.members.on_change(self._targets.clear)
         self.access.on_change.append(self._check_readers)
 
     # Publishing.
@@ -212,7 +212,7 @@ class Messages:
             )
         if receivers is None:
             receivers = self._find_targets(topic)
-        recorder = self._kernel.recorder
+        recorder = self._kernel.telemetry.recorder
         if is_in_trace():
             with recorder.span("publish", topic, durations=self._durations) as span:
                 await self._send_to_all(topic, packed, receivers, span._packed(0))
@@ -244,7 +244,7 @@ class Messages:
             if able:
                 self._send(topic, msgspec.Raw(value), able, span)
             else:
-                self._kernel.counters["messages.lost"] += 1
+                self._kernel.runtime.counters["messages.lost"] += 1
 
     def _has_room(self, node: NodeId) -> bool:
         """Return whether a node has confirmed enough messages to get another one."""
@@ -296,7 +296,7 @@ class Messages:
         """Send the waiting messages of a node in one call."""
         batch, outbox.waiting, outbox.size = outbox.waiting, [], 0
         outbox.calls += 1
-        self._kernel.post(
+        self._kernel.calls.post(
             outbox.node,
             ENDPOINT,
             encode([sent for sent, _ in batch]),
@@ -316,16 +316,16 @@ class Messages:
                 refused = {*_decode_refused(outcome.body)} if outcome.body else ()
                 failed = [waiting for n, waiting in enumerate(batch) if n in refused]
             except RemoteProtocolError:
-                self._kernel.counters["messages.lost"] += len(batch)
+                self._kernel.runtime.counters["messages.lost"] += len(batch)
         elif isinstance(outcome, UnavailableError):
             failed = batch
         else:
-            self._kernel.counters["messages.lost"] += len(batch)
+            self._kernel.runtime.counters["messages.lost"] += len(batch)
         for sent, others in failed:
             if others:
                 self._send(sent.topic, sent.value, others, sent.span)
             else:
-                self._kernel.counters["messages.lost"] += 1
+                self._kernel.runtime.counters["messages.lost"] += 1
         if outbox.waiting:
             self._flush(outbox)
         elif not outbox.count:
@@ -359,7 +359,7 @@ class Messages:
             # A reader checks it for the account that it works for.
             and (reader is not None or self.access.allows("event.read", sent.topic))
         ):
-            self._kernel.counters["messages.forbidden"] += 1
+            self._kernel.runtime.counters["messages.forbidden"] += 1
             return True
         # An earlier process of this node may have had another subscription of that name.
         if reader is not None and reader.wants(sent.topic):

@@ -54,12 +54,12 @@ class Publisher:
             "event.publish",
             self._clock,
             kernel.runtime.random("event.publish"),
-            kernel.spawn,
+            kernel.tasks.spawn,
             INTERVAL,
         )
         self._callers = 0
         """Of `publish`, now."""
-        kernel.add_queues(self._waiting.queues)
+        kernel.telemetry.add_queues(self._waiting.queues)
 
     async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
         """See `EventStore`."""
@@ -138,9 +138,9 @@ class Publisher:
         """Commit a command of the event machine.
 
         Raises:
-            MicroosError: As `Kernel.submit`, or the machine has refused the command.
+            MicroosError: As `kernel.log.submit`, or the machine has refused the command.
         """
-        data = await self._kernel.submit(EventMachine.number, encode(command), timeout=timeout)
+        data = await self._kernel.log.submit(EventMachine.number, encode(command), timeout=timeout)
         answer: Answer = decode_answer(data)
         if isinstance(answer, Refused):
             raise by_name(answer.error, answer.message, answer.reason)

@@ -156,7 +156,7 @@ class RedisLog:
         self._requests.append(request)
         if not self._is_sending:
             self._is_sending = True
-            self._kernel.spawn(self._send)
+            self._kernel.tasks.spawn(self._send)
         try:
             with self._clock.timeout_at(self._clock.now() + timeout):
                 await request.done.wait()
@@ -327,7 +327,7 @@ class RedisLog:
         """Wait for an event after a position, at most about a second."""
         if not self._is_waiting:
             self._is_waiting = True
-            self._kernel.spawn(partial(self._wait_for_all, after))
+            self._kernel.tasks.spawn(partial(self._wait_for_all, after))
         with self._clock.timeout_at(until):
             await self._changed.wait()
 

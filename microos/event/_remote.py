@@ -74,17 +74,17 @@ class RemoteLog:
         deadline = self._clock.now() + request.wait + ANSWER_TIMEOUT
         flags = LONG_POLL if request.wait else 0
         # The followed member has all that this node has published or read before.
-        member = self._kernel.followed
+        member = self._kernel.log.followed
         while True:
             try:
                 member = member or self._choose()
                 # A long poll can't tell a quiet topic from a broken link, but the state feed can.
-                with self._kernel.until_following_another(member):
-                    reply = await self._kernel.attempt(
+                with self._kernel.log.until_following_another(member):
+                    reply = await self._kernel.calls.attempt(
                         member, READ, encode(request), deadline, flags=flags
                     )
                     return _decode(reply.body)
-                member = self._kernel.followed
+                member = self._kernel.log.followed
             except MicroosError:
                 member = None
                 if self._clock.now() + PAUSE >= deadline:
@@ -92,7 +92,7 @@ class RemoteLog:
             await self._clock.sleep_until(self._clock.now() + PAUSE)
 
     def _choose(self) -> NodeId:
-        members = self._kernel.with_log()
+        members = self._kernel.members.with_log()
         if not members:
             raise NoMemberError("no member of the cluster can be reached to read events")
         return self._random.choice(members)

@@ -80,7 +80,7 @@ class Holdings(msgspec.Struct, frozen=True, array_like=True):
     """It has no room in memory for the chunks that begin at or before this position."""
     is_stopping: bool
     progress: tuple[int, int]
-    """See `Kernel.log_progress`."""
+    """See `kernel.log.progress`."""
 
     def includes(self, first: int, last: int) -> bool:
         """Return whether the node holds the chunk with these bounds."""
@@ -126,13 +126,13 @@ class ChunkReplication:
         self._catching_up: dict[NodeId, tuple[int, int]] = {}
         """The furthest `Holdings.progress` of each recipient while it was behind this node."""
         store.on_damage = self.wake
-        kernel.serve(CHUNK, self._send_chunk, while_draining=True)
-        kernel.serve_inline(HOLDINGS, self._send_holdings)
-        kernel.follow(Ready, self._joined)
-        kernel.on_start(self._run)
-        kernel.on_leave(self._include_last_events)
-        kernel.add_readiness(self._why_not_ready)
-        kernel.add_handover("events", self._backlog)
+        kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
+        kernel.calls.serve_inline(HOLDINGS, self._send_holdings)
+        kernel.telemetry.follow(Ready, self._joined)
+        kernel.tasks.on_start(self._run)
+        kernel.shutdown.on_leave(self._include_last_events)
+        kernel.readiness.add_condition(self._why_not_ready)
+        kernel.shutdown.add_handover("events", self._backlog)
 
     def wake(self) -> None:
         """Look for missing chunks without waiting for the backoff to end."""
@@ -146,7 +146,7 @@ class ChunkReplication:
         """Return the other nodes that may hold events, including those that start or stop."""
         return [
             member
-            for member in self._kernel.members()
+            for member in self._kernel.members.all()
             if member.state <= State.SUSPECT
             and member.node != self._kernel.node
             and not member.is_client
@@ -214,7 +214,7 @@ class ChunkReplication:
         files = {closed.file for closed in missing}
         if not files <= self._unavailable:
             size = sum(closed.size for closed in missing)
-            self._kernel.note("event", EventsUnavailable(len(missing), size))
+            self._kernel.telemetry.note("event", EventsUnavailable(len(missing), size))
         self._unavailable = files
 
     async def _ask(self, nodes: Sequence[NodeId]) -> dict[NodeId, Holdings]:
@@ -225,7 +225,7 @@ class ChunkReplication:
 
         async def ask(node: NodeId) -> None:
             with suppress(MicroosError):
-                response = await self._kernel.attempt(node, HOLDINGS, body, deadline)
+                response = await self._kernel.calls.attempt(node, HOLDINGS, body, deadline)
                 holdings[node] = _decode_holdings(response.body)
 
         async with trio.open_nursery() as nursery:
@@ -277,7 +277,7 @@ class ChunkReplication:
     async def _fetch_from(self, node: NodeId, closed: ClosedChunk) -> bytes | None:
         deadline = self._clock.now() + CHUNK_TIMEOUT
         try:
-            response = await self._kernel.attempt(node, CHUNK, encode(closed.file), deadline)
+            response = await self._kernel.calls.attempt(node, CHUNK, encode(closed.file), deadline)
         except MicroosError:
             return None
         return response.body if xxh3(response.body) == closed.digest else None
@@ -298,14 +298,14 @@ class ChunkReplication:
         held = [closed for closed in self._machine.closed if self._store.holds(closed)]
         staying = {
             member.node: advert_of(member)
-            for member in self._kernel.staying()
+            for member in self._kernel.members.staying()
             if not (member.node in self._recipients and self._recipients[member.node].is_stopping)
         }
         if not staying:
             return self._unclaimed(held)
         if held and self._handover_end is None:
             self._handover_end = self._machine.last
-            self._kernel.spawn(self._poll_recipients)
+            self._kernel.tasks.spawn(self._poll_recipients)
         remaining, only_here = 0, []
         for closed in held:
             last = min(closed.last, self._handover_end or 0)
@@ -339,13 +339,13 @@ class ChunkReplication:
         """Return the application's events if they disappear with the last nodes."""
         chunks: list[Chunk | ClosedChunk] = [*held, self._machine.open]
         count = len({t for chunk in chunks for t in chunk.topics if not t.startswith("microos.")})
-        if not count or self._kernel.is_log_durable():
+        if not count or self._kernel.log.is_durable():
             return None
         description = f"the retained events of {count} topics"
         return Backlog(remaining=count, description=description, has_recipient=False)
 
     def _obstacle(self, staying: Mapping[NodeId, RingAdvert]) -> str:
-        names = names_of(self._kernel.members())
+        names = names_of(self._kernel.members.all())
         return "; ".join(
             f"{names[node]} " + ("isn't responding" if advert.writable else "has a full disk")
             for node, advert in staying.items()
@@ -354,8 +354,12 @@ class ChunkReplication:
 
     async def _poll_recipients(self) -> None:
         """Keep track of what the remaining nodes hold, until this node ends."""
-        while self._kernel.has_log:
-            nodes = [member.node for member in self._kernel.staying() if advert_of(member).has_log]
+        while self._kernel.log.is_local:
+            nodes = [
+                member.node
+                for member in self._kernel.members.staying()
+                if advert_of(member).has_log
+            ]
             holdings = await self._ask(nodes)
             self._recipients |= holdings
             self._unresponsive = set(nodes) - holdings.keys()
@@ -369,7 +373,7 @@ class ChunkReplication:
 
     @property
     def _is_stopping(self) -> bool:
-        return self._kernel.health.phase == "draining"
+        return self._kernel.members.health.phase == "draining"
 
     def _send_holdings(self, body: bytes, sender: NodeId, later: Later) -> bytes:
         if body == encode(True):
@@ -377,7 +381,7 @@ class ChunkReplication:
         closed, assigned = self._machine.closed, self._store.assigned()
         lacking = tuple(each.first for each in closed if not self._store.holds(each))
         declined = closed[-len(assigned) - 1].first if len(assigned) < len(closed) else 0
-        progress = self._kernel.log_progress()
+        progress = self._kernel.log.progress()
         return encode(Holdings(self._machine.last, lacking, declined, self._is_stopping, progress))
 
     async def _send_chunk(self, call: Incoming) -> bytes:

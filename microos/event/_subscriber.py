@@ -146,9 +146,9 @@ class Groups:
             "microos_events_expired",
             "Events that were removed before a group has handled them.",
             ["group"],
-            registry=kernel.metrics,
+            registry=kernel.telemetry.metrics,
         )
-        kernel.register(self.machine, self._on_event)
+        kernel.machines.register(self.machine, self._on_event)
 
     def _on_event(self, event: object) -> None:
         for member in self._members:
@@ -193,14 +193,14 @@ class Groups:
         with clock.timeout_at(clock.now() + PROBE_TIMEOUT):
             while True:
                 try:
-                    await self._kernel.barrier(timeout=PROBE_TIMEOUT)
+                    await self._kernel.log.barrier(timeout=PROBE_TIMEOUT)
                     await self._store.end()
                     return ""
                 except MicroosError as error:
                     why = str(error)
                 await clock.sleep_until(clock.now() + PAUSE)
         return (
-            self._kernel.reason()
+            self._kernel.readiness.reason()
             or why
             or f"this node couldn't catch up within {PROBE_TIMEOUT:g} s; check its disk and network"
         )
@@ -246,11 +246,11 @@ class Groups:
             publish_dead_letter=self._publish_dead_letter,
         )
         if not self._members:
-            self._kernel.on_start(self._watch)
+            self._kernel.tasks.on_start(self._watch)
         self._members.append(member)
         self._kernel.access.on_change.append(member.notify)
-        self._kernel.on_start(member.run)
-        self._kernel.leases.stopping.callbacks.append(member.stop)
+        self._kernel.tasks.on_start(member.run)
+        self._kernel.shutdown.leases.stopping.callbacks.append(member.stop)
 
 
 class GroupMember:
@@ -304,7 +304,7 @@ class GroupMember:
         self._has_stalled = False
         """Whether the current membership must end because this node couldn't read new events. This
         is final, because the local state may not reflect the partitions that it has given back."""
-        self._leases = kernel.leases
+        self._leases = kernel.shutdown.leases
         self._attempts: dict[int, trio.CancelScope] = {}
         """The attempts in progress, by the position of their event."""
         self.has_joined = trio.Event()
@@ -323,7 +323,7 @@ class GroupMember:
     def resume(self) -> None:
         """Note that this node can read the newest events."""
         self._can_read = True
-        if self._reads_from != self._kernel.followed:
+        if self._reads_from != self._kernel.log.followed:
             self._reading.cancel()  # It may be waiting on a member that no longer gets events.
 
     async def run(self) -> None:
@@ -334,7 +334,7 @@ class GroupMember:
             try:
                 with self._leases.stopping.cancels() as scope:
                     ttl = self._kernel.settings.sync.ttl
-                    session = await self._kernel.session(ttl, timeout=TIMEOUT)
+                    session = await self._kernel.log.session(ttl, timeout=TIMEOUT)
                 if not scope.cancel_called:
                     await self._take_part(session)
             except MicroosError as error:
@@ -407,7 +407,7 @@ class GroupMember:
             return  # The session has ended, or this node has stalled and leaves again.
         self._selection = group.selection()
         if is_new and group.members[0][0] == member:
-            self._kernel.spawn(partial(self._log_backlog, after, end))
+            self._kernel.tasks.spawn(partial(self._log_backlog, after, end))
 
     async def _log_backlog(self, after: int, end: int) -> None:
         """Count and log the events of a new group between two positions."""
@@ -463,7 +463,7 @@ class GroupMember:
         """Commit a command, and repeat it until its outcome is known."""
         while True:
             try:
-                data = await self._kernel.submit_in(
+                data = await self._kernel.log.submit_in(
                     session,
                     self._machine.number,
                     encode(command),
@@ -503,7 +503,7 @@ class GroupMember:
                 continue
             after, partitions = wanted
             selection = msgspec.structs.replace(self._selection, partitions=partitions)
-            page, self._reads_from = None, self._kernel.followed
+            page, self._reads_from = None, self._kernel.log.followed
             with trio.CancelScope() as self._reading:
                 until = self._clock.now() + READ_WAIT
                 try:

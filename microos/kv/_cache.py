@@ -183,7 +183,7 @@ class Lookup:
         self._is_closed = True
         claim, self._claim = self._claim, None
         if claim is not None:
-            self._cache.kernel.spawn(partial(self._release, claim))
+            self._cache.kernel.tasks.spawn(partial(self._release, claim))
 
     async def _wait_for_loader(self, claim: Item[bytes]) -> bool:
         """Wait until a claim is gone. Return False if this caller has waited long enough."""
@@ -203,7 +203,7 @@ class Lookup:
             return False
         except BaseException:
             # The write may still take effect, and only this caller can release the claim.
-            self._cache.kernel.spawn(partial(self._release, None, token, replaced))
+            self._cache.kernel.tasks.spawn(partial(self._release, None, token, replaced))
             raise
         if self._is_closed:  # The caller was cancelled just as the claim succeeded.
             self.close()

@@ -1,6 +1,6 @@
 """Connect the store's core to the node: requests over calls, time, members, the ring.
 
-    bucket ─▶ StoreCore ─▶ kernel.post ─▶ ... ─▶ kernel.serve_inline ─▶ StoreCore.serve
+    bucket ─▶ StoreCore ─▶ kernel.calls.post ─▶ ... ─▶ kernel.calls.serve_inline ─▶ StoreCore.serve
       ▲                 │ done
       └── rescheduled ──┘
 
@@ -136,28 +136,28 @@ class StoreDriver:
         self._alarm = Alarm(self._clock, self._deadline, self._wake)
         runtime = kernel.runtime
         self.updates: Combiner[bytes | None] = Combiner(
-            "kv.updates", runtime.clock, runtime.random("kv.updates"), kernel.spawn
+            "kv.updates", runtime.clock, runtime.random("kv.updates"), kernel.tasks.spawn
         )
         self._capacity = WeightedSemaphore("kv.operations", self._clock, limits.KV_OPERATIONS_MAX)
         self._backlog: dict[NodeId, int] = {}
         """By node: bytes of the requests that it has not responded to yet."""
         self._watches = KeyWatches(self._clock, lambda: self.core, self._post)
         for endpoint in dict.fromkeys((ENDPOINT, *ENDPOINTS.values())):
-            kernel.serve_inline(endpoint, self._request)
-        kernel.on_members(self._members_changed)
-        kernel.on_ring(self._ring_changed)
+            kernel.calls.serve_inline(endpoint, self._request)
+        kernel.members.on_change(self._members_changed)
+        kernel.ring.on_change(self._ring_changed)
         if participates:
-            kernel.on_start(self._run)
-            kernel.add_readiness(lambda: missing_replicas(kernel, self.core))
-            kernel.add_handover("kv", self._handover_backlog)
+            kernel.tasks.on_start(self._run)
+            kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
+            kernel.shutdown.add_handover("kv", self._handover_backlog)
         self.durations = Durations(
-            kernel.metrics,
+            kernel.telemetry.metrics,
             "microos_kv_duration_seconds",
             "Duration of reads and writes of the store.",
         )
-        kernel.on_cluster_replaced(self._begin_anew)
-        kernel.add_queues(self._queues)
-        kernel.add_queues(self.updates.queues)
+        kernel.machines.on_cluster_replaced(self._begin_anew)
+        kernel.telemetry.add_queues(self._queues)
+        kernel.telemetry.add_queues(self.updates.queues)
 
     # Life.
 
@@ -189,13 +189,13 @@ class StoreDriver:
     def _start(self) -> None:
         last = 0 if self._core is None else self._core.last_operation
         self._core = StoreCore(
-            self._kernel.owner,
+            self._kernel.ring.owner,
             self._settings,
             random=self._kernel.runtime.random("kv"),
             now=self._clock.now(),
             wall=self._clock.wall(),
             last_operation=last,
-            name_of=lambda node: names_of(self._kernel.members()).get(node) or node,
+            name_of=lambda node: names_of(self._kernel.members.all()).get(node) or node,
         )
         self._members_changed()
         self._ring_changed()
@@ -215,7 +215,7 @@ class StoreDriver:
         latch. A node that owns no keys only waits for the ring to exist.
         """
         if not self._participates:
-            return self._kernel.ring()[0].number > 0
+            return self._kernel.ring.current()[0].number > 0
         return self._core is not None and self._core.ring.number > 0 and not self.under_replicated
 
     def _handover_backlog(self) -> Backlog | None:
@@ -228,14 +228,14 @@ class StoreDriver:
         progress = (core.anti_entropy.entries_filled, core.anti_entropy.is_full)
         if progress != self._progress and self._clock.now() >= self._progress_due:
             self._progress, self._progress_due = progress, self._clock.now() + PROGRESS_INTERVAL
-            self._kernel.announce_fill_progress(*progress)
+            self._kernel.members.adverts.set_fill_progress(*progress)
 
     # Members and the ring.
 
     def _members_changed(self) -> None:
         core = self._core
         if core is not None:
-            views = self._kernel.views()
+            views = self._kernel.members.adverts.views()
             core.receive(MembersUp.of(views), self._clock.now())
             self._has_draining_owner = bool(draining_owners(core.ring, views))
             self._watches.reroute()
@@ -245,7 +245,7 @@ class StoreDriver:
         self._moved.set()
         core = self._core
         if core is not None:
-            core.receive(RingChanged(self._kernel.ring()[0]), self._clock.now())
+            core.receive(RingChanged(self._kernel.ring.current()[0]), self._clock.now())
             core.anti_entropy.exchange_clocks()
             self._watches.reroute()
             self._pump(core)
@@ -270,7 +270,7 @@ class StoreDriver:
             MicroosError: The operation has failed.
         """
         waiting, units = self._waiting, 1 + size // limits.KV_OPERATION_BYTES
-        with self._kernel.recorder.span("store", name, durations=self.durations):
+        with self._kernel.telemetry.recorder.span("store", name, durations=self.durations):
             await self._capacity.acquire(deadline, units)
             try:
                 core = self._running_core()
@@ -316,7 +316,7 @@ class StoreDriver:
         """
         waiting, units = self._waiting, len(begin) + size // limits.KV_OPERATION_BYTES
         begun: list[int | MicroosError] = []
-        with self._kernel.recorder.span("store", name, durations=self.durations):
+        with self._kernel.telemetry.recorder.span("store", name, durations=self.durations):
             try:
                 await self._capacity.acquire(deadline, units)
             except OverloadedError as error:
@@ -366,7 +366,7 @@ class StoreDriver:
                 again for another reason, such as new access rules.
         """
         self._running_core()
-        with self._kernel.until_rules_change():
+        with self._kernel.access_control.until_rules_change():
             return await self._watches.wait_for_newer(slot, name, known)
         return known
 
@@ -426,7 +426,7 @@ class StoreDriver:
                     self._perform(core, effects)
                 except Exception as error:
                     # A node whose answer was not sent gives up at its deadline.
-                    self._kernel.internal_error("kv", error)
+                    self._kernel.telemetry.internal_error("kv", error)
         finally:
             self._pumping = False
         self._moved.set()
@@ -436,7 +436,7 @@ class StoreDriver:
         whole = core.whole_epoch
         if whole > self._whole:
             self._whole = whole
-            self._kernel.copies_are_whole(whole)
+            self._kernel.members.adverts.copies_are_whole(whole)
         if self._has_draining_owner or core.anti_entropy.is_full != self._progress[1]:
             self._announce_progress(core)
         self._alarm.moved()
@@ -537,9 +537,9 @@ class StoreDriver:
             body = encode(request)
             size = len(body)
             backlog[node] = backlog.get(node, 0) + size
-            self._kernel.post(node, endpoint, body, deadline, ended)
+            self._kernel.calls.post(node, endpoint, body, deadline, ended)
         except Exception as error:
-            self._kernel.internal_error("kv", error)
+            self._kernel.telemetry.internal_error("kv", error)
             ended(UncertainError("sending failed, so the request may have left"))
 
     def _deadline(self) -> float:
@@ -560,7 +560,7 @@ class StoreDriver:
         self._reported_at = now
         self._report_at = now + REPORT_AGAIN if ready else inf
         if ready:
-            self._kernel.report(Report(core.me, revision, slot_set(ready)))
+            self._kernel.ring.report(Report(core.me, revision, slot_set(ready)))
 
     # State.
 
@@ -572,11 +572,11 @@ class StoreDriver:
             NoQuorumError: The node has not started yet.
         """
         if self._core is None:
-            if self._participates or not self._kernel.has_started:
+            if self._participates or not self._kernel.tasks.has_started:
                 raise NoQuorumError("the node has not started yet", reason="replicas")
             # A node that owns no keys needs the core only once it uses the store.
             self._start()
-            self._kernel.spawn(self._run)
+            self._kernel.tasks.spawn(self._run)
         assert self._core is not None
         return self._core
 

@@ -157,19 +157,23 @@ class DurableStore:
             self._changes_after,
             wait=POLL_WAIT,
         )
-        kernel.register(self.machine, self._on_event, members_only=True)
-        kernel.register(self.declared, lambda event: None)
-        kernel.follow(BecameLeader, lambda note: self._wake())
-        kernel.on_cluster_replaced(lambda: self._wake_watchers(None))
-        kernel.metrics.add_source(self._metrics)
+        kernel.machines.register(self.machine, self._on_event, members_only=True)
+        kernel.machines.register(self.declared, lambda event: None)
+        kernel.telemetry.follow(BecameLeader, lambda note: self._wake())
+        kernel.machines.on_cluster_replaced(lambda: self._wake_watchers(None))
+        kernel.telemetry.metrics.add_source(self._metrics)
         if not kernel.settings.client:
-            kernel.on_start(self._tick)
-            kernel.add_handover("durable buckets", self._unclaimed)
+            kernel.tasks.on_start(self._tick)
+            kernel.shutdown.add_handover("durable buckets", self._unclaimed)
 
     def _unclaimed(self) -> Backlog | None:
         """Return the keys if they disappear with the last nodes, which have no data directory."""
         kernel, count = self._kernel, len(self.machine)
-        if not (count and kernel.has_log) or kernel.is_log_durable() or kernel.staying():
+        if (
+            not (count and kernel.log.is_local)
+            or kernel.log.is_durable()
+            or kernel.members.staying()
+        ):
             return None
         return Backlog(remaining=count, description=f"{count} keys", has_recipient=False)
 
@@ -192,19 +196,21 @@ class DurableStore:
 
     async def begin_update(self, name: bytes, deadline: float) -> bytes | None:
         """Return the entry of a key once earlier updates of it have ended."""
-        return await self._updates.ask(name, deadline, prefer=self._kernel.leader)
+        return await self._updates.ask(name, deadline, prefer=self._kernel.log.leader)
 
     async def end_update(self, name: bytes) -> None:
         """Let the next update of a key begin, although this one has written nothing."""
         with suppress(MicroosError):  # The turn also ends by itself.
             deadline = self._clock.now() + UPDATE_HOLD
-            await self._reads.ask(EndTurn(name), deadline, prefer=self._kernel.leader)
+            await self._reads.ask(EndTurn(name), deadline, prefer=self._kernel.log.leader)
 
     async def submit(self, command: Write | Tick | Declare, deadline: float) -> Written | Conflict:
-        """Commit a command. Raises the errors of `Kernel.submit` and those of the machines."""
+        """Commit a command. Raises the errors of `kernel.log.submit` and those of the machines."""
         machine = NAMES if isinstance(command, Declare) else KEYS
         timeout = deadline - self._clock.now()
-        result = decode_result(await self._kernel.submit(machine, encode(command), timeout=timeout))
+        result = decode_result(
+            await self._kernel.log.submit(machine, encode(command), timeout=timeout)
+        )
         if isinstance(result, Refused):
             raise by_name(result.error, result.message, result.reason)
         return result
@@ -219,8 +225,8 @@ class DurableStore:
             UnavailableError: The votes have not moved to such members by the deadline.
         """
         kernel = self._kernel
-        await kernel.wait_joined(deadline)
-        while self._settings.require_data_dir and (lacking := kernel.volatile_majority()):
+        await kernel.log.wait_joined(deadline)
+        while self._settings.require_data_dir and (lacking := kernel.log.volatile_majority()):
             # The members decide, so that an application's client also works with a test fixture.
             if not (await self.usage(deadline)).requires_data_dir:
                 return
@@ -228,7 +234,7 @@ class DurableStore:
                 f"bucket {bucket!r} is durable, but these voters have no data directory and would "
                 f"lose it when they stop: {', '.join(lacking)}"
             )
-            if not kernel.any_member_has_data_dir():
+            if not kernel.members.any_has_data_dir():
                 raise RejectedError(
                     f"{problem}; start them with `Settings.load(data_dir=...)`, MICROOS_DATA_DIR "
                     "or `microos-node --data-dir`; in tests, use `microos.testing` or set "
@@ -248,7 +254,7 @@ class DurableStore:
         self._watchers.setdefault(key, {})[changed] = None
         try:
             if not self._is_polling:
-                self._is_polling = self._kernel.spawn(self._poll)
+                self._is_polling = self._kernel.tasks.spawn(self._poll)
             yield changed
         finally:
             del self._watchers[key][changed]
@@ -368,7 +374,7 @@ class DurableStore:
 
     def _next_tick(self) -> float:
         machine = self.machine
-        if not self._kernel.leads():
+        if not self._kernel.log.leads():
             return inf
         if machine.quota != self._settings.durable_quota:
             return -inf
@@ -378,7 +384,7 @@ class DurableStore:
 
     def _metrics(self) -> Iterator[Family]:
         machine = self.machine
-        if self._kernel.has_log and not self._kernel.settings.client:
+        if self._kernel.log.is_local and not self._kernel.settings.client:
             for name, help, value in (
                 ("keys", "Keys in durable buckets.", len(machine)),
                 ("bytes", "Bytes that durable buckets use of their quota.", machine.size),

@@ -54,7 +54,7 @@ class DurableBucket(Bucket[T]):
 
     def _span(self, operation: str) -> Any:
         name = f"{operation} {self.name}"
-        return self._kernel.recorder.span("store", name, durations=self._driver.durations)
+        return self._kernel.telemetry.recorder.span("store", name, durations=self._driver.durations)
 
     async def _begin(self, wait: float, *, writes: bool) -> float:
         """Check that an operation may proceed, and return its deadline.
@@ -62,10 +62,10 @@ class DurableBucket(Bucket[T]):
         The first write reserves the name, so that no node uses it for a bucket in memory any more.
         """
         deadline, store = self._clock.now() + wait, self._store
-        await self._kernel.wait_joined(deadline)
+        await self._kernel.log.wait_joined(deadline)
         self._kernel.access.require("kv.write" if writes else "kv.read", self.name)
         if self.name not in store.declared.names:  # This node may not have caught up yet.
-            await self._kernel.barrier(timeout=deadline - self._clock.now())
+            await self._kernel.log.barrier(timeout=deadline - self._clock.now())
         is_declared = self.name in store.declared.names
         if writes or not is_declared:
             await store.require_data_dir(self.name, deadline)
@@ -85,7 +85,7 @@ class DurableBucket(Bucket[T]):
         def find(core: StoreCore, now: float) -> int:
             return core.find(self._prefix, b"", deadline=deadline, now=now)
 
-        if not self._kernel.ring()[0].number:
+        if not self._kernel.ring.current()[0].number:
             return
         page = await self._driver.run(f"scan {self.name}", find, deadline)
         assert isinstance(page, Page)
@@ -163,7 +163,7 @@ class DurableBucket(Bucket[T]):
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         # The read that follows reports an error, and checks the access rules again.
         with (
-            self._kernel.until_rules_change(),
+            self._kernel.access_control.until_rules_change(),
             self._store.watching(self._prefix + key) as changed,
             suppress(UnavailableError),
         ):

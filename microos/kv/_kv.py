@@ -207,7 +207,7 @@ class Kv(Handle):
     @any_thread
     def _ring(self) -> Ring:
         """Return the owners of all slots as this node knows them. Immutable. No I/O."""
-        return self._kernel.ring()[0]
+        return self._kernel.ring.current()[0]
 
     async def buckets(self, *, timeout: float | None = None) -> list[str]:
         """Return the names of the buckets that have keys, durable or in memory, sorted.
@@ -237,7 +237,7 @@ class Kv(Handle):
             # No name of the last bucket is after this.
             after = found[-1].encode() + b"\1" if names else after
         access = self._kernel.access
-        if self._durable.declared.names and self._kernel.has_leader:
+        if self._durable.declared.names and self._kernel.log.has_leader:
             found += (await self._durable.usage(deadline)).buckets
         else:  # Without a leader, it is unknown which of them have keys.
             found += self._durable.declared.names
@@ -266,7 +266,7 @@ class Kv(Handle):
         """
         if timeout is not None:
             require_seconds("timeout", timeout)
-        members, holdings = self._kernel.members(), self._ring().holdings
+        members, holdings = self._kernel.members.all(), self._ring().holdings
         named = [member.node for member in members if node in (member.name, member.node)]
         if any(m.node in named and m.state in (State.ALIVE, State.SUSPECT) for m in members):
             former = {each.node for each in holdings} - {member.node for member in members}
@@ -282,7 +282,9 @@ class Kv(Handle):
                 "`microos ring show` lists the owners"
             )
         wait = self._timeout if timeout is None else timeout
-        answer = decode_answer(await self._kernel.submit(RING, encode(Gone(owners)), timeout=wait))
+        answer = decode_answer(
+            await self._kernel.log.submit(RING, encode(Gone(owners)), timeout=wait)
+        )
         if isinstance(answer, Refused):
             raise by_name(answer.error, answer.message, answer.reason)
         return answer.count

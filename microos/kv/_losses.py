@@ -117,24 +117,24 @@ class LossReporter:
         self._clock = kernel.runtime.clock
         self._driver = driver
         self.machine = LossMachine()
-        self._previous = self._ring = kernel.ring()[0]
+        self._previous = self._ring = kernel.ring.current()[0]
         self._unrecorded: list[DataLoss] = []
         """Every member collects them, because the leader may change before it has recorded them."""
         self._held_at = self._clock.now()
-        kernel.register(self.machine, lambda event: None)
-        kernel.has_application_data = self._has_application_data
+        kernel.machines.register(self.machine, lambda event: None)
+        kernel.ring.has_application_data = self._has_application_data
         if not kernel.settings.client:
-            kernel.on_ring(self._ring_changed)
-            kernel.follow(CopiesLost, self._copies_lost)
-            kernel.on_start(self._run)
-            kernel.on_leave(self._report_last)
+            kernel.ring.on_change(self._ring_changed)
+            kernel.telemetry.follow(CopiesLost, self._copies_lost)
+            kernel.tasks.on_start(self._run)
+            kernel.shutdown.on_leave(self._report_last)
 
     def _ring_changed(self) -> None:
-        self._previous, self._ring = self._ring, self._kernel.ring()[0]
+        self._previous, self._ring = self._ring, self._kernel.ring.current()[0]
 
     def _has_application_data(self, departed: tuple[Owner, ...]) -> bool:
         # Any holder counts, because it may have just handed its keys to an owner that is now gone.
-        owners = self._kernel.ring()[0].holdings
+        owners = self._kernel.ring.current()[0].holdings
         return any(owner in owners or owner in departed for owner in self.machine.holders)
 
     def _copies_lost(self, lost: CopiesLost) -> None:
@@ -144,7 +144,7 @@ class LossReporter:
         if slots and len(self._unrecorded) < SLOTS:
             loss = DataLoss(self._clock.wall(), slots, self._ring.number, lost.revision)
             self._unrecorded.append(loss)
-            self._kernel.spawn(self._record_losses)
+            self._kernel.tasks.spawn(self._record_losses)
 
     async def _run(self) -> None:
         while True:
@@ -157,8 +157,8 @@ class LossReporter:
 
     async def _report(self, *, empty_after: float) -> None:
         await self._record_losses()
-        me, holders, owners = self._kernel.owner, self.machine.holders, self._ring.holdings
-        if me not in owners or not self._kernel.has_leader:
+        me, holders, owners = self._kernel.ring.owner, self.machine.holders, self._ring.holdings
+        if me not in owners or not self._kernel.log.has_leader:
             return
         departed = tuple(owner for owner in holders if owner not in owners)
         if self._driver.core.replica.store.has_application_data:
@@ -171,10 +171,10 @@ class LossReporter:
     async def _record_losses(self) -> None:
         last = self.machine.last
         self._unrecorded = [u for u in self._unrecorded if not last or u.revision > last.revision]
-        if self._kernel.leads():
+        if self._kernel.log.leads():
             for loss in list(self._unrecorded):
                 await self._submit(loss)
 
     async def _submit(self, command: Command) -> None:
         with suppress(MicroosError):  # The next round finds that the state still differs.
-            await self._kernel.submit(NUMBER, encode(command), timeout=TIMEOUT)
+            await self._kernel.log.submit(NUMBER, encode(command), timeout=TIMEOUT)

@@ -35,7 +35,9 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
             return ""  # The ring stays paused until the dead return or are declared gone.
     if all(member.owner != me for member in ring.members):
         # Probation can last for minutes, and a ring with enough members doesn't need this node.
-        on_probation = any(view.node == me.node and view.crashes for view in kernel.views())
+        on_probation = any(
+            view.node == me.node and view.crashes for view in kernel.members.adverts.views()
+        )
         if not on_probation or len(ring.members) < limits.RING_REPLICAS:
             why = f", which is paused ({ring.paused})" if ring.paused else ""
             return f"waiting to join the store's ring{why}"
@@ -66,9 +68,9 @@ def draining_owners(ring: Ring, views: Iterable[View]) -> list[Owner]:
 
 def handover_backlog(kernel: Kernel, core: StoreCore) -> Backlog | None:
     """Return the slots that a stopping node still owns, or whose entries the owners may lack."""
-    ring, views, store = core.ring, kernel.views(), core.replica.store
+    ring, views, store = core.ring, kernel.members.adverts.views(), core.replica.store
     # Nodes that have just joined count too, even before gossip has delivered their advert.
-    staying = {member.node: advert_of(member) for member in kernel.staying()}
+    staying = {member.node: advert_of(member) for member in kernel.members.staying()}
     recipients = [
         view
         for view in views
@@ -77,13 +79,13 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> Backlog | None:
     keys = store.count_values() - store.count_values(INTERNAL_PREFIX)
     slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
     description = f"{keys} {'key' if keys == 1 else 'keys'} in {slots} slots"
-    if not slots and not kernel.staying_voters_have_quorum():
+    if not slots and not kernel.log.staying_voters_have_quorum():
         # Slots settle through the log, so nodes that stop together need each other's votes.
         slots = sum(len(ring.slots_of(owner)) for owner in draining_owners(ring, views))
         description = f"{slots} slots of other stopping nodes"
-    if not slots or (not keys and (ring.paused or not kernel.has_leader)):
+    if not slots or (not keys and (ring.paused or not kernel.log.has_leader)):
         return None
-    if not (kernel.has_leader or kernel.staying_voters_have_quorum()):
+    if not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
         # The ring can't change any more, which is harmless if the others have everything anyway.
         live = {Owner(view.node, view.boot) for view in recipients if view.state == "alive"}
         rows = [ring.current(slot) for slot in store.slots()]
@@ -104,7 +106,7 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> Backlog | None:
 def _obstacle(
     kernel: Kernel, core: StoreCore, recipients: Sequence[View], down: Sequence[Owner]
 ) -> str:
-    if reason := kernel.reason():
+    if reason := kernel.readiness.reason():
         return reason
     if core.ring.paused:
         return f"the ring is paused ({core.ring.paused})"

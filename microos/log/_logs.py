@@ -47,7 +47,7 @@ class Logs(Handle):
         self._name = name
         self._levels = Levels(config, kernel.runtime.clock)
         self._discovery = discovery
-        kernel.serve(LOGS, self._answer)
+        kernel.calls.serve(LOGS, self._answer)
 
     async def read(
         self,
@@ -85,7 +85,7 @@ class Logs(Handle):
         nodes = nodes_with(self._discovery, service)
         asked = nodes
         if node:
-            members = self._kernel.members()
+            members = self._kernel.members.all()
             asked = {m.node for m in members if m.name == node and (not nodes or m.node in nodes)}
         answers, missing = await call_all(
             self._kernel, LOGS, encode(query), list[Line], timeout, nodes=asked

@@ -126,8 +126,8 @@ class History(Handle):
         """Called endpoints with figures of their own."""
         self._cpu = 0.0
         self._began = self._sampled = self._clock.now()
-        kernel.serve(HISTORY, self._answer)
-        kernel.on_start(self._run)
+        kernel.calls.serve(HISTORY, self._answer)
+        kernel.tasks.on_start(self._run)
 
     async def read(
         self, period: int = 300, *, is_live: bool = False, timeout: float = 0.8
@@ -165,7 +165,7 @@ class History(Handle):
         point.cpu += used - self._cpu
         self._sampled, self._cpu = now, used
         for kind in KINDS:
-            durations = self._kernel.metrics.find(f"microos_{kind}_duration_seconds")
+            durations = self._kernel.telemetry.metrics.find(f"microos_{kind}_duration_seconds")
             for (*names, outcome), found in durations.take().items():
                 # A cancelled call is neither a success nor an error.
                 if outcome != CANCELLED:

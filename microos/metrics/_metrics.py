@@ -100,7 +100,7 @@ class Metrics(Handle):
 
     def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
         self._clock = kernel.runtime.clock
-        self._registry = kernel.metrics
+        self._registry = kernel.telemetry.metrics
         self._statistics = statistics
         self._registry.add_source(self._figures)
         self._delay = Histogram(
@@ -108,12 +108,12 @@ class Metrics(Handle):
             "How late the event loop of the node runs a task that is due.",
             registry=self._registry,
         )
-        kernel.on_start(self._measure_delay)
+        kernel.tasks.on_start(self._measure_delay)
         self._kernel = kernel
         self._counters: dict[str, dict[BootId, Family]] = {}
         """The last known values of counters, by name and process."""
-        kernel.serve(METRICS, self._answer)
-        kernel.on_leave(self._hand_over)
+        kernel.calls.serve(METRICS, self._answer)
+        kernel.shutdown.on_leave(self._hand_over)
 
     async def _measure_delay(self) -> None:
         """Measure the event loop's delay every second."""
@@ -204,7 +204,7 @@ class Metrics(Handle):
 
     async def _hand_over(self) -> None:
         """Leave the last values of this process with the other nodes."""
-        with self._kernel.until_cluster_gone():
+        with self._kernel.quorum_probe.until_cluster_gone():
             async with trio.open_nursery() as nursery:
                 for name in self._counters:
                     nursery.start_soon(self._exchange, name, HAND_OVER_TIMEOUT)
@@ -220,7 +220,9 @@ class Metrics(Handle):
             *map(process_registry.labelled, [*process_metrics.collect(), *self.collect()]),
         ]
         own = next((family for family in families if family.name == name), None)
-        alive = {member.boot for member in self._kernel.members() if member.state is State.ALIVE}
+        alive = {
+            member.boot for member in self._kernel.members.all() if member.state is State.ALIVE
+        }
         counters, ended = self._counters.get(name, {}), {}
         left = limits.SERIES_ENDED_MAX
         for process in reversed(list(counters)):  # The newest first.
@@ -230,7 +232,7 @@ class Metrics(Handle):
                     del counters[process]
                 else:
                     ended[process] = counters[process]
-        return Counted(name, self._kernel.boot, own, ended)
+        return Counted(name, self._kernel.local.boot, own, ended)
 
     def _learn(self, counted: Counted) -> None:
         """Remember the values of a counter."""

@@ -98,7 +98,11 @@ class Checks:
 
     def add(self, checks: Sequence[BoundCheck]) -> None:
         """Run further checks, from now on or from the start of the node."""
-        start = self._kernel.spawn if self._kernel.has_started else self._kernel.on_start
+        start = (
+            self._kernel.tasks.spawn
+            if self._kernel.tasks.has_started
+            else self._kernel.tasks.on_start
+        )
         for each in checks:
             running = _RunningCheck(self._kernel, self._name, *each, self._announce)
             self._running.append(running)
@@ -114,7 +118,7 @@ class Checks:
             if result.state != "unknown":
                 found = health.get(result.service, "passing")
                 health[result.service] = max(found, result.state, key=HEALTH.index)
-        self._kernel.health.set_services(health)
+        self._kernel.members.health.set_services(health)
 
 
 class _RunningCheck:

@@ -178,9 +178,9 @@ class Monitor(Handle):
         self._name = name
         self._discovery = discovery
         self._checks = Checks(kernel, name, checks)
-        kernel.serve(CHECKS, self._answer_checks)
-        kernel.serve(USAGE, self._answer_usage)
-        kernel.serve(REFUSALS, self._answer_refusals)
+        kernel.calls.serve(CHECKS, self._answer_checks)
+        kernel.calls.serve(USAGE, self._answer_usage)
+        kernel.calls.serve(REFUSALS, self._answer_refusals)
 
     def _add_checks(self, checks: Sequence[BoundCheck]) -> None:
         """Begin to run further checks. The node must have started."""
@@ -211,7 +211,7 @@ class Monitor(Handle):
         """
         clock = self._kernel.runtime.clock
         started = clock.wall() - clock.now()
-        found = [_node_health(m, started) for m in listed_members(self._kernel.members())]
+        found = [_node_health(m, started) for m in listed_members(self._kernel.members.all())]
         return tuple(sorted(found, key=lambda node: (node.name, node.node)))
 
     async def checks(self, *, service: str = "", timeout: float = 1.0) -> FoundChecks:
@@ -274,7 +274,7 @@ class Monitor(Handle):
         A node is ready once it holds its data (`Node.wait_ready`), unless a check fails or it is
         stopping.
         """
-        phase, checks = self._kernel.health.phase, self._checks.results()
+        phase, checks = self._kernel.members.health.phase, self._checks.results()
         failed = (
             f"the check {result.service}.{result.name} fails: {result.note}"
             for result in checks
@@ -282,32 +282,32 @@ class Monitor(Handle):
             if result.state == "critical" and not result.service.startswith("db.")
         )
         if phase == "starting":
-            reason = self._kernel.reason() or "not ready yet"
+            reason = self._kernel.readiness.reason() or "not ready yet"
         elif phase == "draining":
             reason = "the node is stopping"
         else:
-            reason = self._kernel.missing_data() or "; ".join(failed)
+            reason = self._kernel.readiness.missing_data() or "; ".join(failed)
         return Readiness(reason, checks)
 
     async def _answer_checks(self, call: Incoming) -> bytes:
         return encode(self._checks.results())
 
     async def _answer_refusals(self, call: Incoming) -> bytes:
-        return encode(list(self._kernel.refusals.items()))
+        return encode(list(self._kernel.access_control.refusals.items()))
 
     async def _answer_usage(self, call: Incoming) -> bytes:
         kernel, free, size = self._kernel, 0.0, 0.0
         if kernel.settings.data_dir is not None:
             with suppress(OSError):
                 free, size = await kernel.runtime.disk.space()
-        families = [*process.collect(), *kernel.metrics.collect(has_sources=False)]
+        families = [*process.collect(), *kernel.telemetry.metrics.collect(has_sources=False)]
         usage = msgspec.structs.replace(
             _usage(self._name, {family.name: family for family in families}),
             disk_free=free,
             disk_size=size,
             version=process.own_version(),
             time=kernel.runtime.clock.wall(),
-            reason=kernel.reason(),
+            reason=kernel.readiness.reason(),
             unheard=self._unheard(),
         )
         return encode(usage)
@@ -319,7 +319,7 @@ class Monitor(Handle):
         third of its periods.
         """
         kernel = self._kernel
-        members, heard = kernel.members(), kernel.last_heard()
+        members, heard = kernel.members.all(), kernel.members.gossip.last_heard()
         living = [m for m in members if m.state is State.ALIVE and m.node in heard]
         silence = (3 * len(living) + UNHEARD_PERIODS) * kernel.settings.gossip.probe_interval
         after = kernel.runtime.clock.now() - silence

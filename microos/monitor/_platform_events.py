@@ -95,14 +95,14 @@ class PlatformEvents:
         """The services of this node that have appeared, and their health."""
         self._numbers = count(1)
         """Of own facts."""
-        kernel.on_members(self._members_changed)
-        kernel.follow(Ready, self._joined)
-        kernel.follow(BecameLeader, self._leads)
-        kernel.follow(BreakerMoved, self._breaker_moved)
-        kernel.follow(Changed, self._config_changed)
-        kernel.follow(EpochProposed, self._ring_changed)
-        kernel.follow(Lost, self._lock_lost)
-        kernel.on_start(self._run)
+        kernel.members.on_change(self._members_changed)
+        kernel.telemetry.follow(Ready, self._joined)
+        kernel.telemetry.follow(BecameLeader, self._leads)
+        kernel.telemetry.follow(BreakerMoved, self._breaker_moved)
+        kernel.telemetry.follow(Changed, self._config_changed)
+        kernel.telemetry.follow(EpochProposed, self._ring_changed)
+        kernel.telemetry.follow(Lost, self._lock_lost)
+        kernel.tasks.on_start(self._run)
 
     # Publishing.
 
@@ -114,8 +114,8 @@ class PlatformEvents:
         """
         if len(self._facts) >= FACTS_MAX:
             self._facts.popleft()
-            self._kernel.counters["events.platform_lost"] += 1
-        own_id = f"{self._kernel.boot:x}.{next(self._numbers)}"
+            self._kernel.runtime.counters["events.platform_lost"] += 1
+        own_id = f"{self._kernel.local.boot:x}.{next(self._numbers)}"
         now = self._clock.now()
         self._facts.append(_Fact(now, not id, f"microos.{topic}", key, id or own_id, value))
         self._changed.set()
@@ -139,17 +139,17 @@ class PlatformEvents:
         ]
         topic = facts[0].topic
         try:
-            with self._kernel.recorder.span(OWN, topic):
+            with self._kernel.telemetry.recorder.span(OWN, topic):
                 await self._events._append(topic, records, KEPT)
         except MicroosError:
-            self._kernel.counters["events.platform_lost"] += len(facts)
+            self._kernel.runtime.counters["events.platform_lost"] += len(facts)
 
     def _take(self) -> list[_Fact]:
         """Take the facts that this node publishes now."""
-        leads, since = self._kernel.leads(), self._clock.now() - KEPT
+        leads, since = self._kernel.log.leads(), self._clock.now() - KEPT
         while self._facts and self._facts[0].noticed < since:
             dropped = self._facts.popleft()
-            self._kernel.counters["events.platform_lost"] += dropped.is_own or leads
+            self._kernel.runtime.counters["events.platform_lost"] += dropped.is_own or leads
         taken: list[_Fact] = []
         others: deque[_Fact] = deque()
         for fact in self._facts:
@@ -162,7 +162,7 @@ class PlatformEvents:
 
     def _joined(self, _: Ready) -> None:
         self._ready.set()
-        member = next(m for m in self._kernel.members() if m.node == self._kernel.node)
+        member = next(m for m in self._kernel.members.all() if m.node == self._kernel.node)
         self._add("member.joined", self._name, _about(member))
         self._services_changed(member)
 
@@ -195,7 +195,7 @@ class PlatformEvents:
 
     def _members_changed(self) -> None:
         before = self._members
-        self._members = {m.node: m for m in self._kernel.members() if not m.is_client}
+        self._members = {m.node: m for m in self._kernel.members.all() if not m.is_client}
         for node, member in self._members.items():
             old = before.get(node)
             if old is member:
@@ -228,7 +228,9 @@ class PlatformEvents:
         self._add_from_log("config.changed", event.name, value, event.revision)
 
     def _ring_changed(self, event: EpochProposed) -> None:
-        nodes = sorted(self._name_of(member.node) for member in self._kernel.ring()[0].members)
+        nodes = sorted(
+            self._name_of(member.node) for member in self._kernel.ring.current()[0].members
+        )
         value = {"number": event.number, "nodes": nodes}
         self._add_from_log("ring.changed", "", value, event.revision)
 

@@ -1,6 +1,6 @@
 """The logical call: one result or error for the caller, after one or more attempts.
 
-    call ─▶ call middleware ─▶ encode ─▶ pick ─▶ attempt middleware ─▶ kernel.attempt
+    call ─▶ call middleware ─▶ encode ─▶ pick ─▶ attempt middleware ─▶ kernel.calls.attempt
                                           ▲                                 │
                                           └── pause, another instance ◀─────┤ error that may
                                                                             ▼ be repeated
@@ -83,7 +83,7 @@ class Caller:
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._recorder = kernel.recorder
+        self._recorder = kernel.telemetry.recorder
         self._access = kernel.access
         self._random = random
         self._endpoint = endpoint
@@ -98,7 +98,7 @@ class Caller:
         """Of the late requests."""
         self._is_check_scheduled = False
         self._durations = Durations(
-            kernel.metrics,
+            kernel.telemetry.metrics,
             "microos_rpc_duration_seconds",
             "Duration of calls, with all attempts, as the caller sees it.",
             "endpoint",
@@ -292,7 +292,7 @@ class Caller:
             if call.idempotent and streams is None:
                 answer = await self._hedged(call, body, endpoint, tries, attempt)
             else:
-                answer = await self._kernel.attempt(
+                answer = await self._kernel.calls.attempt(
                     attempt.node,
                     call.endpoint,
                     body,
@@ -347,7 +347,7 @@ class Caller:
     ) -> Answer:
         """Send the request; hedge it if it is late."""
         waiter = Waiter()
-        cancel = self._kernel.post(
+        cancel = self._kernel.calls.post(
             attempt.node,
             call.endpoint,
             body,

@@ -85,7 +85,7 @@ class Hedges:
         call.attempt += 1
         hedge = self.newest = Attempt(endpoint, candidate, now)
         self._in_flight[hedge] = call.attempt, _nothing
-        cancel = self._kernel.post(
+        cancel = self._kernel.calls.post(
             hedge.node,
             call.endpoint,
             body,

@@ -104,7 +104,7 @@ class FailureReports:
             and (hash in self._announced or hash not in self._others)
         }
         self._announced = dict.fromkeys(self._own)
-        self._kernel.health.set_failing(sorted(self._own))
+        self._kernel.members.health.set_failing(sorted(self._own))
         if self._own:
             self._schedule(now + INTERVAL)
 

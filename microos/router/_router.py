@@ -64,7 +64,7 @@ class Router(Handle):
         self._callers_in_zone = 1.0
         self._caller = Caller(kernel, self._random, self._endpoint, middleware, timeout, executor)
         # Registered after discovery, which must process the new members first.
-        kernel.on_members(self._update_members)
+        kernel.members.on_change(self._update_members)
 
     def apply(self, pattern: str, policy: Policy) -> None:
         """Route all matching calls by `policy` from now on. Calls in flight keep their retries.
@@ -232,7 +232,7 @@ class Router(Handle):
         while len(self._known) > limits.ROUTER_SERVICES:
             del self._known[next(iter(self._known))]
         # Every live node may be a caller. Simulations show no harm from ten times too many.
-        alive = [member for member in self._kernel.members() if member.state is State.ALIVE]
+        alive = [member for member in self._kernel.members.all() if member.state is State.ALIVE]
         self._callers = max(1, len(alive))
         if self._zone:
             zones = [advert_of(member).zone for member in alive]
@@ -269,13 +269,13 @@ class Router(Handle):
         view = self._services.get(service)
         if view is None:
             view = self._services[service] = View(service, self._kernel.node, self._random)
-            view.reason = self._kernel.reason
+            view.reason = self._kernel.readiness.reason
             view.was_known = service in self._known
             view.services = self._known
             view.pool.on_failing = partial(self._reports.add, service)
             view.splits = self._splits_of(service)
             self._update(view)
-        observe = partial(self._kernel.note, "router")
+        observe = partial(self._kernel.telemetry.note, "router")
         endpoint = EndpointView(name, view, self._policy(name), self._random, observe)
         self._endpoints[name] = view.endpoints[name] = endpoint
         return endpoint

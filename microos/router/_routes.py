@@ -76,8 +76,8 @@ class Routes(Handle):
         self._router = router
         self._config = config
         self._value = config.value(DOCUMENT, Splits, namespace=NAMESPACE)
-        kernel.serve(OUTCOMES, self._answer)
-        kernel.on_start(self._run)
+        kernel.calls.serve(OUTCOMES, self._answer)
+        kernel.tasks.on_start(self._run)
 
     def all(self) -> Splits:
         """Return all splits: the share of the calls by service, and by version or label. No I/O."""
@@ -137,7 +137,7 @@ class Routes(Handle):
 
     def _decides(self) -> bool:
         """Return whether this node compares the versions."""
-        members = self._kernel.members()
+        members = self._kernel.members.all()
         alive = [m.node for m in members if m.state is State.ALIVE and not m.is_client]
         return min(alive, default="") == self._kernel.node
 

@@ -87,12 +87,12 @@ class LeaderTasks:
         self._sync = sync
         self._clock = kernel.runtime.clock
         self._observe = kernel.runtime.observe
-        self._stopping = kernel.leases.stopping
+        self._stopping = kernel.shutdown.leases.stopping
         self._leases: dict[Lease, None] = {}
         self._stopping.callbacks.append(self._stop)
         for task, run in tasks:
             repeat = partial(self._repeat, task, run)
-            (kernel.spawn if kernel.has_started else kernel.on_start)(repeat)
+            (kernel.tasks.spawn if kernel.tasks.has_started else kernel.tasks.on_start)(repeat)
 
     def _stop(self) -> None:
         """Make `lease.check()` raise, which is the only way to stop a thread."""

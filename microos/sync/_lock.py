@@ -149,14 +149,14 @@ class Sync(Handle):
         self._machine = LockMachine()
         self._settings = settings
         self._durations = Durations(
-            kernel.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."
+            kernel.telemetry.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."
         )
         self._owners = count(1)
         self._locks: dict[tuple[SessionId, int], Lock] = {}
         self._watches = Watches()
         """Of elections."""
-        kernel.register(self._machine, self._on_event)
-        kernel.add_queues(self._queues)
+        kernel.machines.register(self._machine, self._on_event)
+        kernel.telemetry.add_queues(self._queues)
 
     @any_thread
     def lock(
@@ -323,12 +323,14 @@ class Lock(Handle):
         if self._namespace == LEADERS:  # A candidate may wait for days, which is no slow request.
             lease = await self._acquire()
         else:
-            with self._kernel.recorder.span("lock", self._name, durations=self._sync._durations):
+            with self._kernel.telemetry.recorder.span(
+                "lock", self._name, durations=self._sync._durations
+            ):
                 lease = await self._acquire()
         self._lease = lease
         self._scope.__enter__()
         self._stop_watching = lease._session.on_lost(self._scope.cancel)
-        self._kernel.leases.hold(self, self._title, lease._session)
+        self._kernel.shutdown.leases.hold(self, self._title, lease._session)
         return lease
 
     async def __aexit__(
@@ -343,7 +345,7 @@ class Lock(Handle):
             return
         lost = self._lease._why_lost()
         self._stop_watching()
-        self._kernel.leases.drop(self)
+        self._kernel.shutdown.leases.drop(self)
         if lost:
             self._forget(self._lease._session)
         else:
@@ -357,7 +359,7 @@ class Lock(Handle):
     async def _wait_released(self, released: trio.Event, error: BaseException | None) -> None:
         try:
             deadline = self._clock.now() + RELEASE_TIMEOUT
-            with self._clock.timeout_at(deadline), self._kernel.until_cluster_gone():
+            with self._clock.timeout_at(deadline), self._kernel.quorum_probe.until_cluster_gone():
                 await released.wait()
         except trio.Cancelled:
             # A cancellation must not replace the exception of the block. Nurseries do the same.
@@ -389,7 +391,7 @@ class Lock(Handle):
 
     async def _acquire(self) -> Lease:
         """Acquire the lock, unless the node shuts down first."""
-        leases = self._kernel.leases
+        leases = self._kernel.shutdown.leases
         # Running code may need locks to finish, whereas a leadership would be new work.
         phase = leases.stopping if self._namespace == LEADERS else leases.closed
         if not phase.is_reached:
@@ -413,7 +415,7 @@ class Lock(Handle):
         # With wait=0 the request still needs time to reach the leader and come back.
         latest_answer = started + (self._wait if self._wait > 0 else self._sync._settings.wait)
         while True:
-            session = self._session = await self._kernel.session(
+            session = self._session = await self._kernel.log.session(
                 self._ttl, timeout=latest_answer - self._clock.now()
             )
             try:
@@ -464,7 +466,7 @@ class Lock(Handle):
         )
         self._asked = True
         try:
-            data = await self._kernel.submit_in(
+            data = await self._kernel.log.submit_in(
                 session, self._sync._machine.number, body, timeout=deadline - self._clock.now()
             )
             answer = decode_answer(data)
@@ -506,7 +508,7 @@ class Lock(Handle):
                 return
             if scope.cancelled_caught:
                 with self._clock.timeout_at(deadline):
-                    await self._kernel.barrier(timeout=session.ttl)
+                    await self._kernel.log.barrier(timeout=session.ttl)
 
     def _not_granted(self, session: Session) -> MicroosError:
         if session.lost:
@@ -539,16 +541,16 @@ class Lock(Handle):
 
     def _start_release(self, session: Session, body: bytes) -> trio.Event:
         done = trio.Event()
-        self._kernel.leases.expect_release(done)
+        self._kernel.shutdown.leases.expect_release(done)
 
         async def release() -> None:
             # A failing node cancels the blocks that it holds for other threads, which run on.
             await trio.lowlevel.checkpoint_if_cancelled()
             await self._submit_release(session, body)
-            self._kernel.leases.settle(done)
+            self._kernel.shutdown.leases.settle(done)
             done.set()
 
-        self._kernel.spawn(release)
+        self._kernel.tasks.spawn(release)
         return done
 
     async def _submit_release(self, session: Session, body: bytes) -> None:
@@ -561,12 +563,12 @@ class Lock(Handle):
         retries = 0
         while not session.lost:
             with suppress(MicroosError):
-                answer = await self._kernel.submit_in(
+                answer = await self._kernel.log.submit_in(
                     session,
                     self._sync._machine.number,
                     body,
                     timeout=RELEASE_TIMEOUT,
-                    at_leader=retries > 0 or not self._kernel.has_leader,
+                    at_leader=retries > 0 or not self._kernel.log.has_leader,
                 )
                 if not isinstance(decode_answer(answer), Refused):
                     return

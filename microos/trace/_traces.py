@@ -167,7 +167,7 @@ class Traces(Handle):
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._recorder = kernel.recorder
+        self._recorder = kernel.telemetry.recorder
         self._bucket = kv.bucket(BUCKET, list[Span], ttl=settings.ttl)
         self._ttl = settings.ttl
         self._seed = seed_of(BUCKET)
@@ -180,14 +180,14 @@ class Traces(Handle):
         """Stored traces, the oldest first."""
         self._exporters: Sequence[TraceExporter] = ()
         """They receive each trace that this node has stored."""
-        kernel.serve(SPANS, self._answer_spans)
-        kernel.serve(SEARCH, self._answer_search)
-        kernel.serve(FORGET, self._forget)
-        kernel.serve_inline(KEEP, self._keep)
-        kernel.serve_inline(LIST, self._list)
-        kernel.on_start(self._run)
-        kernel.on_leave(self._leave)
-        kernel.add_queues(self._queues)
+        kernel.calls.serve(SPANS, self._answer_spans)
+        kernel.calls.serve(SEARCH, self._answer_search)
+        kernel.calls.serve(FORGET, self._forget)
+        kernel.calls.serve_inline(KEEP, self._keep)
+        kernel.calls.serve_inline(LIST, self._list)
+        kernel.tasks.on_start(self._run)
+        kernel.shutdown.on_leave(self._leave)
+        kernel.telemetry.add_queues(self._queues)
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         return tuple(
@@ -302,9 +302,9 @@ class Traces(Handle):
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             self._recorder.synchronize()
-            self._kernel.counters["traces.dropped"] = self._recorder.dropped
+            self._kernel.runtime.counters["traces.dropped"] = self._recorder.dropped
             try:
-                if not has_list and self._kernel.ring()[0].number:
+                if not has_list and self._kernel.ring.current()[0].number:
                     await self._copy_list()
                     has_list = True
                 self._hand_over()
@@ -313,15 +313,15 @@ class Traces(Handle):
                 for begin in range(0, len(due), TOGETHER):
                     await self._store(due[begin : begin + TOGETHER])
             except Exception as error:
-                self._kernel.internal_error("traces", error)
+                self._kernel.telemetry.internal_error("traces", error)
 
     def _owner_of(self, trace: str) -> NodeId | None:
         """Return the node that stores a trace; None if the ring has no owner that is alive."""
         return next(iter(self._owners_of(trace)), None)
 
     def _owners_of(self, trace: str) -> list[NodeId]:
-        row = self._kernel.ring()[0].current(slot_of(self._seed, trace.encode()))
-        alive = {m.node for m in self._kernel.members() if m.state is State.ALIVE}
+        row = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
+        alive = {m.node for m in self._kernel.members.all() if m.state is State.ALIVE}
         return [owner.node for owner in row if owner.node in alive]
 
     def _requests(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:
@@ -335,7 +335,7 @@ class Traces(Handle):
         deadline = self._clock.now() + TIMEOUT
         for node, traces in self._requests():
             done = partial(self._was_handed_over, traces)
-            self._kernel.post(node, KEEP, encode(traces), deadline, done)
+            self._kernel.calls.post(node, KEEP, encode(traces), deadline, done)
 
     def _by_owner(self, ids: Iterable[str]) -> dict[NodeId, list[str]]:
         found: dict[NodeId, list[str]] = {}
@@ -351,11 +351,11 @@ class Traces(Handle):
 
     async def _leave(self) -> None:
         """Hand over the last traces."""
-        with self._kernel.until_cluster_gone():
+        with self._kernel.quorum_probe.until_cluster_gone():
             for node, traces in self._requests():
                 with suppress(MicroosError):
                     deadline = self._clock.now() + TIMEOUT
-                    await self._kernel.attempt(node, KEEP, encode(traces), deadline)
+                    await self._kernel.calls.attempt(node, KEEP, encode(traces), deadline)
 
     def _keep(self, body: bytes, sender: NodeId, _: Later) -> bytes:
         at = self._clock.now() + SETTLE
@@ -402,7 +402,7 @@ class Traces(Handle):
         """Store a trace later, because its owners do not answer."""
         newest = max((span.time for span in spans), default=0.0)
         if self._clock.wall() > newest + RETRY_FOR:
-            self._kernel.counters["traces.lost"] += 1
+            self._kernel.runtime.counters["traces.lost"] += 1
         else:
             self._due[id], self._sent[id] = self._clock.now() + RETRY, spans
 
@@ -410,7 +410,7 @@ class Traces(Handle):
         """Let all owners of a stored trace find it."""
         deadline = self._clock.now() + TIMEOUT
         for node in self._owners_of(trace.id):
-            self._kernel.post(node, LIST, encode(trace), deadline, _ignore)
+            self._kernel.calls.post(node, LIST, encode(trace), deadline, _ignore)
 
     def _list(self, body: bytes, sender: NodeId, _: Later) -> bytes:
         trace = _decode_summary(body)

@@ -15,12 +15,12 @@ from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._base.hashing import label_hash
 from microos._base.types import Address, Incarnation, NodeId, parse_address
-from microos._cluster import lifecycle
 from microos._cluster.admission import admission
 from microos._cluster.admission.admission import obtain
 from microos._cluster.consensus import observer as client
 from microos._cluster.consensus.group import Group
 from microos._cluster.consensus.sessions import SUBMIT
+from microos._cluster.local_node import open_local_node
 from microos._cluster.membership.ring_membership import STATE_RING, RingAdvert
 from microos._net.handshake import CHUNK, Bye, Connection, link_frame
 from microos._net.identity import CONTROL
@@ -90,7 +90,7 @@ def states(cluster: Cluster, seen_by: int) -> dict[str, str]:
 async def ask(cluster: Cluster, token: str, disk: MemoryDisk | None = None) -> str:
     """Let a new machine ask for its admission; return the reason of the refusal."""
     runtime = replace(
-        cluster[0]._lifecycle.runtime,
+        cluster[0]._kernel.runtime,
         network=cluster.outside_host(),
         disk=(disk or MemoryDisk()).attach(),
     )
@@ -103,7 +103,7 @@ async def ask(cluster: Cluster, token: str, disk: MemoryDisk | None = None) -> s
 
 
 def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lifecycle, "GONE_AFTER", 3.0)
+    monkeypatch.setattr(admission, "GONE_AFTER", 3.0)
 
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
@@ -181,7 +181,7 @@ def test_an_excluded_leader_is_shut_out_everywhere_and_for_good() -> None:
 
         def is_out() -> bool:
             return all(
-                victim not in cluster[other]._lifecycle._links.outboxes()
+                victim not in cluster[other]._kernel.transport.links.outboxes()
                 and states(cluster, other)[name] == "LEFT"
                 for other in others
             )
@@ -272,8 +272,8 @@ def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPat
         is_full = False
         await cluster.sleep(2 * admission.LOOK_INTERVAL)
 
-        assert cluster[0]._lifecycle.admission is not None
-        assert saved == [encode(cluster[0]._lifecycle.admission._credentials)]
+        assert cluster[0]._kernel.admission is not None
+        assert saved == [encode(cluster[0]._kernel.admission._credentials)]
 
     run_cluster(scenario, 1, seed=16, first=0, settings=SETTINGS)
 
@@ -317,7 +317,7 @@ def test_keys_of_a_faulty_member_do_not_stop_the_machine_that_asks_for_them() ->
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
         await cluster.ready()
-        faulty = cluster[1]._lifecycle.admission
+        faulty = cluster[1]._kernel.admission
         assert faulty is not None
         cluster.partition([0], [1, 2])
         keys = faulty._credentials.cluster
@@ -344,7 +344,7 @@ def test_a_refusal_by_a_member_that_was_cut_off_is_forgotten() -> None:
         await join(cluster, 3)
         cluster.heal()
         cluster.partition([2, 3], [0, 1])
-        members = cluster[3]._lifecycle.admission
+        members = cluster[3]._kernel.admission
         assert members is not None
         await cluster.wait_until(lambda: bool(members.fault), 20.0, "n2 refused n3")
         cluster.heal()
@@ -358,7 +358,7 @@ def test_a_stranger_with_an_expired_token_does_not_fill_the_log() -> None:
         await found(cluster)
         token = await cluster[0].auth.cluster.create_join_token(lifetime=1.0)
         await cluster.sleep(2.0)
-        group = cluster[0]._lifecycle._group
+        group = cluster[0]._kernel.log.group
         assert isinstance(group, Group)
         before = group.machines.applied
 
@@ -382,7 +382,7 @@ def test_a_machine_returns_after_members_and_key_have_changed() -> None:
         await cluster.wait_until(
             lambda: "n3" in cluster[0].statistics().voters, 60.0, "n3 was a voter"
         )
-        leading = cluster[cluster.leader()]._lifecycle._group
+        leading = cluster[cluster.leader()]._kernel.log.group
         assert isinstance(leading, Group)
         leading.consensus.transfer(NodeId(cluster[3].id))
         await cluster.wait_until(
@@ -433,10 +433,10 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
         disk = MemoryDisk()
         disk.restore(old.platter.seen())
         network = old.cluster.outside_host()
-        runtime = replace(host._lifecycle.runtime, network=network, disk=disk.attach())
+        runtime = replace(host._kernel.runtime, network=network, disk=disk.attach())
         settings = Settings.local(cluster="shop", bind="10.0.9.9:0", **changes)
         with pytest.raises(StorageError, match=f"{problem}.*restore a backup"):
-            await lifecycle.Lifecycle.open(runtime, settings)
+            await open_local_node(runtime, settings)
 
     async def scenario(cluster: Cluster) -> None:
         cluster.start(0, seeds=(), secret=secret, bootstrap="solo")
@@ -487,7 +487,7 @@ def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.M
         saved, first = await cluster[0].backup(), cluster[2].auth.cluster.secret()
 
         def is_sealed_again() -> bool:
-            ring = cluster[0]._lifecycle.keyring
+            ring = cluster[0]._kernel.keyring
             assert ring is not None
             sealed = cluster[0].config.read("db.password", secrets="sealed").value
             return ring.is_current(sealed[FIELD])
@@ -586,7 +586,7 @@ def test_an_excluded_machine_leaves_no_join_token_behind() -> None:
             await cluster.sleep(2.0)
             nursery.cancel_scope.cancel()
 
-        members = cluster[0]._lifecycle.admission
+        members = cluster[0]._kernel.admission
         assert members is not None
         assert members.registry.tokens == {}
 
@@ -638,7 +638,7 @@ def test_a_recorded_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> N
             while await stream.receive_some(CHUNK):
                 pass
 
-        members = cluster[0]._lifecycle.admission
+        members = cluster[0]._kernel.admission
         assert members is not None
         (left,) = members.registry.tokens.values()
         assert (left.uses, len(members.members)) == (1, 2)
@@ -651,7 +651,7 @@ def test_a_certificate_ends_with_the_key_that_has_signed_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
         await join(cluster, 1)
-        members = cluster[0]._lifecycle.admission
+        members = cluster[0]._kernel.admission
         assert members is not None
         old = members.traffic.first
         await cluster[1].auth.cluster.rotate_keys()
@@ -663,7 +663,7 @@ def test_a_certificate_ends_with_the_key_that_has_signed_it() -> None:
         with pytest.raises((RemoteProtocolError, trio.BrokenResourceError)):
             await connection.first_bytes()
         connection = await dial_as(cluster, cluster[0].id, 0)
-        await connection.stream.send_all(link_frame(cluster[0]._lifecycle._hello()))
+        await connection.stream.send_all(link_frame(cluster[0]._kernel.transport._hello()))
         assert await connection.first_bytes()
 
     run_cluster(scenario, 2, seed=11, first=0, settings=SETTINGS)
@@ -677,7 +677,7 @@ async def dial_as(
     Args:
         traffic: Other traffic keys. The first one signs the certificate.
     """
-    members = cluster[thief]._lifecycle.admission
+    members = cluster[thief]._kernel.admission
     assert members is not None
     tls = Tls(
         traffic or members.traffic,
@@ -725,12 +725,12 @@ def test_no_member_can_pose_as_another() -> None:
         await form(cluster, 1, 2)
         await join(cluster, 3, "orders")
         await cluster.ready()
-        honest, thief = cluster[0]._lifecycle, cluster[2]._lifecycle
-        counters = cluster[1]._lifecycle.counters
+        honest, thief = cluster[0]._kernel, cluster[2]._kernel
+        counters = cluster[1]._kernel.runtime.counters
 
         # Links: a certificate with the id of another member, and one of a command line.
         connection = await dial_as(cluster, honest.node, 2)
-        await connection.stream.send_all(link_frame(honest._hello()))
+        await connection.stream.send_all(link_frame(honest.transport._hello()))
         await connection.first_bytes()
         assert await connection.message() == Bye("identity")
         connection = await dial_as(cluster, CONTROL, 2, FLAG_CONTROL)
@@ -738,14 +738,14 @@ def test_no_member_can_pose_as_another() -> None:
         assert await connection.message() == Bye("plain")
 
         # Gossip: announcements about another member, with a proof of the thief or an old one.
-        me = honest._membership._gossip._state
+        me = honest.members.gossip._gossip._state
         alive = replace(me.alive_of(me.me), incarnation=Incarnation(me.me.incarnation + 5), port=1)
         assert thief.admission is not None
         signed = replace(alive, proof=thief.admission.sign(proven_part(alive)))
         leave = encode(RingAdvert(participate=False, departure="leave"))
-        state = UserState(honest.boot, STATE_RING, 99, leave, signed.proof)
+        state = UserState(honest.local.boot, STATE_RING, 99, leave, signed.proof)
         to = parse_address(cluster[1].address)
-        thief._membership._send(pack([encode(alive), encode(signed), encode(state)]), to)
+        thief.members.gossip._send(pack([encode(alive), encode(signed), encode(state)]), to)
         await cluster.sleep(1.0)
         assert counters["admission.forged"] == 3
         assert {m.address.port for m in cluster[1].members()} == {PORT}
@@ -755,8 +755,8 @@ def test_no_member_can_pose_as_another() -> None:
         assert leader.id != thief.node
         await cluster[2].config.set("limits", 1)
         async with cluster[1].sync.lock("ledger", ttl=30.0) as lease:
-            assert isinstance(thief._group, Group)
-            sessions = thief._group.machines.sessions().items()
+            assert isinstance(thief.log.group, Group)
+            sessions = thief.log.group.machines.sessions().items()
             own = next(id for id, info in sessions if info.node == thief.node)
             others = [id for id, info in sessions if info.node == cluster[1].id]
             commands = [
@@ -764,21 +764,21 @@ def test_no_member_can_pose_as_another() -> None:
                 for other in others
                 for number, id in enumerate((own, other))
             ]
-            thief._group.consensus.raft.propose(commands, thief._clock.now())
-            thief._group.consensus._want_turn()
+            thief.log.group.consensus.raft.propose(commands, thief.runtime.clock.now())
+            thief.log.group.consensus._want_turn()
             await cluster.sleep(1.0)
             counted = leader.statistics().counters["raft.foreign_sessions"]
             assert counted == len(commands) > 0
-            deadline = thief._clock.now() + 1.0
+            deadline = thief.runtime.clock.now() + 1.0
             with pytest.raises(RejectedError, match="command of the sender's session"):
-                await thief.attempt(NodeId(leader.id), SUBMIT, commands[0], deadline)
+                await thief.calls.attempt(NodeId(leader.id), SUBMIT, commands[0], deadline)
             lease.check()
 
         # Services: the join token of n3 is for `orders` only.
         cluster[3].discovery.announce("orders")
         with pytest.raises(UnauthorizedError, match="may not announce 'bank'"):
             cluster[3].discovery.announce("bank")
-        cluster[3]._lifecycle.may_announce = lambda node, service: True  # type: ignore[method-assign]
+        cluster[3]._kernel.members.may_announce = lambda node_id, service: True  # type: ignore[method-assign]
         cluster[3].discovery.announce("bank")
         await cluster.sleep(1.0)
         assert cluster[3].discovery.services() == ("bank", "orders")

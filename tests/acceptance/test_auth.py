@@ -12,7 +12,7 @@ import pytest
 import trio
 
 import microos
-from microos._cluster.kernel import Kernel
+from microos._cluster.consensus.log import ReplicatedLog
 from microos._net.links import Links
 from microos._node.node import Node
 from microos._security.access import acting_as
@@ -364,13 +364,13 @@ def test_tokens_with_unknown_keys_cost_few_messages(monkeypatch: pytest.MonkeyPa
         node = cluster[0]
         secret = await node.auth.accounts.create("ann")
         token = (await node.auth.issue("ann", secret)).access_token
-        barrier = Kernel.barrier
+        barrier = ReplicatedLog.barrier
 
-        async def look(kernel: Kernel, *, timeout: float) -> None:
+        async def look(log: ReplicatedLog, *, timeout: float) -> None:
             looks.append(timeout)
-            await barrier(kernel, timeout=timeout)
+            await barrier(log, timeout=timeout)
 
-        monkeypatch.setattr(Kernel, "barrier", look)
+        monkeypatch.setattr(ReplicatedLog, "barrier", look)
         for number in range(20):
             header = f'{{"alg": "Ed25519", "typ": "at+jwt", "kid": "{number}"}}'
             forged = ".".join([base64url(header.encode()), *token.split(".")[1:]])
@@ -608,7 +608,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
             assert await reasons(partial(a.call, PLAIN[1])) == ["forbidden"]
         await cluster.sleep(1.0)
 
-        machine, keyring = a.auth._machine, a._lifecycle.keyring
+        machine, keyring = a.auth._machine, a._kernel.keyring
         assert keyring is not None
         keys.extend(keyring.open_value(key.sealed) for key in machine.keys.values())
         for member in cluster.machines:
@@ -654,7 +654,7 @@ def test_a_running_stream_ends_when_its_token_is_revoked() -> None:
                 with pytest.raises(UnauthorizedError):
                     async for _ in items:
                         assert cluster.now - revoked < 1.0
-        assert not b._lifecycle.access.streams
+        assert not b._kernel.access.streams
 
     run_cluster(scenario, 2, seed=6, settings=SETTINGS, services=services)
 
@@ -709,13 +709,13 @@ def test_unknown_codes_and_refresh_tokens_cost_few_messages(
         await cluster.ready()
         auth = cluster[0].auth
         await auth.accounts.create("web", secret="", redirects=[REDIRECT])
-        revision, barrier = auth._machine.revision, Kernel.barrier
+        revision, barrier = auth._machine.revision, ReplicatedLog.barrier
 
-        async def look(kernel: Kernel, *, timeout: float) -> None:
+        async def look(log: ReplicatedLog, *, timeout: float) -> None:
             looks.append(timeout)
-            await barrier(kernel, timeout=timeout)
+            await barrier(log, timeout=timeout)
 
-        monkeypatch.setattr(Kernel, "barrier", look)
+        monkeypatch.setattr(ReplicatedLog, "barrier", look)
         exchange = partial(auth.logins.exchange, "web", "x", redirect=REDIRECT, verifier=VERIFIER)
         refresh = partial(auth.logins.refresh, "web", f"{'x' * 24}.x")
         assert await reasons(*[exchange, refresh] * 20) == ["invalid_grant"] * 40
@@ -764,7 +764,7 @@ def test_a_call_succeeds_although_the_callee_has_lost_the_token() -> None:
         token = await a.auth.issue("ann", secret)
         with acting_as(await a.auth.verify(token.access_token)):
             assert await a.call(FOLLOW[1], []) == [("ann", "s0")]
-            (peer,) = [peer for peer in b._lifecycle.calls._peers.values() if peer.other is None]
+            (peer,) = [peer for peer in b._kernel.calls._peers.values() if peer.other is None]
             assert peer.connection._tokens
             peer.connection._tokens.clear()
             assert await a.call(FOLLOW[1], []) == [("ann", "s0")]

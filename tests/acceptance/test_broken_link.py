@@ -37,7 +37,7 @@ async def start_node(cluster: Cluster, role: str) -> int:
 
 
 def followed(cluster: Cluster, number: int) -> int:
-    node_id = cluster[number]._lifecycle.followed
+    node_id = cluster[number]._kernel.log.followed
     return next(m.number for m in cluster.machines if m.node is not None and m.node.id == node_id)
 
 

@@ -124,7 +124,7 @@ def test_calls_that_waited_for_a_paused_callee_get_only_the_time_that_is_left(cl
 
     @service.rpc
     async def charge(timeout: float, padding: bytes) -> None:
-        clock = microos.current_node()._lifecycle.runtime.clock
+        clock = microos.current_node()._kernel.runtime.clock
         remaining[timeout] = microos.current_call().deadline - clock.now()
 
     async def scenario(cluster: Cluster) -> None:

@@ -14,9 +14,11 @@ import trio
 
 import microos
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.consensus import observer as client_module
+from microos._cluster.consensus import streamer
+from microos._cluster.consensus.feed import Applied, Chunk
 from microos._cluster.consensus.group import Group
-from microos._cluster.consensus.observer import Applied, Chunk, ClientGroup, Feeder
+from microos._cluster.consensus.observer import ClientGroup
+from microos._cluster.consensus.streamer import StateStreamer
 from microos.gossip.members import State, listed_members
 from microos.raft.composite import Machines
 from microos.raft.entry import Entry, Kind
@@ -93,7 +95,7 @@ def test_a_client_follows_another_member_after_a_crash_and_misses_no_change() ->
 
         cluster.start_soon(watch)
         for number in range(3):
-            group = client._lifecycle._group
+            group = client._kernel.log.group
             source = next(n for n in range(3) if cluster[n].id == group.source)  # type: ignore[union-attr]
             cluster.crash(source)
             await client.config.set("count", number, timeout=30.0)
@@ -111,7 +113,7 @@ def test_a_client_reads_the_latest_value_while_a_leader_is_elected() -> None:
         await cluster.ready()
         client = await start_client(cluster, 3)
         await client.config.set("count", 1)
-        cluster.crash(next(n for n in range(3) if cluster[n]._lifecycle.leads()))
+        cluster.crash(next(n for n in range(3) if cluster[n]._kernel.log.leads()))
         assert (await client.config.read_latest("count", timeout=30.0)).value == 1
 
     run_cluster(scenario, 4, seed=36, first=3)
@@ -137,7 +139,7 @@ def test_a_client_never_returns_to_an_older_state() -> None:
 async def following(cluster: Cluster, number: int) -> tuple[microos.Node, int]:
     """Start a client; return it and the number of the member that it follows."""
     client = await start_client(cluster, number)
-    group = client._lifecycle._group
+    group = client._kernel.log.group
     assert isinstance(group, ClientGroup)
     return client, next(n for n in range(number) if cluster[n].id == group.source)
 
@@ -191,19 +193,19 @@ def absurd(kind: str, group: Group, cluster: bytes) -> Iterator[Chunk | Applied]
 
 @pytest.mark.parametrize("kind", ["entries first", "damaged", "gap", "time goes back"])
 def test_a_client_survives_a_faulty_member(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    normal = Feeder._next
+    normal = StateStreamer._next
     faulty: list[str] = []
 
-    def send(self: Feeder, group: Group, position: Index, leader: NodeId) -> Iterator[Any]:
+    def send(self: StateStreamer, group: Group, position: Index, leader: NodeId) -> Iterator[Any]:
         if faulty:
             return normal(self, group, position, leader)
         faulty.append(kind)
-        return ((message, position) for message in absurd(kind, group, self._cluster()))
+        return ((message, position) for message in absurd(kind, group, self._local.cluster_id))
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].config.set("count", 1)
-        monkeypatch.setattr(Feeder, "_next", send)
+        monkeypatch.setattr(StateStreamer, "_next", send)
         client = await start_client(cluster, 3)
         assert client.config.get("count") == 1
         assert await client.config.set("count", 2) == 2
@@ -215,12 +217,12 @@ def test_a_client_survives_a_faulty_member(kind: str, monkeypatch: pytest.Monkey
 def record_copies(monkeypatch: pytest.MonkeyPatch, copies: list[Index]) -> None:
     """Add the index of each copy of the state that is made for clients from now on."""
 
-    class Snapshot(client_module._Snapshot):
+    class Snapshot(streamer._Snapshot):
         def __init__(self, machines: Machines, members_only: Collection[int]) -> None:
             super().__init__(machines, members_only)
             copies.append(self.index)
 
-    monkeypatch.setattr(client_module, "_Snapshot", Snapshot)
+    monkeypatch.setattr(streamer, "_Snapshot", Snapshot)
 
 
 def test_streams_to_clients_share_one_copy_of_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -347,7 +349,7 @@ def test_clients_follow_members_and_no_other_clients() -> None:
         await cluster.ready()
         clients = [await start_client(cluster, number) for number in range(1, 6)]
         for client in clients:
-            group = client._lifecycle._group
+            group = client._kernel.log.group
             assert group.source == cluster[0].id  # type: ignore[union-attr]
 
     run_cluster(scenario, 6, seed=38, seeds=1, first=1)
@@ -370,7 +372,7 @@ def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
         await start_client(cluster, 4)
         await start_client(cluster, 5)
         stopped, crashed, client, dead_client = (cluster[n] for n in (1, 2, 4, 5))
-        await stopped._lifecycle.stop()
+        await stopped._kernel.shutdown.stop()
         await cluster.stop(1)  # Stopping twice is harmless.
         cluster.crash(2)
         await cluster.stop(4)

@@ -312,7 +312,7 @@ def test_other_nodes_use_the_advertised_address() -> None:
 def test_a_node_of_a_newer_version_works_with_older_ones() -> None:
     def upgrade(node: Node) -> None:
         """Let a node send what a newer version may add: fields, messages and a version."""
-        membership, links = node._lifecycle._membership, node._lifecycle._links
+        membership, links = node._kernel.members.gossip, node._kernel.transport.links
         send, hello = membership._send, links._me
 
         def send_more(payload: bytes, to: Address, *, is_contact: bool = False) -> None:

@@ -147,7 +147,7 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
             assert cluster.now - begun <= 0.05
         assert (event.value, event.id, event.origin) == (Order(1), id, "shop")
         assert (event.key, event.metadata, event.content_type) == ("", {}, "")
-        assert abs(event.time - a._lifecycle.runtime.clock.wall()) < 0.1
+        assert abs(event.time - a._kernel.runtime.clock.wall()) < 0.1
         assert [event.trace] == traces
         (run,) = group.runs
         assert (run.value, run.event) == (Order(1), event)
@@ -546,7 +546,7 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
 
 
 async def chunk_files(cluster: Cluster, machine: int) -> list[str]:
-    names = await cluster[machine]._lifecycle.runtime.disk.names()
+    names = await cluster[machine]._kernel.runtime.disk.names()
     return [name for name in names if name.startswith("events-")]
 
 

@@ -33,7 +33,7 @@ def settings_with(*, kv: dict[str, Any] | None = None, **ring: Any) -> Settings:
 async def ready(cluster: Cluster) -> None:
     """Wait until the ring is settled and every node has complete copies."""
     await cluster.ready()
-    participants = {n.id for n in cluster.nodes if n._lifecycle.settings.ring.participate}
+    participants = {n.id for n in cluster.nodes if n._kernel.settings.ring.participate}
 
     def settled() -> bool:
         found = [core_of(cluster, m.number) for m in cluster.machines if m.running]
@@ -80,7 +80,7 @@ def copies(cluster: Cluster, key: str, name: str = "things") -> list[bytes | Non
 
 
 def now_of(cluster: Cluster, number: int) -> float:
-    return cluster[number]._lifecycle.runtime.clock.now()
+    return cluster[number]._kernel.runtime.clock.now()
 
 
 @pytest.mark.parametrize("consistency", ["quorum", "one"])

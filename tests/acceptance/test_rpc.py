@@ -135,7 +135,7 @@ def test_concurrent_calls_are_batched_and_a_single_call_is_sent_at_once() -> Non
         await cluster[0].call(BACK, b"")
         sends = [0, 0]
         for number in (0, 1):
-            calls = cluster[number]._lifecycle.calls
+            calls = cluster[number]._kernel.calls
 
             def count(*what: Any, number: int = number, send: Any = calls._send) -> int:
                 sends[number] += 1
@@ -207,7 +207,7 @@ def hops(number: int) -> tuple[Service, ...]:
 
     @service.rpc(idempotent=True)
     async def go() -> str:
-        clock = microos.current_node()._lifecycle.runtime.clock
+        clock = microos.current_node()._kernel.runtime.clock
         left = current_call().deadline - clock.now()
         begun = trio.current_time()
         try:

@@ -89,7 +89,7 @@ def test_subscribers_ignore_messages_that_their_sender_may_not_publish() -> None
             await refused(billing.event.topic("order.placed").publish("forged"))
             await refused(carts.put("ann", 1, publish={"order.placed": "forged"}))
 
-            billing._lifecycle.access.guards_data = False  # This node skips the check.
+            billing._kernel.access.guards_data = False  # This node skips the check.
             await refused(carts.put("ann", 1, publish={"order.placed": "forged"}))
             assert await billing.publish("order.placed", "forged") == 1
             await cluster.sleep(1.0)

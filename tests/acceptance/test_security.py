@@ -245,7 +245,7 @@ def test_restarted_node_ignores_replayed_datagrams() -> None:
         cluster.crash(0)
         cluster.restart(0)
         await cluster.machines[0].opened.wait()
-        membership = cluster[0]._lifecycle._membership
+        membership = cluster[0]._kernel.members.gossip
         accepted: list[Datagram] = []
         original = membership._packet
 
@@ -305,7 +305,7 @@ def test_keys_can_be_rotated_in_a_running_cluster() -> None:
         await cluster.ready()
         for step, keys in enumerate(((a, b), (b, a), (b,))):
             for node in cluster.nodes:
-                keyring = node._lifecycle.keyring
+                keyring = node._kernel.keyring
                 assert keyring is not None
                 keyring.replace(keys)
                 await node.config.set("step", step)

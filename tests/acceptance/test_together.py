@@ -36,7 +36,7 @@ KEY = "the key"
 
 def key_owner(cluster: Cluster) -> int:
     """Return the machine that is the first owner of `KEY`."""
-    ring, _ = cluster[cluster.leader()]._lifecycle.ring()
+    ring, _ = cluster[cluster.leader()]._kernel.ring.current()
     owner = ring.current(slot_of(seed_of("smoke"), KEY.encode()))[0]
     return next(m.number for m in cluster.machines if cluster[m.number].id == owner.node)
 
@@ -251,7 +251,7 @@ def test_operations_cancelled_at_random_times_leave_nothing_behind(seed: int) ->
         )
         assert all(run.ended < trio.current_time() for run in work.runs)
         for node in cluster.nodes:
-            node._lifecycle.calls.check()
+            node._kernel.calls.check()
             node.router._check()
             core = node.kv._driver.core
             assert core.in_flight == 0
@@ -305,7 +305,7 @@ def test_operations_cancelled_at_any_checkpoint_leave_nothing_behind() -> None:
             # Updates of several callers are made together, so a cancelled one may still run.
             await cluster.wait_until(lambda: node.kv._driver.core.in_flight == 0, 5.0)
             assert {i.in_flight for i in node.router.statistics().instances} <= {0}
-            node._lifecycle.calls.check()
+            node._kernel.calls.check()
         assert cancelled >= 1, do
         assert steps >= 2, do
 
@@ -430,7 +430,7 @@ def test_key_rotation_under_load_fails_no_call() -> None:
             for keys in ((A, B), (B, A), (B,)):
                 for node in cluster.nodes:
                     await cluster.sleep(0.3)
-                    keyring = node._lifecycle.keyring
+                    keyring = node._kernel.keyring
                     assert keyring is not None
                     keyring.replace(keys)
             await cluster.sleep(1.0)

@@ -219,7 +219,7 @@ def test_problems_of_a_cluster_are_found_until_they_are_solved() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def problems() -> list[str]:
             asked = cluster[leader]
-            seen = await look(asked, asked._lifecycle.runtime.clock, 1.0)
+            seen = await look(asked, asked._kernel.runtime.clock, 1.0)
             return [found.problem for found in findings(seen)]
 
         await cluster.ready()
@@ -268,7 +268,7 @@ def test_doctor_reports_a_loss_of_application_data_in_memory(
     size: int, ending: str, data: str, is_lost: bool
 ) -> None:
     async def losses(cluster: Cluster) -> list[Finding]:
-        seen = await look(cluster[size - 1], cluster[size - 1]._lifecycle.runtime.clock, 1.0)
+        seen = await look(cluster[size - 1], cluster[size - 1]._kernel.runtime.clock, 1.0)
         return [finding for finding in findings(seen) if "data was lost" in finding.problem]
 
     async def scenario(cluster: Cluster) -> None:

@@ -215,7 +215,7 @@ def test_events_that_wait_for_a_thread_are_not_started_by_a_stopping_node() -> N
         hub.event.topic("mail", int).publish_many(range(3), keys=["a", "b", "c"])
         settings = SETTINGS.replace(client=True, seeds=[hub.address], rpc={"threads": 1})
         first = blocking.open(mailer, settings=settings.replace(**NO_EXPIRY))
-        stopping = handle_of(first.__enter__())._lifecycle.leases.stopping
+        stopping = handle_of(first.__enter__())._kernel.shutdown.leases.stopping
         with in_thread(finish_during_shutdown):
             eventually(lambda: handled, "a handler runs", timeout=PATIENCE)
             first.__exit__(None, None, None)

@@ -25,7 +25,7 @@ def test_a_crash_loop_blocks_no_key(seed: int) -> None:
             pod.platter = MemoryDisk()
             cluster.start(4, data_dir=None, bind=f"{pod.ip}:{8000 + crash}")
             await pod.opened.wait()
-            await cluster[4]._lifecycle.wait_ready(20.0)
+            await cluster[4]._kernel.readiness.wait_ready(20.0)
             await cluster.sleep(3.0)
             cluster.crash(4, silent=True)
 

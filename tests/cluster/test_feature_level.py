@@ -36,7 +36,7 @@ def test_a_rolling_upgrade_enables_new_features_with_the_last_node(
         for number in range(3):
             assert cluster[number].statistics().feature_level == LEVEL
             with pytest.raises(UnavailableError, match=f"upgrade these nodes first: .*n{number}"):
-                cluster[number]._lifecycle.require_level(NEXT_LEVEL, "a new feature")
+                cluster[number]._kernel.log.require_level(NEXT_LEVEL, "a new feature")
             await cluster.stop(number)
             cluster.start(number)
             await cluster.machines[number].opened.wait()
@@ -49,7 +49,7 @@ def test_a_rolling_upgrade_enables_new_features_with_the_last_node(
             5.0,
             "the level was raised",
         )
-        cluster[0]._lifecycle.require_level(NEXT_LEVEL, "a new feature")
+        cluster[0]._kernel.log.require_level(NEXT_LEVEL, "a new feature")
 
     run_cluster(scenario, 3, seed=seed)
 

@@ -66,18 +66,18 @@ def test_no_dictionary_grows_with_nodes_that_have_left() -> None:
             cluster.start(2, ring=RingSettings(participate=False))
             await cluster.ready()
             victim = cluster[2]
-            gone.update({victim.id: None, victim._lifecycle.boot: None})
+            gone.update({victim.id: None, victim._kernel.local.boot: None})
             await cluster.wait_until(
                 lambda: len(cluster[0].discovery.instances("work")) == 3, 10.0, "it is known"
             )
             for id in range(9):
                 await cluster[0].call(AGAIN, id, key=str(id))
             cluster.crash(2)
-            lifecycle = cluster[0]._lifecycle
+            kernel = cluster[0]._kernel
             for _ in range(8):
                 with pytest.raises(MicroosError):
-                    deadline = lifecycle.runtime.clock.now() + 0.2
-                    await lifecycle.attempt(victim._lifecycle.node, "x.y", b"", deadline)
+                    deadline = kernel.runtime.clock.now() + 0.2
+                    await kernel.calls.attempt(victim._kernel.node, "x.y", b"", deadline)
                 await cluster.sleep(0.5)
             cluster.machines[2].platter = type(cluster.machines[2].platter)()
         await cluster.sleep(60.0)

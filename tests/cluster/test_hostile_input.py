@@ -74,10 +74,10 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         async with cluster[0].sync.lock("press"):
-            owner, group = cluster[0]._lifecycle, cluster[0]._lifecycle._group
+            owner, group = cluster[0]._kernel, cluster[0]._kernel.log.group
             assert isinstance(group, Group)
-            leader = next(node._lifecycle for node in cluster.nodes if node.id == group.leader)
-            others = [node._lifecycle for node in cluster.nodes if node is not cluster[0]]
+            leader = next(node._kernel for node in cluster.nodes if node.id == group.leader)
+            others = [node._kernel for node in cluster.nodes if node is not cluster[0]]
             faulty = next(other for other in others if other is not leader)
             sessions = tuple(group.machines.sessions())
             assert sessions
@@ -92,17 +92,17 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
                 await faulty.calls.attempt(leader.node, SUBMIT, foreign, deadline)
             proposal = pack_for_epoch(1, encode(Propose(Term(1), (command,))))
             with pytest.raises(RemoteProtocolError):
-                leader._frame(Channel.RAFT, faulty.node, faulty.boot, proposal)
+                leader.transport._frame(Channel.RAFT, faulty.node, faulty.local.boot, proposal)
 
             # Neither can it keep one alive, or say that it has ended.
             answers: list[KeepAliveAnswer] = []
-            assert isinstance(faulty._group, Group)
-            faulty._group.sessions._answered = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
+            assert isinstance(faulty.log.group, Group)
+            faulty.log.group.sessions._answered = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
             keep_alive = encode(KeepAlive(1, sessions))
-            leader._frame(Channel.SESSION, faulty.node, faulty.boot, keep_alive)
+            leader.transport._frame(Channel.SESSION, faulty.node, faulty.local.boot, keep_alive)
             group.sessions._sent[7] = 0.0, leader.node
             answer = encode(KeepAliveAnswer(7, (), sessions))
-            owner._frame(Channel.SESSION, faulty.node, faulty.boot, answer)
+            owner.transport._frame(Channel.SESSION, faulty.node, faulty.local.boot, answer)
 
             await cluster.sleep(1.0)  # This would be cancelled.
             assert {*sessions} <= {*group.machines.sessions()}
@@ -115,7 +115,7 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         assert await cluster[0].config.set("orders", 1) == 1
-        group = cluster[0]._lifecycle._group
+        group = cluster[0]._kernel.log.group
         assert isinstance(group, Group)
         voters = group.machines.configuration.voters
         faulty = next(node for node in cluster.nodes if node.id not in voters)
@@ -123,13 +123,15 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
             await faulty.restore(await faulty.backup())
 
         # It claims to have begun the next epoch, with the others as voters.
-        claim = encode(bootstrap.Cluster(cluster[0]._lifecycle._files.identity.cluster, 2, voters))
+        claim = encode(
+            bootstrap.Cluster(cluster[0]._kernel.local.files.identity.cluster, 2, voters)
+        )
 
         async def confirm(call: Incoming) -> bytes:
             return claim
 
-        faulty._lifecycle.calls._handlers[CONFIRM] = confirm
-        faulty._lifecycle._membership.ask(
+        faulty._kernel.calls._handlers[CONFIRM] = confirm
+        faulty._kernel.members.gossip.ask(
             lambda gossip, now: gossip.set_state(STATE_CLUSTER, claim, now)
         )
         await cluster.sleep(20.0)
@@ -142,7 +144,7 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
 def test_a_false_announcement_does_not_keep_a_node_from_joining(announced: object) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        cluster[0]._lifecycle._membership.ask(
+        cluster[0]._kernel.members.gossip.ask(
             lambda gossip, now: gossip.set_state(STATE_CLUSTER, encode(announced), now)
         )
         await cluster.sleep(1.0)
@@ -156,10 +158,10 @@ def test_a_false_announcement_does_not_keep_a_node_from_joining(announced: objec
 def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        groups = [node._lifecycle._group for node in cluster.nodes]
+        groups = [node._kernel.log.group for node in cluster.nodes]
         leader = next(n for n in cluster.nodes if groups[0] and n.id == groups[0].leader)
         follower = next(node for node in cluster.nodes if node is not leader)
-        group = follower._lifecycle._group
+        group = follower._kernel.log.group
         assert isinstance(group, Group)
         machines, term = group.machines, group.consensus.raft.term
         configuration = Configuration() if fault == "configuration" else machines.configuration
@@ -173,8 +175,8 @@ def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> Non
         offer = Offer(7, Snapshot(term, mark), len(data), xxh3(data))
         with pytest.raises(RemoteProtocolError):
             for message in (offer, Piece(7, 0, data)):
-                follower._lifecycle._frame(
-                    Channel.SNAPSHOT, NodeId(leader.id), leader._lifecycle.boot, encode(message)
+                follower._kernel.transport._frame(
+                    Channel.SNAPSHOT, NodeId(leader.id), leader._kernel.local.boot, encode(message)
                 )
         await cluster.sleep(1.0)
         await follower.config.set("shop", 1)
@@ -187,18 +189,18 @@ def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> Non
 def test_changes_of_many_invented_members_are_passed_on_together() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        lifecycle = cluster[0]._lifecycle
+        kernel = cluster[0]._kernel
         changes: list[None] = []
-        lifecycle.on_members(lambda: changes.append(None))
+        kernel.members.on_change(lambda: changes.append(None))
         sender = Sender(BootId(7), Address("10.0.0.99", 1))
         for n in range(2 * MANY_MEMBERS):
             node, name = NodeId(f"{n:032x}"), f"invented{n}"
             alive = Alive(node, BootId(n + 100), Incarnation(1), name, "10.1.1.1", n, {}, 0, 0, b"")
-            lifecycle._membership.ask(lambda g, now, alive=alive: g.receive(alive, sender, now))  # type: ignore[misc]
+            kernel.members.gossip.ask(lambda g, now, alive=alive: g.receive(alive, sender, now))  # type: ignore[misc]
         assert len(changes) <= MANY_MEMBERS
         await cluster.sleep(2 * CHANGE_INTERVAL)
         assert len(changes) <= MANY_MEMBERS + 3
-        assert len(lifecycle.members()) == 2 * MANY_MEMBERS + 2
+        assert len(kernel.members.all()) == 2 * MANY_MEMBERS + 2
 
     run_cluster(scenario, nodes=2)
 
@@ -209,7 +211,7 @@ def test_only_the_log_decides_who_owns_keys_even_if_it_cannot_be_read() -> None:
         await cluster[0].wait_ready()
         for number in (2, 3, 4):
             cluster.crash(number)
-        ring, state = cluster[0]._lifecycle.ring()
+        ring, state = cluster[0]._kernel.ring.current()
         liar = cluster[1].kv._driver.core
         invented = replace(state, revision=Revision(state.revision + 1000))
         liar.receive(RingChanged(invented.ring()), liar.now)
@@ -230,9 +232,9 @@ def test_the_spans_of_a_trace_that_a_member_sends_are_bounded() -> None:
         span = Span(id, "b" * 16, "call", "shop.buy", "n1", "shop", 0.0, 1.0)
         body = encode({id: [span] * (limits.TRACE_SPANS_MAX - 1)})
         for _ in range(3):
-            deadline = cluster[1]._lifecycle.runtime.clock.now() + 1.0
+            deadline = cluster[1]._kernel.runtime.clock.now() + 1.0
             receiver = NodeId(cluster[0].id)
-            await cluster[1]._lifecycle.calls.attempt(receiver, KEEP, body, deadline)
+            await cluster[1]._kernel.calls.attempt(receiver, KEEP, body, deadline)
         assert len(cluster[0].trace._sent[id]) == limits.TRACE_SPANS_MAX
 
     run_cluster(scenario, nodes=2)
@@ -244,7 +246,7 @@ def test_a_publisher_continues_after_a_malformed_confirmation() -> None:
         publisher, subscriber = cluster[0], cluster[1]
         async with subscriber.subscribe("news"):
             await cluster.sleep(1.0)
-            subscriber._lifecycle.calls._inline[MESSAGES] = lambda body, sender, later: b"\xc1"
+            subscriber._kernel.calls._inline[MESSAGES] = lambda body, sender, later: b"\xc1"
             for number in range(3):
                 assert await publisher.publish("news", number) == 1
             await cluster.sleep(1.0)
@@ -261,13 +263,13 @@ def test_a_node_survives_nonsense_on_every_channel(seed: int) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        lifecycle = cluster[0]._lifecycle
-        calls = lifecycle.calls
+        kernel = cluster[0]._kernel
+        calls = kernel.calls
         endpoints = sorted({*calls._inline, *calls._handlers})
         nonsense = Nonsense(
             rng,
             lambda: [packed(1, 5)],
-            {"node": lambda: stranger, "boot": lambda: lifecycle.boot},
+            {"node": lambda: stranger, "boot": lambda: kernel.local.boot},
         )
         for number in range(1, 1500):
             channel = rng.choice([*CHANNELS, Channel.RPC, Channel.RPC])
@@ -279,7 +281,7 @@ def test_a_node_survives_nonsense_on_every_channel(seed: int) -> None:
                 else:
                     body = encode(nonsense.of(CHANNELS[channel]))
                     frame = pack_for_epoch(1, body) if channel is Channel.RAFT else body
-                    lifecycle._frame(channel, stranger, boot, frame)
+                    kernel.transport._frame(channel, stranger, boot, frame)
             except RemoteProtocolError:
                 pass
             if number % 50 == 0:

@@ -153,7 +153,7 @@ def test_a_node_restarts_from_a_snapshot_and_a_short_log() -> None:
         for node in cluster.nodes:
             await node.config.read_latest("d0")
             assert [node.config.get(f"d{k}.value") for k in range(7)] == list(range(63, 70))
-            log = node._lifecycle._log
+            log = node._kernel.local.recovered_log
             assert log is not None
             assert not log.snapshot  # A running node needs no second copy of its state.
         names = cluster.machines[0].platter.seen()
@@ -478,7 +478,7 @@ def test_the_end_of_the_block_leaves_the_cluster_unless_a_task_of_the_node_has_f
                         await node.wait_ready(30.0)
                         took.append(cluster.now)
                         if fails:
-                            node._lifecycle.spawn(bug)
+                            node._kernel.tasks.spawn(bug)
                         else:
                             scope.cancel()
                         await trio.sleep_forever()
@@ -564,8 +564,8 @@ def test_a_member_that_repeats_a_command_of_a_session_is_refused() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         leader = cluster.leader()
-        faulty = cluster[(leader + 1) % 3]._lifecycle
-        session = await faulty.session(10.0, timeout=5.0)
+        faulty = cluster[(leader + 1) % 3]._kernel
+        session = await faulty.log.session(10.0, timeout=5.0)
         body = encode(Put("default", "name", encode(1)))
         command = encode(Command(ConfigMachine.number, session.id, 1000, 0, body))
         outcomes: list[str] = []
@@ -573,7 +573,7 @@ def test_a_member_that_repeats_a_command_of_a_session_is_refused() -> None:
         async def send() -> None:
             deadline = faulty.runtime.clock.now() + 2.0
             try:
-                await faulty.attempt(cluster[leader]._lifecycle.node, SUBMIT, command, deadline)
+                await faulty.calls.attempt(cluster[leader]._kernel.node, SUBMIT, command, deadline)
                 outcomes.append("done")
             except MicroosError as error:
                 outcomes.append(type(error).__name__)
@@ -591,8 +591,8 @@ def test_a_member_that_repeats_a_command_of_a_session_is_refused() -> None:
 def test_an_answered_command_does_not_wake_the_node_again() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        node = cluster[0]._lifecycle
-        group = node._group
+        node = cluster[0]._kernel
+        group = node.log.group
         assert isinstance(group, Group)
         # The task that waits for the answer has not run yet.
         group.consensus._pending[0, 0] = PendingCommand(b"", lambda: None, result=b"")
@@ -690,7 +690,7 @@ def test_a_seed_that_moves_is_found_by_its_name() -> None:
         cluster.hub.names["seed"] = ("10.0.0.2",)
 
         await cluster.ready(20.0)
-        assert not cluster[0]._lifecycle._membership.seeds_missing()
+        assert not cluster[0]._kernel.members.gossip.seeds_missing()
 
     run_cluster(scenario, 2, seed=18, first=0)
 
@@ -717,7 +717,7 @@ def test_a_lease_is_lost_at_its_deadline_even_if_elections_are_slow() -> None:
                     finally:
                         late.append(cluster.machines[owner].line.now() - ends[0])
 
-        group = cluster[owner]._lifecycle._group
+        group = cluster[owner]._kernel.log.group
         assert group is not None
         sessions = group.sessions._own
         cluster.start_soon(hold)
@@ -733,10 +733,10 @@ def test_a_lease_is_lost_at_its_deadline_even_if_elections_are_slow() -> None:
 def test_errors_of_calls_contain_the_names_of_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        there, here = cluster[1]._lifecycle.node, cluster[0]._lifecycle
+        there, here = cluster[1]._kernel.node, cluster[0]._kernel
         cluster.crash(1)
         await cluster.sleep(0.1)
         with pytest.raises(UnavailableError, match="no link to n1 "):
-            await here.attempt(there, "shop.price", b"", here.runtime.clock.now() + 1.0)
+            await here.calls.attempt(there, "shop.price", b"", here.runtime.clock.now() + 1.0)
 
     run_cluster(scenario, 3, seed=1)

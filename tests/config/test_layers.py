@@ -268,7 +268,7 @@ async def test_a_change_names_the_layer_that_overrides_it(nursery: trio.Nursery)
 async def test_a_change_names_what_a_running_program_refuses() -> None:
     async with microos.open(settings=Settings.local()) as node:
         node.config.value("orders.limits", Limits)
-        of, change = Verbs(node, node._lifecycle.runtime.clock).all["config.set"]
+        of, change = Verbs(node, node._kernel.runtime.clock).all["config.set"]
 
         wrong = await change(of(path="orders.limits.per_minute", value="x"), 5.0)
         right = await change(of(path="orders.limits.per_minute", value=7), 5.0)

@@ -49,6 +49,10 @@ class OneNode:
         self.access = Access("", lambda refused: None)
         self.spawn = nursery.start_soon
         self._index = 0
+        # This object plays all the parts of the kernel.
+        self.members = self.calls = self.telemetry = self.tasks = self
+        self.machines = self.log = self.shutdown = self
+        self.reencryption = SimpleNamespace(register=lambda task: None)
         self.config = Config(cast(Kernel, self), "a")
 
     def register(self, machine: ConfigMachine, on_event: Any) -> None:
@@ -56,8 +60,7 @@ class OneNode:
 
     def add_queues(self, queues: Any) -> None: ...
     def add_handover(self, name: str, backlog: Any) -> None: ...
-    def on_secret(self, task: Any) -> None: ...
-    def members(self) -> tuple[()]:
+    def all(self) -> tuple[()]:
         return ()
 
     def serve(self, endpoint: str, handler: Any) -> None: ...

@@ -48,9 +48,11 @@ class Members:
         )
         self.settings = Settings()
         self._members: dict[str, Member] = {}
+        # This object plays all the parts of the kernel.
+        self.members = self.telemetry = self
         self.discovery = Discovery(cast(Kernel, self))
 
-    def on_members(self, on_change: Any) -> None:
+    def on_change(self, on_change: Any) -> None:
         self._on_change = on_change
 
     def add_queues(self, queues: Any) -> None: ...
@@ -58,7 +60,7 @@ class Members:
     def may_announce(self, node: str, service: str) -> bool:
         return True
 
-    def members(self) -> list[Member]:
+    def all(self) -> list[Member]:
         return [*self._members.values()]
 
     def announce(self, record: bytes) -> None:

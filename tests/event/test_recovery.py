@@ -234,7 +234,7 @@ def test_client_consumes_through_another_member_when_its_feed_is_stuck(fault: st
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         while True:  # A leader with a full disk would reject events altogether.
-            followed = (await start_client(cluster, 3))._lifecycle.followed
+            followed = (await start_client(cluster, 3))._kernel.log.followed
             (source,) = (n for n in range(3) if cluster[n].id == followed)
             if source != cluster.leader():
                 break

@@ -37,7 +37,7 @@ async def start(cluster: Cluster, numbers: Iterable[int], **changes: Any) -> Non
         cluster.start(number, **changes)
     for number in numbers:
         await cluster.machines[number].opened.wait()
-        await cluster[number]._lifecycle.wait_ready(30.0)
+        await cluster[number]._kernel.readiness.wait_ready(30.0)
 
 
 async def stop_together(cluster: Cluster, numbers: Iterable[int]) -> None:
@@ -175,6 +175,6 @@ def test_a_recipient_with_a_full_disk_is_not_ready_and_fails_the_handover() -> N
 
         await cluster.stop(0)
 
-        assert "MiB of retained events" in str(cluster[0]._lifecycle.shutdown_error)
+        assert "MiB of retained events" in str(cluster[0]._kernel.shutdown.error)
 
     run_cluster(scenario, 2, seeds=1, first=0, settings=SETTINGS)

@@ -115,8 +115,8 @@ async def subscribe(node: Node, events: Sequence[Event[Any]]) -> None:
     assert await read(len(later), since=since) == later
     assert await read(4, since=0, metadata={"half": "1"}) == orders[4:]
 
-    store, clock = node.event._store, node._lifecycle.runtime.clock
-    await node._lifecycle.barrier(timeout=5.0)  # Another node has just published.
+    store, clock = node.event._store, node._kernel.runtime.clock
+    await node._kernel.log.barrier(timeout=5.0)  # Another node has just published.
     end = await store.end()
     page = await store.read(end, Selection(), until=clock.now() + 0.01)
     assert (page.events, page.position) == ((), end)

@@ -124,7 +124,7 @@ def test_no_claim_is_left_behind_by_cancelled_callers_or_dead_owners() -> None:
 
         @service.rpc
         async def get(city: str, patience: float) -> str:
-            clock = microos.current_node()._lifecycle.runtime.clock
+            clock = microos.current_node()._kernel.runtime.clock
             with clock.timeout_at(clock.now() + patience):
                 return await load(city)
             return ""

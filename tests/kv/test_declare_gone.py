@@ -25,6 +25,8 @@ class FakeKernel:
     """A ring of three nodes. `c` is dead and was started twice. Records submitted commands."""
 
     def __init__(self) -> None:
+        # This object plays all the parts of the kernel.
+        self.members = self.ring = self.log = self
         self.state = RingState()
         for number, boot in enumerate((1, 2), 1):
             members = (member(A, 1), member(B, 1), member(C, boot))
@@ -34,7 +36,7 @@ class FakeKernel:
         self.submitted: list[tuple[int, object, float]] = []
         self.answer: object = Done(Revision(3), 2, 1)
 
-    def members(self) -> tuple[GossipMember, ...]:
+    def all(self) -> tuple[GossipMember, ...]:
         return tuple(
             GossipMember(
                 node=node,
@@ -53,7 +55,7 @@ class FakeKernel:
             for node, state in self.states.items()
         )
 
-    def ring(self) -> tuple[Ring, RingState]:
+    def current(self) -> tuple[Ring, RingState]:
         return self.state.ring(), self.state
 
     async def submit(self, machine: int, command: bytes, *, timeout: float) -> bytes:

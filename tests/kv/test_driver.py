@@ -78,8 +78,8 @@ def test_an_exception_while_sending_costs_one_request(monkeypatch: pytest.Monkey
         for node in cluster.nodes:
             await node.kv._wait_ready()
         things = cluster[0].kv.bucket("things", int)
-        lifecycle, number = cluster[0]._lifecycle, 0
-        post = lifecycle.post
+        kernel, number = cluster[0]._kernel, 0
+        post = kernel.calls.post
 
         def fail(*arguments: Any, **options: Any) -> Any:
             nonlocal number
@@ -88,7 +88,7 @@ def test_an_exception_while_sending_costs_one_request(monkeypatch: pytest.Monkey
                 raise RuntimeError("a bug while sending")
             return post(*arguments, **options)
 
-        monkeypatch.setattr(lifecycle, "post", fail)
+        monkeypatch.setattr(kernel.calls, "post", fail)
 
         async def put(value: int) -> None:
             with suppress(MicroosError):
@@ -100,7 +100,7 @@ def test_an_exception_while_sending_costs_one_request(monkeypatch: pytest.Monkey
                 nursery.start_soon(put, value)
                 await cluster.sleep(0.003)
         assert cluster.now - begun < 1.3
-        monkeypatch.setattr(lifecycle, "post", post)
+        monkeypatch.setattr(kernel.calls, "post", post)
 
         assert cluster[0].statistics().counters["internal_errors"] == number // 5 > 5
         assert any(isinstance(note.what, InternalError) for note in cluster.notes)
@@ -170,7 +170,7 @@ def test_background_work_goes_on_after_exceptions_while_sending(
 
         with monkeypatch.context() as patch:
             for node in cluster.nodes:
-                patch.setattr(node._lifecycle, "post", fail)
+                patch.setattr(node._kernel.calls, "post", fail)
             await cluster.sleep(3.0)
         await cluster.sleep(5.0)
 

@@ -98,7 +98,7 @@ def test_nodes_without_a_log_never_receive_the_data_and_fail_over() -> None:
 
         states = stock(cluster[4]).watch("book")
         assert await anext(states) is None
-        followed = next(n for n in range(4) if cluster[n].id == cluster[4]._lifecycle.followed)
+        followed = next(n for n in range(4) if cluster[n].id == cluster[4]._kernel.log.followed)
         cluster.crash(followed, silent=True)
         for node in (cluster[5], cluster[4]):
             assert await node.kv.bucket("notes", str, durable=True).get("late") == secret
@@ -295,7 +295,7 @@ def test_a_client_leaves_a_member_whose_disk_is_full() -> None:
         await cluster.ready()
         client = await start_client(cluster, 3)
         assert await stock(client).incr("sold") == 1
-        full = next(n for n in range(3) if cluster[n].id == client._lifecycle.followed)
+        full = next(n for n in range(3) if cluster[n].id == client._kernel.log.followed)
         cluster.disk(full, full=True)
         blobs = cluster[(full + 1) % 3].kv.bucket("blobs", bytes, durable=True)
         while cluster[full].statistics().storage != "full":  # Log segments are preallocated.

@@ -112,7 +112,7 @@ def test_readiness_waits_for_the_replicas_and_then_latches() -> None:
 def test_a_node_that_starts_after_a_crash_waits_until_the_lost_replicas_are_replaced() -> None:
     async def scenario(cluster: Cluster) -> None:
         await fill(cluster, 4)
-        crashed = cluster[3]._lifecycle.node
+        crashed = cluster[3]._kernel.node
         cluster.crash(3)
         await start(cluster, 4)
 
@@ -218,7 +218,7 @@ def test_a_partition_during_the_handover_is_an_error_and_not_the_end_of_the_clus
     async def scenario(cluster: Cluster) -> None:
         await fill(cluster, 4)
         cluster.partition([0], [1, 2])
-        await cluster[0]._lifecycle.stop()
+        await cluster[0]._kernel.shutdown.stop()
 
     cluster = run_cluster(scenario, 3, settings=SLOW)
 

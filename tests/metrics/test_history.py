@@ -48,9 +48,9 @@ class Recorded:
         }
         kernel = SimpleNamespace(
             runtime=SimpleNamespace(clock=self.clock),
-            metrics=registry,
-            serve=lambda name, handler: None,
-            on_start=lambda task: None,
+            telemetry=SimpleNamespace(metrics=registry),
+            calls=SimpleNamespace(serve=lambda name, handler: None),
+            tasks=SimpleNamespace(on_start=lambda task: None),
         )
         self.history = History(cast(Kernel, kernel), cast(Any, None))
 

@@ -28,7 +28,7 @@ def test_every_node_gives_the_exact_sum_and_quantiles_of_all_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for number, node in enumerate(cluster.nodes):
-            registry = node._lifecycle.metrics
+            registry = node._kernel.telemetry.metrics
             orders = Counter("orders", "Orders placed.", ["shop"], registry=registry)
             took = Histogram("order_seconds", "Duration of an order.", registry=registry)
             orders.labels("berlin").inc(number)
@@ -79,7 +79,9 @@ def test_restarts_never_lower_a_counter_of_the_cluster() -> None:
 
     def place(node: Node) -> None:
         nonlocal placed
-        Counter("orders", "Orders.", ["shop"], registry=node._lifecycle.metrics).labels("a").inc(10)
+        Counter("orders", "Orders.", ["shop"], registry=node._kernel.telemetry.metrics).labels(
+            "a"
+        ).inc(10)
         placed += 10.0
 
     async def scenario(cluster: Cluster) -> None:
@@ -107,7 +109,7 @@ def test_restarts_never_lower_a_counter_of_the_cluster() -> None:
 def test_a_reset_lowers_a_counter_of_the_cluster() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        orders = Counter("orders", "Orders.", registry=cluster[0]._lifecycle.metrics)
+        orders = Counter("orders", "Orders.", registry=cluster[0]._kernel.telemetry.metrics)
         orders.inc(7)
         assert (await cluster[1].metrics.cluster("orders")).value == 7.0
         orders.reset()

@@ -258,7 +258,7 @@ def test_all_nodes_see_how_a_node_starts_and_stops_or_dies() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for number, node in enumerate(cluster.nodes):
-            node._lifecycle.on_members(partial(record, number, node))
+            node._kernel.members.on_change(partial(record, number, node))
         cluster.start(4)
         await cluster.ready()
         for node in cluster.nodes:
@@ -285,7 +285,7 @@ def test_all_nodes_see_how_a_node_starts_and_stops_or_dies() -> None:
             node = cluster[observer]
             (dead,) = (found for found in node.monitor.nodes() if found.name == "n3")
             assert dead.services == {"work": "warning"}
-            clock = node._lifecycle.runtime.clock
+            clock = node._kernel.runtime.clock
             since = dead.since - clock.wall() + cluster.now
             assert crashed < since <= died + 0.01
             found = await node.monitor.checks()
@@ -370,7 +370,7 @@ def test_healthy_nodes_send_next_to_nothing_about_their_health() -> None:
 def test_an_announcement_fits_into_gossip_even_if_all_services_fail() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        own = cluster[0]._lifecycle.health
+        own = cluster[0]._kernel.members.health
         own.set_services({f"service-{n}": "warning" if n % 2 else "critical" for n in range(256)})
         (member,) = cluster[0].members()
         assert len(dict(member.states)[STATE_HEALTH]) <= 200

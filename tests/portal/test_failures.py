@@ -72,7 +72,7 @@ def stop_with_error(node: Any) -> None:
     async def fail() -> None:
         raise AssertionError("broken invariant")
 
-    node._bridge.run_now(lambda: node._handle._lifecycle.spawn(fail))
+    node._bridge.run_now(lambda: node._handle._kernel.tasks.spawn(fail))
     while not node._bridge._portal.has_ended:
         time.sleep(0.01)
 

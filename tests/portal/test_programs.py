@@ -76,7 +76,7 @@ def test_an_error_of_the_node_ends_the_block_of_the_program() -> None:
     async def main() -> None:
         async with aio.open(settings=LOCAL) as node:
             handle = node._handle  # type: ignore[attr-defined]
-            node._bridge._portal.post(lambda: handle._lifecycle.spawn(fail))  # type: ignore[attr-defined]
+            node._bridge._portal.post(lambda: handle._kernel.tasks.spawn(fail))  # type: ignore[attr-defined]
             await asyncio.sleep(30.0)
 
     with pytest.raises(AssertionError, match="broken invariant"):

@@ -99,7 +99,7 @@ class Worker:
 
     async def running(self) -> int:
         """Return the number of handlers that run on this node."""
-        return self._node._lifecycle.calls.running
+        return self._node._kernel.calls.running
 
     async def stream(self, last: int) -> int:
         """Send numbers through a two-way stream; return their sum."""
@@ -138,13 +138,13 @@ class Worker:
 
     async def owner(self, key: str) -> str:
         """Return the name of the first owner of a key."""
-        ring, _ = self._node._lifecycle.ring()
+        ring, _ = self._node._kernel.ring.current()
         owner = ring.current(slot_of(seed_of("items"), key.encode()))[0].node
         return next(member.name for member in self._node.members() if member.node == owner)
 
     async def keys(self, secret: str) -> bool:
         """Replace the cluster keys."""
-        keyring = self._node._lifecycle.keyring
+        keyring = self._node._kernel.keyring
         assert keyring is not None
         keyring.replace(parse_keys(secret))
         return True

@@ -101,6 +101,8 @@ class FakeKernel:
     """The part of the kernel that the router uses. `scripts` has the behaviour of each node."""
 
     def __init__(self, numbers: range, *, service: str = "shop", seed: int = 0) -> None:
+        # This object plays all the parts of the kernel.
+        self.members = self.calls = self.telemetry = self.readiness = self
         self.metrics = Registry()
         self.recorder = new_recorder()
         self.health = FakeHealth()
@@ -162,13 +164,13 @@ class FakeKernel:
 
     # The interface of the kernel.
 
-    def members(self) -> tuple[Member, ...]:
+    def all(self) -> tuple[Member, ...]:
         return tuple(self._members.values())
 
     def may_announce(self, node: NodeId, service: str) -> bool:
         return True
 
-    def on_members(self, observer: Callable[[], None]) -> None:
+    def on_change(self, observer: Callable[[], None]) -> None:
         self._observers.append(observer)
         if self._members:
             observer()

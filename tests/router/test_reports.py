@@ -86,7 +86,7 @@ class Caller:
         membership: Any = SimpleNamespace(ask=partial(world.do, process))
         kernel = SimpleNamespace(
             runtime=SimpleNamespace(clock=clock, random=lambda consumer: random),
-            health=OwnHealth(membership, clock),
+            members=SimpleNamespace(health=OwnHealth(membership, clock)),
         )
         self.reports = FailureReports(cast(Any, kernel))
         self.pools: dict[str, Pool] = {}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from microos._cluster import lifecycle
+from microos._cluster.membership import directory
 from tests.scale import gossip, whole
 from tests.scale.gossip import Figures
 from tests.scale.picture import parse, render
@@ -51,14 +51,14 @@ def test_many_nodes_recover_from_faults_and_lose_nothing() -> None:
 def test_a_node_reacts_to_many_changes_of_members_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(lifecycle, "MEMBERS_AT_ONCE", 0)
-    monkeypatch.setattr(lifecycle, "MEMBERS_PAUSE", 0.05)
+    monkeypatch.setattr(directory, "THROTTLE_ABOVE", 0)
+    monkeypatch.setattr(directory, "THROTTLE_PER_MEMBER", 0.05)
     seen: list[tuple[float, int]] = []
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.machines[0].opened.wait()
         node = cluster[0]
-        node._lifecycle.on_members(lambda: seen.append((cluster.now, len(node.members()))))
+        node._kernel.members.on_change(lambda: seen.append((cluster.now, len(node.members()))))
         await cluster.ready()
         await cluster.sleep(1.0)
 

@@ -84,7 +84,7 @@ class Users:
                 await self._cluster.sleep(0.05)
 
     def _usable(self) -> list[microos.Node]:
-        return [node for node in self._cluster.nodes if node._lifecycle.is_ready]
+        return [node for node in self._cluster.nodes if node._kernel.readiness.is_ready]
 
     async def _use(self, number: int, node: microos.Node) -> None:
         kind = ("call", "store", "config", "event")[number % 4]
@@ -133,9 +133,11 @@ def measure(nodes: int, *, seed: int = 0, settings: Settings | None = None) -> O
             await machine.opened.wait()
             assert machine.node is not None
             # A pure function of the members. Each node would compute the same for seconds.
-            machine.node._lifecycle._ownership._scores = scores
+            machine.node._kernel.ring.machine._scores = scores
         outcome.ready = await cluster.wait_until(
-            lambda: all(node._lifecycle.is_ready for node in cluster.nodes), 60.0, "all were ready"
+            lambda: all(node._kernel.readiness.is_ready for node in cluster.nodes),
+            60.0,
+            "all were ready",
         )
         users = Users(cluster, outcome, chance)
         cluster.start_soon(users.run)

@@ -150,7 +150,7 @@ class NodesWorld(Layer):
                 core = core_of(machine.node)
                 if core is not None:
                     core.check()
-                machine.node._lifecycle.calls.check()
+                machine.node._kernel.calls.check()
         self.world.after(CHECK_EVERY * (16 if self.config.ballast else 1), self._check)
 
     def _final(self) -> None:
@@ -159,7 +159,7 @@ class NodesWorld(Layer):
         staying = [machine for machine in self.machines if not machine.has_left]
         for machine in staying:
             node = machine.node
-            if machine.is_client or (node is not None and not node._lifecycle.has_log):
+            if machine.is_client or (node is not None and not node._kernel.log.is_local):
                 state = None if node is None else node._state()
                 applied.append(0 if state is None else state[0])
                 continue
@@ -300,7 +300,9 @@ class NodesWorld(Layer):
     async def _depart(self, machine: Member, process: Process, node: Node) -> None:
         """Wait for a request to stop or leave, carry it out and end the process."""
         await machine.end_requested.wait()
-        await (node._lifecycle.leave() if machine.shall_leave else node._lifecycle.stop())
+        await (
+            node._kernel.shutdown.leave() if machine.shall_leave else node._kernel.shutdown.stop()
+        )
         machine.has_left = machine.shall_leave
         self.note(machine, "process", "Left" if machine.shall_leave else "Stopped")
         self.crash(machine.number, silent=False)
@@ -379,13 +381,13 @@ class NodesWorld(Layer):
         others = [NodeId(m.node.id) for m in self.machines if m is not machine and m.node]
         if not others:
             return None
-        lifecycle = machine.node._lifecycle
+        kernel = machine.node._kernel
         return FaultyMember(
             machine.process.random("nonsense"),
             others,
-            lifecycle._links.send,
-            membership=lifecycle._membership,
-            calls=lifecycle.calls,
+            kernel.transport.links.send,
+            membership=kernel.members.gossip,
+            calls=kernel.calls,
             raft=raft_of(machine.node),
             core=core_of(machine.node),
             slot=place_of(b"p0")[0],
@@ -395,7 +397,7 @@ class NodesWorld(Layer):
         leader, target = self.leader(), self.machines[to].node
         if leader is not None and target is not None:
             node = self.machines[leader].node
-            group = node._lifecycle._group if node is not None else None
+            group = node._kernel.log.group if node is not None else None
             assert isinstance(group, Group)
             if not self.machines[to].is_client:
                 group.consensus.transfer(NodeId(target.id))
@@ -403,7 +405,7 @@ class NodesWorld(Layer):
     def break_link(self, node: int, fault: Fault) -> Callable[[], None] | None:
         machine, peer = self.machines[node], fault.number("peer")
         if peer == FOLLOWED and machine.node is not None:
-            followed = machine.node._lifecycle.followed
+            followed = machine.node._kernel.log.followed
             peer = next((m.number for m in self.machines if m.node and m.node.id == followed), peer)
         if peer < 0:
             peer = self.leader() or 0
@@ -426,7 +428,7 @@ class NodesWorld(Layer):
         machine = self.machines[node]
         if machine.process is None or machine.node is None:
             return None
-        application, group = machine.process.application, machine.node._lifecycle._group
+        application, group = machine.process.application, machine.node._kernel.log.group
         if application.hung_since is not None or group is None:
             return None
         application.hang()

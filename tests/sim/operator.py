@@ -99,7 +99,7 @@ class Operator:
             return False
         node = (staying[0] if touched.has_left else touched).node
         assert node is not None
-        seen = await look(node, node._lifecycle.runtime.clock, 1.0)
+        seen = await look(node, node._kernel.runtime.clock, 1.0)
         return all(finding.level != "critical" for finding in findings(seen))
 
     def _step(self, machine: Member) -> None:

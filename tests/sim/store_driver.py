@@ -52,21 +52,23 @@ class _HeapKernel:
         host = member.host
         self.runtime = host.runtime
         self.owner = Owner(host.id, host.boot_id)
-        self.post = calls.post
-        self.serve_inline = calls.serve_inline
+        self.calls = calls
+        # This object plays all the other parts of the kernel.
+        self.members = self.adverts = self.ring = self.machines = self
+        self.tasks = self.telemetry = self.readiness = self.shutdown = self
         self.views = views
         self.metrics = Registry()
         self.copies_are_whole = copies_are_whole
-        self.spawn = self.on_members = self.on_ring = self.on_start = _ignore
-        self.add_readiness = self.add_handover = self.announce_fill_progress = _ignore
+        self.spawn = self.on_change = self.on_start = _ignore
+        self.add_condition = self.add_handover = self.set_fill_progress = _ignore
         self.add_queues = self.on_cluster_replaced = _ignore
-        self.members = tuple  # Without names, errors contain the ids of nodes.
+        self.all = tuple  # Without names, errors contain the ids of nodes.
         self._member = member
 
     def report(self, report: Report) -> None:
         leader = self._member.leader
         if leader is not None:
-            self.post(leader, REPORT, encode(report), self.runtime.clock.now() + 1.0, _ignore)
+            self.calls.post(leader, REPORT, encode(report), self.runtime.clock.now() + 1.0, _ignore)
 
     def internal_error(self, source: str, error: Exception) -> None:
         raise error

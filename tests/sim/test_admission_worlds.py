@@ -126,4 +126,4 @@ def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None
 def link_names(cluster: Cluster, number: int) -> list[str]:
     """Return the names of the machines to which a machine has links."""
     names = {machine.node: machine.name for machine in cluster[number].auth.cluster.machines()}
-    return [names[node] for node in cluster[number]._lifecycle._links.outboxes()]
+    return [names[node] for node in cluster[number]._kernel.transport.links.outboxes()]

@@ -61,7 +61,7 @@ def test_a_leader_that_resigns_is_followed_by_the_next_candidate() -> None:
             owner = third.sync.owner("jobs")
             assert owner is not None
             assert owner.node == third.name
-            assert abs(owner.since - third._lifecycle.runtime.clock.wall()) < 5.0
+            assert abs(owner.since - third._kernel.runtime.clock.wall()) < 5.0
         assert seen == ["", first.name, second.name, ""]
 
     run_cluster(scenario, 3, seed=1)
@@ -97,7 +97,7 @@ class Ledger:
 
         @service.leader_task
         async def audit(lease: Lease) -> None:
-            clock = current_node()._lifecycle.runtime.clock
+            clock = current_node()._kernel.runtime.clock
             self.runs[lease.token] += 1
             while machine != self.fails_on:
                 write = Write(self.cluster.now, machine, lease.token)

@@ -165,7 +165,7 @@ def test_an_attempt_that_a_shutdown_interrupts_is_not_counted(way: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         await shop.start()
         shop.origin = cluster.now
-        cluster.start_soon(cluster[OLD]._lifecycle.stop)
+        cluster.start_soon(cluster[OLD]._kernel.shutdown.stop)
         if way == "is killed":
             await cluster.sleep(0.5)
             cluster.crash(OLD)

@@ -81,7 +81,7 @@ def test_a_lock_with_the_shortest_ttl_survives_lost_messages_and_an_election(
 def test_a_process_that_was_suspended_for_longer_than_its_lease_is_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        clock = cluster[0]._lifecycle.runtime.clock
+        clock = cluster[0]._kernel.runtime.clock
         held, used = trio.Event(), list[float]()
 
         async def hold() -> None:

@@ -128,7 +128,7 @@ def test_each_operation_is_a_span_and_is_counted() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        with node._lifecycle.recorder.span("span", "test") as span:
+        with node._kernel.telemetry.recorder.span("span", "test") as span:
             assert [number async for number in node.call(numbers)] == [1, 2]
             with pytest.raises(UncertainError):
                 await node.call(slow, timeout=0.5)
@@ -240,7 +240,7 @@ def test_the_spans_of_a_node_that_stops_are_stored() -> None:
         await cluster.ready()
         await cluster[3].wait_ready()
         for user in ("ann", "eve"):
-            with cluster[3]._lifecycle.recorder.span("span", f"job {user}"):
+            with cluster[3]._kernel.telemetry.recorder.span("span", f"job {user}"):
                 await cluster[3].call(shop.order, user)
         await cluster.stop(3)
         await trio.sleep(4.0)
@@ -258,7 +258,7 @@ def test_a_node_that_stops_hands_traces_over_in_two_ways_at_once() -> None:
         await cluster.ready()
         await cluster[0].wait_ready()
         for number in range(5):
-            with cluster[0]._lifecycle.recorder.span("span", f"job {number}"):
+            with cluster[0]._kernel.telemetry.recorder.span("span", f"job {number}"):
                 pass
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster[0].trace._leave)
@@ -300,7 +300,7 @@ def test_a_trace_that_goes_on_is_stored_meanwhile() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[3].wait_ready()
-        recorders = [node._lifecycle.recorder for node in cluster.nodes]
+        recorders = [node._kernel.telemetry.recorder for node in cluster.nodes]
         worker = recorders[0].span("span", "worker")
         caller = Parent(worker._trace.id, worker._id, is_sampled=False)
         for number in range(50):  # Every node asks for it in turn.
@@ -328,7 +328,7 @@ def test_traces_that_cannot_be_stored_cause_no_further_ones() -> None:
         await trio.sleep(180.0)
 
         assert cluster[0].statistics().counters["traces.lost"] == 1
-        assert cluster[0]._lifecycle.recorder.kept == {}
+        assert cluster[0]._kernel.telemetry.recorder.kept == {}
 
     run_cluster(scenario, 3, seed=67, services=shop)
 

@@ -22,7 +22,8 @@ the keys in them: the new machine knows the node's key from the token, and a mem
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -31,6 +32,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.hashing import label_hash
 from microos._base.limits import KEY_SIZE, KEYS_MAX
 from microos._base.types import Address, NodeId, parse_address
+from microos._cluster.admission.registry import NUMBER as MEMBERS
 from microos._cluster.admission.registry import (
     Command,
     Forget,
@@ -41,6 +43,8 @@ from microos._cluster.admission.registry import (
     Rotate,
     decode_answer,
 )
+from microos._cluster.consensus.group import Group
+from microos._cluster.membership.seeds import is_literal
 from microos._cluster.runtime import Runtime
 from microos._net.handshake import (
     Admit,
@@ -55,6 +59,7 @@ from microos._net.handshake import (
 from microos._net.sealed import Sealer
 from microos._net.wire import FLAG_ADMISSION, pack_preface
 from microos._security.access import About
+from microos._security.access import Refused as Denial
 from microos._security.join_token import SECRET_SIZE, JoinToken, parse_token
 from microos._security.keyring import Keyring, SealError, key_id, parse_keys
 from microos._storage.files import read_small, write_small
@@ -67,8 +72,12 @@ from microos.errors import (
     UnavailableError,
     by_name,
 )
+from microos.gossip.members import State
 from microos.raft.machine import Refused
 from microos.settings import Settings
+
+if TYPE_CHECKING:
+    from microos._cluster.kernel import Kernel
 
 FILE = "member"
 """Small file with the keys of this node."""
@@ -91,6 +100,9 @@ JOIN_TIMEOUT = 5.0
 
 COMMIT_TIMEOUT = 1.5
 """Longest wait of the node that admits it for the log [s]. The handshake ends a little later."""
+
+GONE_AFTER = 600.0
+"""Seconds of absence after which a node without a data directory needs a new token."""
 
 REFUSALS = {
     "token_unknown": "this cluster does not know the join token, or has forgotten it",
@@ -275,62 +287,24 @@ def _split(sealed: bytes, traffic: bytes, label: str) -> tuple[bytes, ...]:
 
 
 class Admission:
-    """The members of the cluster, as one node sees them.
+    """The registered members of the cluster, as one node sees them.
 
-    Args:
-        credentials: The result of `obtain`.
-        actor: Returns the account that acts now, for the audit.
-        submit: Commits a command of the registry, within a time [s], and returns the answer.
-        leads: Returns whether this node leads the Raft group.
-        hears_leader: Returns whether it leads, or has heard its leader just now.
-        gone: Returns nodes that cannot return, because they had no data directory.
-        keeps_majority: Returns whether the living voters among some nodes are a majority.
-        shut_out: Ends the link to a node, and marks it as left.
-        seal_again: Seals all stored values with the newest secret.
-        addresses: Returns where other members may be.
-        on_forged: Called with the name of a member in whose name another node has announced
-            something.
+    The transport needs its keys, so it is created before most other parts of the kernel, and
+    doesn't use them until the node starts.
     """
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        label: str,
-        node: NodeId,
-        name: str,
-        address: Address,
-        credentials: Credentials,
-        *,
-        actor: Callable[[], str],
-        submit: Callable[[bytes, float], Awaitable[bytes]],
-        leads: Callable[[], bool],
-        hears_leader: Callable[[], bool],
-        gone: Callable[[], set[NodeId]],
-        keeps_majority: Callable[[Collection[NodeId]], bool],
-        shut_out: Callable[[NodeId], None],
-        seal_again: Callable[[], Awaitable[None]],
-        addresses: Callable[[], Iterable[Address]],
-        on_forged: Callable[[str], None],
-    ) -> None:
+    def __init__(self, kernel: Kernel, credentials: Credentials) -> None:
         from microos._net.identity import MemberKey
 
-        self._runtime = runtime
-        self._clock = runtime.clock
+        local, label = kernel.local, kernel.settings.cluster
+        self._kernel = kernel
+        self._runtime = local.runtime
+        self._clock = local.runtime.clock
         self._label = label
-        self._node = node
-        self._actor = actor
-        self._submit_command = submit
-        self._leads = leads
-        self._hears_leader = hears_leader
-        self._gone = gone
-        self._keeps_majority = keeps_majority
-        self._shut_out = shut_out
-        self._seal_again = seal_again
-        self._addresses = addresses
-        self._on_forged = on_forged
+        self._node = local.node_id
         self._credentials = credentials
         self._key = MemberKey(credentials.private)
-        self._me = Registered(node, name, self._key.public, address)
+        self._me = Registered(local.node_id, local.name, self._key.public, local.address)
         self._sealer: Sealer | None = None
         self._excluded: dict[NodeId, None] = {}
         """The excluded members that have been reported."""
@@ -401,13 +375,16 @@ class Admission:
             return False
         if not is_signed(member.key, announcement, proof):
             self._runtime.counters["admission.forged"] += 1
-            self._on_forged(member.name)
+            why = "another node has announced something in the name of this one"
+            denial = Denial("cluster.announce", "", member.name, why, True)
+            self._kernel.access_control.report_refusal(denial)
             return False
         return True
 
     def on_event(self, event: object) -> None:
         """Use a new traffic key, and shut out excluded members."""
         registry, present = self.registry, self._credentials.cluster
+        version = self.secrets.version
         if registry.key_number > present.number and self._node in registry.copies:
             try:
                 key = self._key.open(registry.copies[self._node])
@@ -432,6 +409,13 @@ class Admission:
                     self._runtime.observe("cluster", Excluded(member.node, member.name))
         self._must_save = True
         self._awake.set()
+        if self.secrets.version > version:
+            self._kernel.reencryption.start()
+
+    def _shut_out(self, node_id: NodeId) -> None:
+        self._kernel.transport.links.close(node_id, "revoked")
+        if any(member.node == node_id for member in self._kernel.members.all()):
+            self._kernel.members.forget(node_id)
 
     def _replace_key(self, cluster: Admitted) -> None:
         """Use another traffic key soon, and forget the previous one a little later."""
@@ -507,7 +491,9 @@ class Admission:
         deadline = self._clock.now() + timeout
         while True:
             if with_secret and len(self._credentials.cluster.secrets) >= KEYS_MAX:
-                await self._seal_again()  # Because the oldest secret is forgotten now.
+                await (
+                    self._kernel.reencryption.run_once()
+                )  # Because the oldest secret is forgotten now.
             present = self._credentials.cluster
             remaining, key = self.registry.remaining(without=excluded), self._new_key()
             # In each attempt, because another request may just have excluded a voter.
@@ -544,10 +530,12 @@ class Admission:
 
     def _about(self) -> About:
         """Return who sends a command now, for the audit."""
-        return About(int(self._clock.wall() * 1000), self._actor(), self._me.name)
+        return About(int(self._clock.wall() * 1000), self._kernel.access.actor(), self._me.name)
 
     async def _submit(self, command: Command, timeout: float) -> None:
-        answer = decode_answer(await self._submit_command(encode(command), timeout))
+        answer = decode_answer(
+            await self._kernel.log.submit(MEMBERS, encode(command), timeout=timeout)
+        )
         if isinstance(answer, Refused):
             raise by_name(answer.error, answer.message, answer.reason)
 
@@ -606,9 +594,11 @@ class Admission:
                     await self._save()
                 if self._must_register():
                     await self._register()
-                elif self._leads() and self._is_key_old():
+                elif self._kernel.log.leads() and self._is_key_old():
                     await self.rotate(COMMIT_TIMEOUT, with_secret=False)
-                elif self._leads() and (gone := self.registry.remaining().keys() & self._gone()):
+                elif self._kernel.log.leads() and (
+                    gone := self.registry.remaining().keys() & self._gone()
+                ):
                     await self._submit(Forget(tuple(sorted(gone))), COMMIT_TIMEOUT)
                 elif not (had_leader or self._hears_leader()):
                     await self._ask_members()
@@ -620,6 +610,35 @@ class Admission:
                 self.fault = ""  # A member that did not know this node yet has refused it.
             with self._clock.timeout_at(self._clock.now() + LOOK_INTERVAL):
                 await self._awake.wait()
+
+    def _keeps_majority(self, nodes: Collection[NodeId]) -> bool:
+        voters, views = self._kernel.log.configuration.voters, self._kernel.members.adverts.group()
+        alive = [v for v in voters if v in views and views[v].state == "alive" and v in nodes]
+        return 2 * len(alive) > len(voters)
+
+    def _hears_leader(self) -> bool:
+        # `leader` stays set for a while, even if the leader no longer accepts this node's key.
+        log = self._kernel.log
+        return log.group.consensus.hears_leader if isinstance(log.group, Group) else log.has_leader
+
+    def _gone(self) -> set[NodeId]:
+        """Return the nodes without a data directory that have been dead or away for long."""
+        members, limit = self._kernel.members, self._clock.now() - GONE_AFTER
+        views = members.adverts.group()
+        return {
+            member.node
+            for member in members.all()
+            if member.state > State.SUSPECT
+            and member.since < limit
+            and (member.node not in views or views[member.node].durable is False)
+        }
+
+    def _addresses(self) -> list[Address]:
+        """Return the addresses of current and former members, and of the seeds."""
+        members, settings = self._kernel.members, self._kernel.settings
+        known = [m.address for m in members.all()] + [m.address for m in members.former]
+        seeds = [parse_address(seed) for seed in settings.seeds if is_literal(seed)]
+        return [address for address in known + seeds if address != self._me.address]
 
     def _is_key_old(self) -> bool:
         # A node with a wrong clock may have dated the key in the future.

@@ -38,14 +38,14 @@ async def call_all(
 
     async def ask(member: Member) -> None:
         try:
-            reply = await kernel.attempt(member.node, endpoint, body, deadline)
+            reply = await kernel.calls.attempt(member.node, endpoint, body, deadline)
             answers[member.name] = decode(reply.body)
         except MicroosError:
             pass  # It is named in the result.
 
     members = [
         member
-        for member in listed_members(kernel.members())
+        for member in listed_members(kernel.members.all())
         if member.state is not State.LEFT and (nodes is None or member.node in nodes)
     ]
     async with trio.open_nursery() as nursery:

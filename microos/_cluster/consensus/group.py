@@ -7,34 +7,37 @@ recovered log ─▶ Raft core ─▶ Consensus ◀─▶ Sessions
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from math import inf
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
 from microos._base import limits
-from microos._base.types import BootId, Index, NodeId
+from microos._base.types import Index, NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
 from microos._cluster.consensus.autopilot import AutopilotDriver
 from microos._cluster.consensus.driver import Consensus, Storage
 from microos._cluster.consensus.files import OpenLog
-from microos._cluster.consensus.sessions import Attempt, Sessions
+from microos._cluster.consensus.majority import why_undecided
+from microos._cluster.consensus.sessions import Sessions
 from microos._cluster.consensus.snapshots import ReceivedSnapshot, Snapshots
-from microos._cluster.runtime import Runtime
+from microos._cluster.notes import DiskFull, DiskWritable
 from microos._cluster.statistics import QueueStatistics
-from microos._net.wire import Channel
+from microos._security.access import Refused
 from microos.errors import NoQuorumError
-from microos.raft.autopilot import MemberView
 from microos.raft.composite import Machines
 from microos.raft.core import Raft
 from microos.raft.entry import Configuration
-from microos.raft.notes import BecameLeader, LeaderChanged, Note
-from microos.settings import RaftSettings
+from microos.raft.notes import BecameLeader, ConfigurationChanged, LeaderChanged, Note
+
+if TYPE_CHECKING:
+    from microos._cluster.consensus.observer import ClientGroup
+    from microos._cluster.kernel import Kernel
 
 
-class Standing(NamedTuple):
-    """The figures of one node in its group, for its statistics."""
+class RaftStatus(NamedTuple):
+    """One node's role and position in the log, for its statistics."""
 
     role: str
     term: int
@@ -44,64 +47,22 @@ class Standing(NamedTuple):
 
 
 class Group:
-    """One node in the Raft group.
+    """The Raft group, on a node that holds the log.
 
     Args:
         machines: The replicated machines, with all committed entries of `log` applied.
-        send: Sends a frame to a node.
-        send_raft: The same, ahead of all other frames.
-        attempt: Calls an endpoint of a node once.
-        members: Returns the members, as the choice of voters sees them.
-        with_log: Returns the other live nodes that hold the log.
-        on_event: Called with (machine, event) for each event of a machine, in log order.
-        on_note: Called with each note of the Raft core.
-        on_storage: Called when the state of this node's storage changes.
-        save_files, why_undecided, on_foreign, lacks_log: See `Consensus`.
-        sessions: Those of this node, if it was an observer of the group.
+        sessions: This node's sessions, if it was an observer until now.
     """
 
     def __init__(
-        self,
-        *,
-        runtime: Runtime,
-        settings: RaftSettings,
-        node: NodeId,
-        boot: BootId,
-        log: OpenLog,
-        machines: Machines,
-        send: Callable[[NodeId, Channel, bytes], bool],
-        send_raft: Callable[[NodeId, Channel, bytes], bool],
-        attempt: Attempt,
-        members: Callable[[], dict[NodeId, MemberView]],
-        with_log: Callable[[], list[NodeId]],
-        on_event: Callable[[int, object], None],
-        on_note: Callable[[Note], None],
-        on_storage: Callable[[Storage], None],
-        save_files: Callable[[], Awaitable[None]],
-        why_undecided: Callable[[NodeId | None, Configuration], str],
-        on_foreign: Callable[[NodeId], None] | None,
-        lacks_log: Callable[[NodeId], bool],
-        sessions: Sessions | None = None,
+        self, kernel: Kernel, log: OpenLog, machines: Machines, sessions: Sessions | None = None
     ) -> None:
-        now = runtime.clock.now()
+        runtime, settings, send = kernel.runtime, kernel.settings.raft, kernel.transport.links.send
+        self._kernel = kernel
         self._clock = runtime.clock
         self._settings = settings
-        self._node = node
-        self._on_note = on_note
+        self._node = kernel.node
         self.machines = machines
-        raft = Raft(
-            node,
-            log.log,
-            log.hard_state,
-            applied=machines.applied,
-            settings=settings,
-            random=runtime.random("raft"),
-            now=now,
-            # A restarted voter must not break a lease or a vote that it gave before.
-            grant_after=now + settings.election_timeout_max / 2
-            if log.hard_state.term > 1
-            else -inf,
-        )
         self.snapshots = Snapshots(
             clock=runtime.clock,
             random=runtime.random("snapshots"),
@@ -111,40 +72,30 @@ class Group:
             is_leader=lambda node: node == self.consensus.leader,
         )
         self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
-        self.consensus = Consensus(
+        self.consensus: Consensus = Consensus(
             runtime=runtime,
             settings=settings,
-            raft=raft,
+            raft=_restore_core(kernel, log, machines),
             wal=log.wal,
             machines=machines,
             send_snapshot=self.snapshots.send,
-            send=send_raft,
-            on_event=on_event,
+            send=kernel.transport.send_raft,
+            on_event=kernel.machines.dispatch,
             on_note=self._noted,
-            on_storage=on_storage,
-            save_files=save_files,
-            why_undecided=why_undecided,
-            on_foreign=on_foreign,
-            lacks_log=lacks_log,
+            on_storage=self._storage_changed,
+            save_files=kernel.machines.save_files,
+            why_undecided=self._why_undecided,
+            on_foreign=self._foreign_command if kernel.admission is not None else None,
+            lacks_log=kernel.members.adverts.lacks_log,
         )
-        self.sessions = sessions or Sessions(
-            runtime=runtime,
-            settings=settings,
-            consensus=self.consensus,
-            machines=machines,
-            node=node,
-            boot=boot,
-            send=send,
-            attempt=attempt,
-            with_log=with_log,
-        )
+        self.sessions = sessions or create_sessions(kernel, self.consensus, machines)
         self.sessions.move(self.consensus, machines)
         self._autopilot = AutopilotDriver(
             clock=runtime.clock,
             settings=settings,
-            node=node,
+            node=kernel.node,
             consensus=self.consensus,
-            members=members,
+            members=kernel.members.adverts.group,
         )
 
     async def run(self) -> None:
@@ -199,13 +150,14 @@ class Group:
         """Say in one sentence why nothing can be committed, or that it can."""
         return self.consensus.reason()
 
-    def standing(self) -> Standing:
-        """Return the figures of this node for its statistics."""
+    def status(self) -> RaftStatus:
         raft = self.consensus.raft
-        return Standing(raft.role.value, raft.term, raft.commit, raft.applied, raft.log.last_index)
+        return RaftStatus(
+            raft.role.value, raft.term, raft.commit, raft.applied, raft.log.last_index
+        )
 
     async def barrier(self, deadline: float) -> Index:
-        """Wait until all that was committed before the call is applied here; see `Kernel`."""
+        """Wait until all that was committed before the call is applied here."""
         await self._reads.acquire(deadline)
         try:
             return await self.consensus.barrier(deadline)
@@ -229,4 +181,55 @@ class Group:
         if isinstance(note, BecameLeader | LeaderChanged):
             self.sessions.notify()
             self._autopilot.notify()
-        self._on_note(note)
+        # A node that is catching up applies old configurations, which aren't news.
+        if self._kernel.log.caught_up.is_set() or not isinstance(note, ConfigurationChanged):
+            self._kernel.telemetry.note("raft", note)
+
+    def _storage_changed(self, storage: Storage) -> None:
+        kernel = self._kernel
+        kernel.members.adverts.set_writable(storage == "ok")
+        if storage == "full":
+            kernel.telemetry.note("node", DiskFull(kernel.readiness.reason()))
+        elif storage == "ok":  # `RaftRole` reports a failure once the group's tasks have exited.
+            kernel.telemetry.note("node", DiskWritable())
+
+    def _why_undecided(self, leader: NodeId | None, configuration: Configuration) -> str:
+        members, other = self._kernel.members, leader if leader != self._node else None
+        views = members.adverts.group()
+        return why_undecided(other, configuration, members.all(), views, members.former)
+
+    def _foreign_command(self, sender: NodeId) -> None:
+        name = self._kernel.members.gossip.name_of(sender)
+        why = "the node has sent a command in the session of another one"
+        self._kernel.access_control.report_refusal(Refused("cluster.session", "", name, why, True))
+
+
+def _restore_core(kernel: Kernel, log: OpenLog, machines: Machines) -> Raft:
+    now, settings = kernel.runtime.clock.now(), kernel.settings.raft
+    return Raft(
+        kernel.node,
+        log.log,
+        log.hard_state,
+        applied=machines.applied,
+        settings=settings,
+        random=kernel.runtime.random("raft"),
+        now=now,
+        # A restarted voter must not break a lease or a vote that it gave before.
+        grant_after=now + settings.election_timeout_max / 2 if log.hard_state.term > 1 else -inf,
+    )
+
+
+def create_sessions(
+    kernel: Kernel, consensus: Consensus | ClientGroup, machines: Machines
+) -> Sessions:
+    return Sessions(
+        runtime=kernel.runtime,
+        settings=kernel.settings.raft,
+        consensus=consensus,
+        machines=machines,
+        node=kernel.node,
+        boot=kernel.local.boot,
+        send=kernel.transport.links.send,
+        attempt=kernel.calls.attempt,
+        with_log=kernel.members.with_log,
+    )

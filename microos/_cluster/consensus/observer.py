@@ -19,25 +19,36 @@ member, with which its own log begins.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from math import inf
-from typing import Annotated
-from weakref import ref
+from typing import TYPE_CHECKING
 
-import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock, next_second
-from microos._base.codec import Decoder, encode
-from microos._base.types import BootId, Index, NodeId, Term
-from microos._cluster.calls.driver import CallerStreams, Calls, Incoming
+from microos._base.clock import next_second
+from microos._base.codec import encode
+from microos._base.scopes import CancelScopes
+from microos._base.types import Index, NodeId, Term
+from microos._cluster.calls.driver import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
-from microos._cluster.consensus.group import Group, Standing
+from microos._cluster.consensus.feed import (
+    BARRIER,
+    COMMIT,
+    FEED,
+    MEMBER_TIMEOUT,
+    PROBE,
+    PROBE_AGE,
+    Applied,
+    Chunk,
+    Feed,
+    Follow,
+    decode_committed,
+    decode_index,
+)
+from microos._cluster.consensus.group import RaftStatus, create_sessions
 from microos._cluster.consensus.sessions import Sessions
-from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
-from microos._net.wire import Channel
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -47,38 +58,18 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.gossip.members import Member
 from microos.raft.composite import Machines
-from microos.raft.entry import Command, Entry, Kind, SnapshotMark, decode_command
-from microos.raft.log import size_of
-from microos.raft.machine import Machine
+from microos.raft.entry import Command
 from microos.raft.sessions import LEVEL
-from microos.settings import Settings
 
-FEED = "microos.feed"
-"""Endpoint of members: answers `Follow` with a stream of `Chunk` and `Applied`."""
-
-COMMIT = "microos.commit"
-"""Endpoint of members: commits a command of a client, and answers with `Committed`."""
-
-BARRIER = "microos.barrier"
-"""Endpoint of members: the index up to which everything is committed now (read index)."""
-
-PROBE = "microos.probe"
-"""Endpoint of members: like `BARRIER`, but reuses a confirmation for `PROBE_AGE` seconds."""
+if TYPE_CHECKING:
+    from microos._cluster.kernel import Kernel
 
 RETRY = 0.1
 """Pause before another member is asked [s]."""
 
-MEMBER_TIMEOUT = 2.0
-"""A member that is not in the group, has no leader or does not answer for so long is left [s]."""
-
 PROBE_INTERVAL = 2.0
 """Seconds between the starts of two probes of the followed member."""
-
-PROBE_AGE = 1.0
-"""Seconds for which all probes of a member share one read barrier, so that the leader's load
-doesn't grow with the number of clients."""
 
 STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + MEMBER_TIMEOUT
 """Seconds after a change is committed by which a client either has it or knows that it is stale."""
@@ -93,272 +84,13 @@ LOG_RETRY = 10.0
 """An observer whose disk is full tries again after this time to begin a log [s]. Each time, it gets
 the whole state."""
 
-FEED_WAIT = 1.0
-"""Entries that concern only members wait so long for others before a client gets them [s]."""
-
-FEED_WAIT_BYTES = limits.MIB
-"""Such entries wait until they have so many bytes. Members soon drop them from their memory, and a
-client that needs them would get the whole state."""
-
-FEED_BYTES = 256 * limits.KIB
-"""Entries in one message. A larger single entry travels alone."""
-
-
-_Cluster = Annotated[bytes, msgspec.Meta(max_length=16)]
-_Epoch = Annotated[int, msgspec.Meta(ge=0)]
-_Position = Annotated[Index, msgspec.Meta(ge=0)]
-
-
-class Follow(msgspec.Struct, frozen=True, array_like=True):
-    """The position of a client: the stream continues there if the member has the next entries."""
-
-    cluster: _Cluster = b""
-    """Its id; empty if the client has no state."""
-    epoch: _Epoch = 0
-    index: _Position = Index(0)
-    needs_all: bool = False
-    """The group has taken this node. It gets the state of all machines, and the stream ends."""
-
-
-class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A part of a snapshot."""
-
-    cluster: _Cluster
-    epoch: _Epoch
-    index: _Position
-    data: bytes
-    is_last: bool
-    mark: SnapshotMark | None = None
-    """With the last chunk of the state of all machines."""
-
-
-class Applied(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The next entries, which the member has applied."""
-
-    leader: NodeId
-    """Empty if there is none."""
-    entries: tuple[Entry, ...]
-
-
-class Committed(msgspec.Struct, frozen=True, array_like=True):
-    """The answer of `COMMIT`."""
-
-    index: Index
-    """The client has the effects of the command once it has applied this entry."""
-    result: bytes
-
-
-class _Snapshot:
-    """A copy of the replicated state, which several streams share."""
-
-    def __init__(self, machines: Machines, members_only: Collection[int]) -> None:
-        self.epoch = machines.epoch
-        self.index = machines.applied
-        self.chunks = machines.freeze(members_only)
-
-
-Feed = Chunk | Applied
-_decode_committed: Decoder[Committed] = Decoder(Committed)
-_decode_follow: Decoder[Follow] = Decoder(Follow)
-_decode_index: Decoder[Index] = Decoder(_Position)
-
-
-class Feeder:
-    """Serves the clients of one member.
-
-    Args:
-        cluster: Returns the id of the cluster.
-        wait_group: Returns the Raft group once this node belongs to it, or raises at the deadline.
-        members_only: Numbers of the machines that clients do not have.
-    """
-
-    def __init__(
-        self,
-        clock: Clock,
-        calls: Calls,
-        *,
-        cluster: Callable[[], bytes],
-        wait_group: Callable[[float], Awaitable[Group]],
-        members_only: Collection[int],
-    ) -> None:
-        self._clock = clock
-        self._cluster = cluster
-        self._wait_group = wait_group
-        self._members_only = members_only
-        self._scopes: dict[trio.CancelScope, None] = {}
-        """Of the streams to clients."""
-        self._searched: tuple[Group | None, Index, Index, int] = None, Index(0), Index(0), 0
-        """A group, the last entry that was looked at, the last one for which clients are woken, and
-        the bytes after it."""
-        self._snapshot: Callable[[], _Snapshot | None] = lambda: None
-        """The newest one, while a stream still sends it."""
-        self._confirmed_at = -inf
-        """When the last successful barrier of a probe began."""
-        calls.serve(FEED, self._feed, while_draining=True)
-        calls.serve(COMMIT, self._commit, while_draining=True)
-        calls.serve(BARRIER, self._barrier, while_draining=True)
-        calls.serve(PROBE, self._probe, while_draining=True)
-
-    async def end(self) -> None:
-        """End all streams, because this node stops. The clients continue with other members."""
-        for scope in list(self._scopes):
-            scope.cancel()
-
-    async def _commit(self, call: Incoming) -> bytes:
-        group = await self._wait_group(call.deadline)
-        result = await group.consensus.submit_for_another(call.body, call.caller, call.deadline)
-        return encode(Committed(self._newest(group), result))
-
-    async def _barrier(self, call: Incoming) -> bytes:
-        group = await self._wait_group(call.deadline)
-        await group.barrier(call.deadline)
-        return encode(self._newest(group))
-
-    async def _probe(self, call: Incoming) -> bytes:
-        # Give up before the client does, so that it learns the reason.
-        deadline = call.deadline - MEMBER_TIMEOUT / 8
-        group = await self._wait_group(deadline)
-        now = self._clock.now()
-        if now >= self._confirmed_at + PROBE_AGE:
-            await group.barrier(deadline)
-            self._confirmed_at = now
-        return encode(self._newest(group))
-
-    async def _feed(self, call: Incoming) -> bytes:
-        if call.streams is None:
-            raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
-        if len(self._scopes) >= limits.FEEDS_MAX:
-            raise OverloadedError(
-                f"this member already sends its state to {limits.FEEDS_MAX} clients, which is the "
-                "limit; ask another member"
-            )
-        follow = _decode_follow(call.body)
-        group = await self._wait_group(self._clock.now() + MEMBER_TIMEOUT)
-        if follow.needs_all:
-            # The log of the new member must not lack an entry that it has acknowledged before.
-            await group.barrier(self._clock.now() + MEMBER_TIMEOUT)
-        is_same = (follow.cluster, follow.epoch) == (self._cluster(), group.machines.epoch)
-        position = follow.index if is_same else Index(0)
-        if position > group.machines.applied:
-            raise UnavailableError("this member is behind the client")
-        results, scope = call.streams.results, trio.CancelScope()
-        self._scopes[scope] = None
-        try:
-            with scope:
-                if follow.needs_all:
-                    for chunk in self._whole_state(group):
-                        await results.send(encode(chunk))
-                    results.end()
-                    await results.wait_arrived()
-                    return b""
-                while True:
-                    leader = await self._wait_leader(group)
-                    for message, after in self._next(group, position, leader):
-                        await results.send(encode(message))
-                        position = after
-                    while (position, leader) == (group.machines.applied, group.leader):
-                        await group.consensus.wait_progress()
-                    with self._clock.timeout_at(self._clock.now() + FEED_WAIT):
-                        while self._newest(group) <= position and leader == group.leader:
-                            await group.consensus.wait_progress()
-        finally:
-            del self._scopes[scope]
-        return b""
-
-    async def _wait_leader(self, group: Group) -> NodeId:
-        """Return the leader. Without one, this member may be cut off from the others.
-
-        Raises:
-            UnavailableError: There is still none after an election.
-        """
-        with self._clock.timeout_at(self._clock.now() + MEMBER_TIMEOUT):
-            while group.leader is None:
-                await group.consensus.wait_progress()
-        if group.leader is None:
-            raise UnavailableError(group.reason())
-        return group.leader
-
-    def _next(self, group: Group, position: Index, leader: NodeId) -> Iterator[tuple[Feed, Index]]:
-        """Yield what follows a position, each message with the position after it."""
-        log, applied = group.consensus.raft.log, group.machines.applied
-        if not position or position + 1 < log.first_index:
-            # The entries are no longer in memory.
-            snapshot = self._snapshot_after(position, group.machines, log.first_index)
-            for chunk in self._chunks(snapshot):
-                yield chunk, snapshot.index if chunk.is_last else position
-            yield Applied(leader, ()), snapshot.index
-        else:
-            entries = log.slice(Index(position + 1), applied, bytes_max=FEED_BYTES)
-            position = entries[-1].index if entries else position
-            yield Applied(leader, tuple(map(self._for_client, entries))), position
-
-    def _whole_state(self, group: Group) -> Iterator[Chunk]:
-        machines = group.machines
-        term = group.consensus.raft.log.term(machines.applied)
-        if term is None:
-            raise UnavailableError("this member is about to receive a newer state itself")
-        mark = SnapshotMark(machines.applied, term, machines.configuration, machines.time)
-        return self._chunks(_Snapshot(machines, ()), mark)
-
-    def _chunks(self, snapshot: _Snapshot, mark: SnapshotMark | None = None) -> Iterator[Chunk]:
-        cluster, epoch, index = self._cluster(), snapshot.epoch, snapshot.index
-        *chunks, last = snapshot.chunks
-        for data in chunks:
-            yield Chunk(cluster, epoch, index, data, False)
-        yield Chunk(cluster, epoch, index, last, True, mark)
-
-    def _newest(self, group: Group) -> Index:
-        """Return the index of the last applied entry for which clients are woken."""
-        log, applied = group.consensus.raft.log, group.machines.applied
-        searched, last, newest, size = self._searched
-        if searched is not group or last + 1 < log.first_index:
-            last = newest = Index(log.first_index - 1)  # Earlier entries are no longer in memory.
-            size = 0
-        if last < applied:
-            for entry in log.slice(Index(last + 1), applied):
-                size += size_of(entry)
-                if self._concerns_clients(entry) or size >= FEED_WAIT_BYTES:
-                    newest, size = entry.index, 0
-            last = applied
-        self._searched = group, last, newest, size
-        return newest
-
-    def _concerns_clients(self, entry: Entry) -> bool:
-        # The first element of a `Command` is the number of its machine.
-        return entry.kind != Kind.COMMAND or entry.data[1] not in self._members_only
-
-    def _for_client(self, entry: Entry) -> Entry:
-        """Return an entry without a command that concerns only members."""
-        if self._concerns_clients(entry):
-            return entry
-        command = msgspec.structs.replace(decode_command(entry.data), body=b"")
-        return msgspec.structs.replace(entry, data=encode(command))
-
-    def _snapshot_after(self, position: Index, machines: Machines, first: Index) -> _Snapshot:
-        """Return a copy of the state from which the log in memory continues."""
-        snapshot = self._snapshot()
-        if (
-            snapshot is None
-            or snapshot.epoch != machines.epoch
-            or snapshot.index < max(position, first - 1)
-        ):
-            snapshot = _Snapshot(machines, self._members_only)
-            self._snapshot = ref(snapshot)
-        return snapshot
-
 
 class ClientGroup:
     """The Raft group, as a client or an observer uses it. It has the interface of `Group`.
 
     Args:
-        machines: The replicated machines of the features.
-        members_only: Numbers of those machines that only members have.
-        members: Returns the member table.
-        with_log: Returns the nodes that can be followed.
         on_cluster: Called with the id of the cluster once it is known, and with an empty id if no
             member of it is left.
-        on_replaced: Called when the state of another cluster has replaced that of the old one.
-        on_event: Called with (machine, event) for each event of a machine, in log order.
         sessions: Those of this node, if it was a member of the group.
         begin_log: Called once the group has taken this node, with the whole state and its last
             message. It returns whether `run` shall end; otherwise the disk is full. None for a
@@ -370,30 +102,19 @@ class ClientGroup:
 
     def __init__(
         self,
+        kernel: Kernel,
         *,
-        runtime: Runtime,
-        settings: Settings,
-        node: NodeId,
-        boot: BootId,
-        machines: Sequence[Machine],
-        members_only: Collection[int],
-        calls: Calls,
-        send: Callable[[NodeId, Channel, bytes], bool],
-        members: Callable[[], tuple[Member, ...]],
-        with_log: Callable[[], list[NodeId]],
-        on_cluster: Callable[[bytes], None],
-        on_replaced: Callable[[], None],
-        on_event: Callable[[int, object], None],
+        on_cluster: Callable[[bytes], None] = lambda cluster: None,
         sessions: Sessions | None = None,
         begin_log: Callable[[Chunk, list[bytes]], Awaitable[bool]] | None = None,
     ) -> None:
-        self._clock = runtime.clock
-        self._random = runtime.random("client")
-        self._settings = settings
-        self._node = node
-        self._calls = calls
-        self._members = members
-        self._with_log = with_log
+        self._clock = kernel.runtime.clock
+        self._random = kernel.runtime.random("client")
+        self._settings = kernel.settings
+        self._node = kernel.node
+        self._calls = kernel.calls
+        self._members = kernel.members
+        self._registry = registry = kernel.machines
         self._begin_log = begin_log
         self._whole: tuple[Chunk, list[bytes]] | None = None
         """The state with which the log of this node begins."""
@@ -401,20 +122,18 @@ class ClientGroup:
         """When this node may begin a log [s]."""
         self._has_ended = False
         self._on_cluster = on_cluster
-        self._on_replaced = on_replaced
         self._cluster = b""
         """Id of the cluster that the state comes from."""
         self._belongs = False
         """This client refuses members of other clusters."""
-        self._on_event = on_event
-        self.machines = Machines(1, [m for m in machines if m.number not in members_only])
-        self._all_machines = Machines(1, machines)
-        """They check the state with which a log begins. Nothing is applied to them."""
+        self.machines = Machines(
+            1, [m for m in registry.all if m.number not in registry.members_only]
+        )
         self.leader: NodeId | None = None
         self.source: NodeId | None = None
         """The member that this client follows."""
         self._following = trio.CancelScope()
-        self.requests: dict[trio.CancelScope, NodeId] = {}
+        self.requests = CancelScopes()
         """Requests to members that are cancelled once this client follows a different member."""
         self._failed_at: dict[NodeId, float] = {}
         """By member: when this client last had to leave it."""
@@ -426,17 +145,7 @@ class ClientGroup:
         self._applied_moved = trio.lowlevel.ParkingLot()
         self._members_changed = trio.Event()
         self._in_flight = 0
-        self.sessions = sessions or Sessions(
-            runtime=runtime,
-            settings=settings.raft,
-            consensus=self,
-            machines=self.machines,
-            node=node,
-            boot=boot,
-            send=send,
-            attempt=calls.attempt,
-            with_log=with_log,
-        )
+        self.sessions = sessions or create_sessions(kernel, self, self.machines)
         self.sessions.move(self, self.machines)
 
     # Following a member.
@@ -490,7 +199,7 @@ class ClientGroup:
         self._applied_moved.unpark_all()
 
     def _explained(self, member: NodeId, error: MicroosError) -> str:
-        name = next((m.name for m in self._members() if m.node == member), member)
+        name = next((m.name for m in self._members.all() if m.node == member), member)
         return f"{name}: {error}"
 
     def problems(self) -> list[str]:
@@ -499,7 +208,7 @@ class ClientGroup:
 
     def _choose(self) -> NodeId | None:
         """Return a member that hasn't failed recently, or else the one that failed longest ago."""
-        able, since = self._with_log(), self._clock.now() - AVOID
+        able, since = self._members.with_log(), self._clock.now() - AVOID
         failed = self._failed_at = {n: at for n, at in self._failed_at.items() if at > since}
         others = [node for node in able if node not in failed]
         if others:
@@ -559,7 +268,7 @@ class ClientGroup:
             deadline = began + MEMBER_TIMEOUT
             try:
                 reply = await self._calls.attempt(member, PROBE, b"", deadline)
-                if not await self._wait_applied(_decode_index(reply.body), deadline):
+                if not await self._wait_applied(decode_index(reply.body), deadline):
                     raise UnavailableError("the member's updates arrive too late")
             except MicroosError as error:
                 feed.end(UnavailableError(str(error)))
@@ -579,7 +288,7 @@ class ClientGroup:
                     if message.is_last and message.mark is not None:
                         if not self._is_taken or message.mark.index < self.machines.applied:
                             raise RemoteProtocolError("expected no state that begins a log")
-                        self._all_machines.check_snapshot(message.mark, chunks)
+                        Machines(1, self._registry.all).check_snapshot(message.mark, chunks)
                         self._whole = message, chunks
                         return
                     if message.is_last:
@@ -594,24 +303,22 @@ class ClientGroup:
                         if before[0] and before != (message.cluster, message.epoch):
                             self.sessions.end()
                         if before[0] not in (b"", message.cluster):
-                            self._on_replaced()
+                            self._registry.cluster_replaced()
                         self._has_state.set()
                         for machine, event in self.machines.restored():
-                            self._on_event(machine, event)
+                            self._registry.dispatch(machine, event)
                 case Applied():
                     if self._needs_snapshot:
                         raise RemoteProtocolError("expected a snapshot, found entries")
                     if self.source is None:
                         self.source = member
-                        for scope, asked in self.requests.items():
-                            if asked != member:
-                                scope.cancel()
+                        self.requests.cancel(keep=member)
                     self._belong()
                     for entry in message.entries:
                         self._check_level()
                         self.machines.check_next(entry)
                         for machine, event in self.machines.apply(entry).events:
-                            self._on_event(machine, event)
+                            self._registry.dispatch(machine, event)
                     if message.leader != (self.leader or ""):
                         self.leader = message.leader or None
                         self.sessions.notify()
@@ -641,7 +348,7 @@ class ClientGroup:
         """Look for a member, if there was none."""
         self._members_changed.set()
 
-    # The interface that `Sessions` and `Kernel` use.
+    # The interface that `Sessions` and `ReplicatedLog` use.
 
     @property
     def election_timeout(self) -> float:
@@ -667,14 +374,18 @@ class ClientGroup:
         while True:
             member, following = self.source, self._following
             try:
-                committed = _decode_committed(await self._ask(COMMIT, data, deadline))
+                committed = decode_committed(await self._ask(COMMIT, data, deadline))
                 break
             except UncertainError:
                 is_sent = True
             except UnavailableError:
                 pass
             except RejectedError as error:
-                if error.reason == "quota" and member not in full and len(self._with_log()) > 1:
+                if (
+                    error.reason == "quota"
+                    and member not in full
+                    and len(self._members.with_log()) > 1
+                ):
                     full.append(member)
                     following.cancel()  # This member's disk is full, so follow another one.
                 elif not is_sent:  # Otherwise the earlier attempt may still commit.
@@ -696,7 +407,7 @@ class ClientGroup:
         """
         while True:
             try:
-                index = _decode_index(await self._ask(BARRIER, b"", deadline))
+                index = decode_index(await self._ask(BARRIER, b"", deadline))
                 break
             except (UnavailableError, UncertainError) as error:
                 if self._clock.now() + RETRY >= deadline or self._has_ended:
@@ -746,11 +457,10 @@ class ClientGroup:
             return f"member {self.source[:8]} did not answer"
         return f"no member sends the state to this node{self._problem and f' ({self._problem})'}"
 
-    def standing(self) -> Standing:
-        """Return the figures of this node for its statistics."""
+    def status(self) -> RaftStatus:
         applied = self.machines.applied
         role = "client" if self._settings.client else "observer"
-        return Standing(role, 0, applied, applied, applied)
+        return RaftStatus(role, 0, applied, applied, applied)
 
     def queues(self) -> Iterator[QueueStatistics]:
         """Yield the queue of commands."""

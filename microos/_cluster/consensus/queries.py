@@ -5,9 +5,9 @@
                                  └─ error or silence ─▶ the next member
 
 A state machine that is registered with `members_only=True` stays out of the snapshots and commands
-that clients and observers receive. They change it with `Kernel.submit`, like any other machine, and
-read it through a `Query`. A member that can't confirm its own state, for example because its disk
-is full, falls back to the others in the same way.
+that clients and observers receive. They change it with `kernel.log.submit`, like any other machine,
+and read it through a `Query`. A member that can't confirm its own state, for example because its
+disk is full, falls back to the others in the same way.
 """
 
 from __future__ import annotations
@@ -16,10 +16,9 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Generic, TypeVar
 
-import trio
-
 from microos._base.backoff import Backoff
 from microos._base.codec import encode
+from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import Incoming
 from microos._cluster.kernel import Kernel
@@ -68,10 +67,10 @@ class Query(Generic[Q, R]):
         self._respond = respond
         self._wait = wait
         self._failed_at: dict[NodeId, float] = {}
-        self._serving: dict[trio.CancelScope, None] = {}
+        self._serving = CancelScopes()
         if not kernel.settings.client:
-            kernel.serve(endpoint, self._serve)
-            kernel.on_stop(self._interrupt)
+            kernel.calls.serve(endpoint, self._serve)
+            kernel.shutdown.on_stop(self._interrupt)
 
     async def ask(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
         """Return the response of this node, or else of the first member that gives one.
@@ -85,7 +84,7 @@ class Query(Generic[Q, R]):
         """
         kernel, timeouts = self._kernel, 0
         while True:
-            await kernel.wait_joined(deadline)
+            await kernel.log.wait_joined(deadline)
             member = self._choose(prefer)
             until = min(deadline, self._clock.now() + self._wait + PATIENCE.delay(timeouts))
             try:
@@ -93,14 +92,13 @@ class Query(Generic[Q, R]):
                     return await self._confirm_and_respond(request, until)
                 flags = LONG_POLL if self._wait else 0
                 body = encode(request)
-                reply = await kernel.attempt(member, self._endpoint, body, until, flags=flags)
+                reply = await kernel.calls.attempt(member, self._endpoint, body, until, flags=flags)
                 return self._decode_response(reply.body)
             except MicroosError as error:
                 now = self._failed_at[member] = self._clock.now()
                 if now + RETRY_DELAY >= deadline:
-                    raise NoQuorumError(
-                        f"no member confirmed the read in time: {kernel.reason() or error}"
-                    ) from error
+                    why = kernel.readiness.reason() or error
+                    raise NoQuorumError(f"no member confirmed the read in time: {why}") from error
                 if now >= until:
                     timeouts += 1
             await self._clock.sleep_until(now + RETRY_DELAY)
@@ -109,31 +107,26 @@ class Query(Generic[Q, R]):
         kernel, failed = self._kernel, self._failed_at
         for node in [node for node, at in failed.items() if at + AVOID < self._clock.now()]:
             del failed[node]
-        nearest = kernel.node if kernel.has_log else kernel.followed
+        nearest = kernel.node if kernel.log.is_local else kernel.log.followed
         for choice in (prefer, nearest):
             if choice is not None and choice not in failed:
                 return choice
-        members = kernel.with_log()
+        members = kernel.members.with_log()
         self._random.shuffle(members)
-        if kernel.has_log or not members:
+        if kernel.log.is_local or not members:
             members.append(kernel.node)
         return min(members, key=lambda node: failed.get(node, -inf))
 
     async def _serve(self, call: Incoming) -> bytes:
         request = self._decode_request(call.body)
-        with trio.CancelScope() as scope:
-            self._serving[scope] = None
-            try:
-                return encode(await self._confirm_and_respond(request, call.deadline))
-            finally:
-                del self._serving[scope]
+        with self._serving.open():
+            return encode(await self._confirm_and_respond(request, call.deadline))
         raise UnavailableError("this member is stopping; ask another one", reason="draining")
 
     async def _interrupt(self, deadline: float) -> None:
         """Send waiting callers elsewhere, so that they don't delay this node's shutdown."""
-        for scope in self._serving:
-            scope.cancel()
+        self._serving.cancel()
 
     async def _confirm_and_respond(self, request: Q, deadline: float) -> R:
-        await self._kernel.member_barrier(deadline)
+        await self._kernel.log.member_barrier(deadline)
         return await self._respond(request)

@@ -13,21 +13,25 @@ end waits that are safe to abandon: an unreleased lease expires, and an unannoun
 detected like a crash. It never interrupts application code or decides whether data is safe.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 
 import msgspec
 import trio
 
-from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode
+from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import Calls, Later
+from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.directory import MemberDirectory
 from microos.errors import MicroosError
 from microos.raft.configuration import voters
-from microos.raft.entry import Configuration
 from microos.raft.quorum import tolerated
-from microos.settings import GossipSettings
 
 PING = "microos.ping"
 """Endpoint that returns a `Pong`."""
@@ -52,7 +56,7 @@ class Pong(msgspec.Struct, frozen=True, array_like=True):
     is_departing: bool
     """Whether its shutdown has reached the point where it gives up its part in the Raft group."""
     progress: tuple[int, int]
-    """See `Kernel.log_progress`."""
+    """See `ReplicatedLog.progress`."""
     counts_on_sender: bool
     """Whether it leads, and has given the sender a vote or might still do so."""
 
@@ -60,34 +64,18 @@ class Pong(msgspec.Struct, frozen=True, array_like=True):
 _decode_pong: Decoder[Pong] = Decoder(Pong)
 
 
-class Presence:
-    """Probes the voters while tasks wait for the cluster.
-
-    Args:
-        configuration: Returns the Raft configuration as applied on this node.
-        barrier: Runs a read barrier with a timeout in seconds.
-        progress, counts_on: Return the fields of a `Pong`.
-    """
+class QuorumProbe:
+    """Probes the voters while tasks wait for the cluster."""
 
     def __init__(
-        self,
-        clock: Clock,
-        calls: Calls,
-        settings: GossipSettings,
-        *,
-        configuration: Callable[[], Configuration],
-        barrier: Callable[[float], Awaitable[None]],
-        progress: Callable[[], tuple[int, int]],
-        counts_on: Callable[[NodeId], bool],
+        self, local: LocalNode, calls: Calls, members: MemberDirectory, log: ReplicatedLog
     ) -> None:
-        self._clock = clock
+        self._clock = local.runtime.clock
         self._calls = calls
-        self._timeout = max(PROBE_TIMEOUT, settings.probe_timeout_max)
-        self._configuration = configuration
-        self._barrier = barrier
-        self.progress = progress
-        self._counts_on = counts_on
-        self._waits: dict[trio.CancelScope, None] = {}
+        self._members = members
+        self._log = log
+        self._timeout = max(PROBE_TIMEOUT, local.settings.gossip.probe_timeout_max)
+        self._waits = CancelScopes()
         self._needed = trio.lowlevel.ParkingLot()
         self.is_cluster_gone = False
         """The latest verdict. Probing continues for as long as it is true."""
@@ -97,22 +85,31 @@ class Presence:
         calls.serve_inline(PING, self._pong)
 
     def _pong(self, body: bytes, sender: NodeId, later: Later) -> bytes:
-        return encode(
-            Pong(self._calls.draining, self.is_departing, self.progress(), self._counts_on(sender))
-        )
+        progress, counts_on = self._log.progress(), self._counts_on(sender)
+        return encode(Pong(self._calls.draining, self.is_departing, progress, counts_on))
+
+    def _counts_on(self, node_id: NodeId) -> bool:
+        group = self._log.group
+        if not (isinstance(group, Group) and group.leads()):
+            return False
+        latest = group.consensus.raft.configuration
+        if node_id not in latest.learners:
+            return node_id in latest.members()
+        view = self._members.adverts.group().get(node_id)
+        return view is not None and view.state in ("alive", "suspect")
 
     @contextmanager
     def until_cluster_gone(self) -> Iterator[trio.CancelScope]:
-        """See `Kernel.until_cluster_gone`."""
-        with trio.CancelScope() as scope:
+        """Cancel the block once no majority of the voters responds (under a second on a LAN).
+
+        Use it around best-effort cleanup, such as waiting for a lease to be released, and never
+        around application code or a data handover.
+        """
+        with self._waits.open() as scope:
             if self.is_cluster_gone:
                 self._clock.call_at(self._clock.now() + SEND_TIME, scope.cancel)
-            self._waits[scope] = None
             self._needed.unpark()
-            try:
-                yield scope
-            finally:
-                del self._waits[scope]
+            yield scope
 
     async def run(self) -> None:
         """Probe whenever a wait has lasted for an interval, until cancelled."""
@@ -124,17 +121,16 @@ class Presence:
             if oldest in self._waits or self.is_cluster_gone:
                 self.is_cluster_gone = not (self.restarts_voter or await self._may_have_quorum())
                 if self.is_cluster_gone:
-                    for scope in self._waits:
-                        scope.cancel()
+                    self._waits.cancel()
 
     async def _may_have_quorum(self) -> bool:
-        configuration, began = self._configuration(), self._clock.now()
+        configuration, began = self._log.configuration, self._clock.now()
         is_confirmed = False
 
         async def confirm() -> None:
             nonlocal is_confirmed
             with suppress(MicroosError):
-                await self._barrier(self._timeout)
+                await self._log.barrier(timeout=self._timeout)
                 is_confirmed = True
                 nursery.cancel_scope.cancel()
 

@@ -1,84 +1,277 @@
-"""Decides whether this node holds the log of the Raft group, or observes the group.
+"""Moves a node between its roles in the Raft group.
 
-    voters and `raft.learners` further nodes     hold the log              Group        group.py
-    all other nodes, called observers            follow one of these       ClientGroup  client.py
+    find or create a cluster ─▶ holds the log ◀──────▶ observer        client
+                                `Group`                `ClientGroup`   `ClientGroup`
+                                  └─▶ next cluster epoch (`formation/epochs.py`)
 
-The leader chooses the nodes that hold the log (`raft/autopilot.py`). A node that hears no leader,
-or is not in the group yet, asks the others whether the group has a place for it. If not, it becomes
-an observer. Once the configuration contains an observer, it begins a log and takes part.
+The leader chooses the nodes that hold the log (`raft/autopilot.py`): the voters, and up to
+`raft.learners` others. A node that hears no leader, or isn't in the group yet, asks the others
+whether the group has room for it, and becomes an observer if it hasn't. Once the configuration
+contains an observer, that node creates a log and takes part again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+import trio
 
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
-from microos._base.types import NodeId
+from microos._base.types import Index
 from microos._cluster.calls.driver import Incoming
+from microos._cluster.consensus.disk_retry import retry_while_full
+from microos._cluster.consensus.feed import Chunk
+from microos._cluster.consensus.files import OpenLog, replay
 from microos._cluster.consensus.group import Group
-from microos._cluster.kernel import Kernel
-from microos.errors import MicroosError
-from microos.raft.autopilot import MemberView, holders
-from microos.raft.configuration import voters
+from microos._cluster.consensus.observer import ClientGroup
+from microos._cluster.consensus.sessions import SUBMIT
+from microos._cluster.consensus.streamer import StateStreamer
+from microos._cluster.formation.join import announce_cluster, cluster_tag
+from microos._cluster.notes import DiskFull, DiskWritable, Founded, Ready, StorageFailed
+from microos._net.wire import Channel
+from microos.errors import MicroosError, StorageError
+from microos.raft.autopilot import holders
+from microos.raft.bootstrap import Cluster
+from microos.raft.composite import SYSTEM, Machines, Restored
+from microos.raft.configuration import voters as all_voters
+
+if TYPE_CHECKING:
+    from microos._cluster.kernel import Kernel
 
 PLACE = "microos.place"
-"""Endpoint of members: returns whether the group includes the caller, or has room for it."""
+"""Endpoint of members that returns whether the group includes the caller, or has room for it."""
 
-TIMEOUT = 2.0
-"""Longest wait for the answer [s]."""
+PLACE_TIMEOUT = 2.0
+"""Seconds to wait for the response of `PLACE`."""
 
-_decode: Decoder[bool] = Decoder(bool)
+CATALOG_TIMEOUT = 1.0
+"""Seconds that a joining node waits for the initial service catalog."""
+
+CATALOG_POLL_INTERVAL = 0.01
+"""Seconds between two checks whether the catalog is complete."""
+
+_decode_bool: Decoder[bool] = Decoder(bool)
+
+G = TypeVar("G", bound=Group | ClientGroup | None)
+
+Replayed = tuple[OpenLog, Machines]
+"""A log, and the machines with all of its committed entries applied."""
 
 
-class Place:
-    """The place of this node in the Raft group.
+class RaftRole:
+    """Runs the group that matches this node's current role, and publishes it as `log.group`."""
 
-    Args:
-        wait_member: Waits for the Raft group of this node, until a deadline.
-        members: Returns the members as the autopilot sees them.
-    """
-
-    def __init__(
-        self,
-        kernel: Kernel,
-        *,
-        wait_member: Callable[[float], Awaitable[Group]],
-        members: Callable[[], Mapping[NodeId, MemberView]],
-    ) -> None:
+    def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
+        self._local = kernel.local
         self._clock = kernel.runtime.clock
-        self._random = kernel.runtime.random("place")
-        self._wait_member = wait_member
-        self._members = members
-        kernel.serve(PLACE, self._answer, while_draining=True)
+        self._log = kernel.log
+        self._members = kernel.members
+        self._telemetry = kernel.telemetry
+        self._readiness = kernel.readiness
+        kernel.machines.handlers[SYSTEM] = self._session_event
+        kernel.members.on_change(self._members_changed)
+        if not self._local.only_follows:
+            self._random = kernel.runtime.random("place")
+            self._streamer = StateStreamer(self._local, kernel.calls, self._log, kernel.machines)
+            kernel.shutdown.on_stop(lambda deadline: self._streamer.end())
+            kernel.calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
+            kernel.calls.serve(PLACE, self._has_place, while_draining=True)
 
-    async def _answer(self, call: Incoming) -> bytes:
-        group = await self._wait_member(call.deadline)
-        # A member that is cut off does not know the present configuration.
+    async def replay(self, log: OpenLog) -> Replayed:
+        return log, await replay(log, self._kernel.machines.all)
+
+    async def run(self, recovered: Replayed | None) -> None:
+        """Find or create a cluster unless it is known, and take part until the storage fails."""
+        if self._local.only_follows:
+            await self._follow(self._use(ClientGroup(self._kernel, on_cluster=self._belong_to)))
+            return
+        if recovered is None:
+            cluster = await self._kernel.finder.run(self._readiness.report_disk)
+            recovered = await self._open(lambda: self._local.files.join(cluster))
+        while recovered is not None:
+            recovered = await self._hold_log(*recovered)
+        self._telemetry.note("node", StorageFailed(self._readiness.reason()))
+        self._readiness.failed.set()
+
+    async def _open(self, open_log: Callable[[], Awaitable[OpenLog]]) -> Replayed:
+        log = await retry_while_full(self._clock, open_log, self._readiness.report_disk)
+        return await self.replay(log)
+
+    def _use(self, group: G) -> G:
+        """Direct the log's requests and the group's frames to `group`."""
+        self._log.group = group
+        receivers = self._kernel.transport.receivers
+        receivers.clear()
+        if group is not None:
+            receivers[Channel.SESSION] = group.sessions.receive
+        if isinstance(group, Group):
+            receivers[Channel.RAFT] = group.consensus.receive
+            receivers[Channel.SNAPSHOT] = group.snapshots.receive
+        return group
+
+    # With a log.
+
+    async def _hold_log(self, log: OpenLog, machines: Machines) -> Replayed | None:
+        """Take part in the Raft group of one cluster epoch.
+
+        Return the log with which this node takes part again, in the next epoch or after a time as
+        an observer. Return None if the storage has failed.
+        """
+        kernel, epochs = self._kernel, self._kernel.epochs
+        group = self._enter_group(log, machines)
+        has_place = True
+
+        async def leave_without_place() -> None:
+            nonlocal has_place
+            await self._wait_place_lost(group)
+            has_place = False
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            epochs.begin(nursery.cancel_scope)
+            nursery.start_soon(leave_without_place)
+            nursery.start_soon(kernel.ring.proposer.run)
+            nursery.start_soon(self._become_ready, group)
+            nursery.start_soon(epochs.follow, group)
+            await group.run()
+            nursery.cancel_scope.cancel()
+        open_next = epochs.open_next
+        if open_next is None:
+            return None if has_place else await self._observe(group)
+        self._log.caught_up.set()  # Wakes the waiters, which then wait for the next epoch.
+        self._use(None)
+        self._log.joined, self._log.caught_up = trio.Event(), trio.Event()
+        epochs.ended.set()
+        await self._streamer.end()
+        group.sessions.end()  # They existed only in the old log.
+        await group.end()
+        return await self._open(open_next)
+
+    def _enter_group(self, log: OpenLog, machines: Machines) -> Group:
+        identity, earlier = self._local.files.identity, self._log.group
+        if earlier is None:
+            self._telemetry.note("node", Founded(identity.cluster.hex(), identity.epoch))
+        self._members.gossip.ask(announce_cluster(identity.cluster, identity.epoch))
+        self._members.adverts.set_has_log(True)
+        sessions = earlier.sessions if earlier is not None else None
+        group = self._use(Group(self._kernel, log, machines, sessions))
+        if isinstance(earlier, ClientGroup):
+            earlier.end()
+        for machine in self._kernel.machines.all:
+            self._kernel.machines.dispatch(machine.number, Restored(machines.applied))
+        self._log.joined.set()
+        return group
+
+    async def _wait_place_lost(self, group: Group) -> None:
+        """Poll every second until the group has no place for this node."""
+        while True:
+            await self._clock.sleep_until(next_second(self._clock.now()))
+            configuration = group.machines.configuration
+            if group.consensus.hears_leader and self._local.node_id in configuration.members():
+                continue
+            able = self._members.with_log()
+            # Prefer a voter, so that a faulty member without a vote can't push others out.
+            able = [node for node in able if node in all_voters(configuration)] or able
+            if not able:
+                continue
+            member, deadline = self._random.choice(able), self._clock.now() + PLACE_TIMEOUT
+            with suppress(MicroosError):
+                reply = await self._kernel.calls.attempt(member, PLACE, b"", deadline)
+                if not _decode_bool(reply.body):
+                    return
+
+    async def _has_place(self, call: Incoming) -> bytes:
+        group = await self._log.wait_member(call.deadline)
+        # A member that is cut off doesn't know the current configuration.
         await group.barrier(call.deadline)
         configuration = group.machines.configuration
         if call.caller in configuration.members():
             return encode(True)
-        copies = holders(configuration, self._members())
-        return encode(len(copies) < self._kernel.settings.raft.copies)
+        replicas = holders(configuration, self._members.adverts.group())
+        return encode(len(replicas) < self._local.settings.raft.copies)
 
-    async def wait_lost(self, group: Group) -> None:
-        """Wait until the group has no place for this node. Look every second."""
-        while True:
-            await self._clock.sleep_until(next_second(self._clock.now()))
-            configuration = group.machines.configuration
-            if group.consensus.hears_leader and self._kernel.node in configuration.members():
-                continue
-            able = self._kernel.with_log()
-            # Ask a voter if possible, so that a faulty member without a vote excludes no other one.
-            able = [node for node in able if node in voters(configuration)] or able
-            if not able:
-                continue
-            deadline = self._clock.now() + TIMEOUT
+    async def _submit_for_another(self, call: Incoming) -> bytes:
+        """Commit a command for a node whose own disk is full or hangs."""
+        group = await self._log.wait_member(call.deadline)
+        return await group.consensus.submit_for_another(call.body, call.caller, call.deadline)
+
+    # Without a log.
+
+    async def _observe(self, former: Group) -> Replayed | None:
+        """Follow the members until the group takes this node; return as `_hold_log` does."""
+        readiness, registry = self._readiness, self._kernel.machines
+        log: OpenLog | None = None
+
+        async def begin_log(last: Chunk, state: list[bytes]) -> bool:
+            nonlocal log
+            mark, cluster = last.mark, Cluster(last.cluster, last.epoch)
+            assert mark is not None
             try:
-                reply = await self._kernel.attempt(self._random.choice(able), PLACE, b"", deadline)
-                if not _decode(reply.body):
-                    return
-            except MicroosError:
-                pass  # The next round asks another member.
+                log = await self._local.files.begin_log(cluster, mark, state)
+            except StorageError as error:
+                if error.reason != "full":
+                    readiness.disk_problem = str(error)
+                    return True
+                if not readiness.disk_problem:
+                    readiness.report_disk(DiskFull(str(error)))
+                return False
+            if readiness.disk_problem:
+                readiness.report_disk(DiskWritable())
+            return True
+
+        self._members.adverts.set_has_log(False)
+        await self._streamer.end()
+        group = self._use(ClientGroup(self._kernel, sessions=former.sessions, begin_log=begin_log))
+        await former.end()
+        for machine in registry.all:
+            if machine.number in registry.members_only:
+                machine.restore(b"")  # Frees the memory.
+                registry.dispatch(machine.number, Restored(Index(0)))
+        await self._follow(group)
+        return None if log is None else await self.replay(log)
+
+    async def _follow(self, group: ClientGroup) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._become_ready, group)
+            await group.run()
+            nursery.cancel_scope.cancel()
+
+    def _belong_to(self, cluster: bytes) -> None:
+        """Accept only members of one cluster, or of any cluster if the id is empty."""
+        files = self._local.files
+        if not cluster and not self._local.settings.client:
+            return  # An observer owns keys, which it must not carry into another cluster.
+        if cluster and cluster != files.identity.cluster:
+            self._telemetry.note("node", Founded(cluster.hex()))
+        files.identity = msgspec.structs.replace(files.identity, cluster=cluster)
+        self._members.gossip.ask(lambda gossip, now: gossip.set_cluster(cluster_tag(cluster), now))
+
+    # In every role.
+
+    async def _become_ready(self, group: Group | ClientGroup) -> None:
+        if self._log.caught_up.is_set():  # Only the role has changed.
+            return
+        await group.wait_caught_up()
+        with self._clock.timeout_at(self._clock.now() + CATALOG_TIMEOUT):
+            while self._members.gossip.misses_records:
+                await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
+        self._log.joined.set()
+        self._log.caught_up.set()
+        self._members.health.enter("ready")
+        self._telemetry.note("node", Ready())
+
+    def _members_changed(self) -> None:
+        if self._log.group is not None:
+            self._log.group.members_changed()
+
+    def _session_event(self, event: object) -> None:
+        assert self._log.group is not None
+        if isinstance(event, Restored):
+            self._log.group.sessions.restored()
+        else:
+            self._log.group.sessions.on_event(event)

@@ -7,8 +7,9 @@ log aside and joins the new epoch as a learner. ARCHITECTURE.md has the rules th
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -16,16 +17,17 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import Term
 from microos._cluster.calls.driver import Incoming
-from microos._cluster.consensus.files import Files, OpenLog
+from microos._cluster.consensus.files import OpenLog
 from microos._cluster.consensus.group import Group
 from microos._cluster.consensus.observer import ClientGroup
-from microos._cluster.formation.join import Join
-from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import names_of
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UncertainError
 from microos.raft.bootstrap import Cluster
 from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import SnapshotMark
+
+if TYPE_CHECKING:
+    from microos._cluster.kernel import Kernel
 
 CONFIRM = "microos.epoch"
 """Endpoint of members: answers with their `Cluster`."""
@@ -44,38 +46,15 @@ _decode_cluster: Decoder[Cluster] = Decoder(Cluster)
 
 
 class Epochs:
-    """The epochs of the cluster, as one node takes part in them.
+    """The epochs of the cluster, as one node takes part in them."""
 
-    Args:
-        joining: Knows what the members announce.
-        members_only: Numbers of the machines that only nodes with a log have.
-        wait_group: Waits for the state of the cluster, until a deadline.
-        wait_member: The same, but raises an error at a node without a log.
-        save_files: Writes the files that the state of the machines refers to.
-        wait_ready: Waits until this node is ready, for at most so long [s].
-    """
-
-    def __init__(
-        self,
-        kernel: Kernel,
-        files: Files,
-        joining: Join,
-        *,
-        members_only: Collection[int],
-        wait_group: Callable[[float], Awaitable[Group | ClientGroup]],
-        wait_member: Callable[[float], Awaitable[Group]],
-        save_files: Callable[[], Awaitable[None]],
-        wait_ready: Callable[[float], Awaitable[None]],
-    ) -> None:
+    def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._files = files
-        self._joining = joining
-        self._members_only = members_only
-        self._wait_group = wait_group
-        self._wait_member = wait_member
-        self._save_files = save_files
-        self._wait_ready = wait_ready
+        self._files = kernel.local.files
+        self._log = kernel.log
+        if not kernel.local.only_follows:
+            kernel.calls.serve(CONFIRM, self._confirm)
         self._scope = trio.CancelScope()
         self.ended = trio.Event()
         """Set when this node has left the group of the present epoch."""
@@ -107,12 +86,12 @@ class Epochs:
             if group.consensus.hears_leader:
                 heard_at = self._clock.now()
             is_silent = self._clock.now() - heard_at >= SILENCE
-            for node in self._joining.in_later_epoch(ours):
+            for node in self._kernel.finder.in_later_epoch(ours):
                 if not is_silent and node not in all_voters(group.machines.configuration):
                     continue
                 try:
                     deadline = self._clock.now() + CONFIRM_TIMEOUT
-                    reply = await self._kernel.attempt(node, CONFIRM, b"", deadline)
+                    reply = await self._kernel.calls.attempt(node, CONFIRM, b"", deadline)
                     found = _decode_cluster(reply.body)
                 except MicroosError:
                     continue
@@ -121,12 +100,12 @@ class Epochs:
                     self._end(partial(self._files.join, Cluster(found.id, found.epoch)))
                     return
 
-    async def confirm(self, call: Incoming) -> bytes:
+    async def _confirm(self, call: Incoming) -> bytes:
         """Return the cluster and its epoch, once a majority has confirmed that it exists.
 
         A false announcement alone must not make members give up their log.
         """
-        group = await self._wait_member(call.deadline)
+        group = await self._log.wait_member(call.deadline)
         await group.barrier(call.deadline)
         return encode(Cluster(self._files.identity.cluster, self._files.identity.epoch))
 
@@ -145,9 +124,9 @@ class Epochs:
             UnavailableError: This node has no log, and one of the machines needs it.
         """
         deadline = self._clock.now() + timeout
-        group: Group | ClientGroup = await self._wait_group(deadline)
-        if any(number in self._members_only for number in numbers):
-            group = await self._wait_member(deadline)
+        group: Group | ClientGroup = await self._log.wait_joined(deadline)
+        if any(number in self._kernel.machines.members_only for number in numbers):
+            group = await self._log.wait_member(deadline)
         if not stale:
             await group.barrier(deadline)
         machines = group.machines
@@ -180,12 +159,12 @@ class Epochs:
             RemoteProtocolError: The chunks are invalid; nothing was changed.
         """
         deadline = self._clock.now() + timeout
-        group = await self._wait_member(deadline)
+        group = await self._log.wait_member(deadline)
         await group.barrier(deadline)
         machines = group.machines
         voters = all_voters(machines.configuration)
         if self._kernel.node not in voters:
-            names = names_of(self._kernel.members())
+            names = names_of(self._kernel.members.all())
             raise RejectedError(
                 f"node {names[self._kernel.node]!r} does not vote, and the others follow only a "
                 "voter; use one of these nodes: "
@@ -196,12 +175,12 @@ class Epochs:
         on_replaced()
 
         async def begin() -> OpenLog:
-            await self._save_files()
+            await self._kernel.machines.save_files()
             return await self._files.begin_epoch(max(machines.epoch, after) + 1, machines)
 
         self._end(begin)
         await self.ended.wait()
         try:
-            await self._wait_ready(deadline - self._clock.now())
+            await self._kernel.readiness.wait_ready(deadline - self._clock.now())
         except NoQuorumError as error:
             raise UncertainError(f"the state was replaced, but this node is {error}") from error

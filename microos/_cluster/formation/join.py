@@ -7,6 +7,8 @@
 Every member announces its cluster as a user state of gossip. That ends a bootstrap under way.
 """
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
@@ -17,16 +19,16 @@ from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
 from microos._base.types import Address, NodeId
 from microos._cluster.formation.bootstrap import Bootstrapper, read_state
+from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.seeds import Seeds
 from microos._cluster.notes import DiskFull, DiskWritable
-from microos._cluster.runtime import Runtime
+from microos._cluster.transport import NodeTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 from microos.gossip.core import Gossip
 from microos.gossip.members import Member, State
-from microos.raft.autopilot import MemberView
 from microos.raft.bootstrap import AcceptorsDiffer, Bootstrap, BootstrapState, Cluster, solo
-from microos.settings import Settings
 
 STATE_CLUSTER = 1
 """Kind of the user state in which a member announces its `Cluster`, without voters."""
@@ -57,39 +59,20 @@ def announce_cluster(id: bytes, epoch: int) -> Callable[[Gossip, float], None]:
     return request
 
 
-class Join:
-    """Finds or creates the cluster of one node.
-
-    Args:
-        address: Of this node.
-        members: Returns the member table.
-        group: Returns the same members as the autopilot sees them.
-        send: Sends a frame to a node.
-        on_disk: Called when the disk is full, and when it has room again.
-    """
+class ClusterFinder:
+    """Finds or creates the cluster of one node."""
 
     def __init__(
-        self,
-        *,
-        runtime: Runtime,
-        settings: Settings,
-        seeds: Seeds,
-        node: NodeId,
-        address: Address,
-        members: Callable[[], tuple[Member, ...]],
-        group: Callable[[], Mapping[NodeId, MemberView]],
-        send: Callable[[NodeId, Channel, bytes], bool],
-        on_disk: Callable[[DiskFull | DiskWritable], None],
+        self, local: LocalNode, transport: NodeTransport, members: MemberDirectory
     ) -> None:
-        self._runtime = runtime
-        self._settings = settings
-        self._seeds = seeds
-        self._node = node
-        self._address = address
+        self._runtime = local.runtime
+        self._settings = local.settings
+        self._node = local.node_id
+        self._address = local.address
+        self._transport = transport
         self._members = members
-        self._group = group
-        self._send = send
-        self._on_disk = on_disk
+        self.seeds = Seeds(local.runtime, local.settings, members)
+        members.on_change(self._members_changed)
         self.bootstrapper: Bootstrapper | None = None
         """None unless a bootstrap is under way."""
         self._differing: dict[Address, tuple[Address, ...]] = {}
@@ -103,40 +86,48 @@ class Join:
             for sender, acceptors in self._differing.items()
         ]
 
-    def _on_note(self, note: object) -> None:
-        if isinstance(note, DiskFull | DiskWritable):
-            self._on_disk(note)
-            return
-        if isinstance(note, AcceptorsDiffer):
-            self._differing[note.sender] = note.theirs
-        self._runtime.observe("bootstrap", note)
+    async def run(self, on_disk: Callable[[DiskFull | DiskWritable], None]) -> Cluster:
+        """Return the cluster that this node belongs to from now on.
 
-    async def run(self) -> Cluster:
-        """Return the cluster that this node belongs to from now on."""
+        Args:
+            on_disk: Called when the disk is full, and when it has room again.
+        """
+
+        def on_note(note: object) -> None:
+            if isinstance(note, DiskFull | DiskWritable):
+                on_disk(note)
+                return
+            if isinstance(note, AcceptorsDiffer):
+                self._differing[note.sender] = note.theirs
+            self._runtime.observe("bootstrap", note)
+
         if self._settings.bootstrap == "solo" or not self._settings.seeds:
             return solo(self._node, self._runtime.entropy(16))
         found: list[Cluster] = []
-        if not self._seeds.resolved.is_set():
+        if not self.seeds.resolved.is_set():
             # All nodes must use the same list of acceptors, so wait until all names are resolved.
             async with trio.open_nursery() as nursery:
 
                 async def listen() -> None:
-                    found.append(await self._bootstrap((), None))
+                    found.append(await self._bootstrap((), None, on_note))
                     nursery.cancel_scope.cancel()
 
                 nursery.start_soon(listen)
-                await self._seeds.resolved.wait()
+                await self.seeds.resolved.wait()
                 nursery.cancel_scope.cancel()
         if found:
             return found[0]
-        acceptors = self._seeds.acceptors()
+        acceptors = self.seeds.acceptors()
         if acceptors == (self._address,):
             self._runtime.observe("bootstrap", FoundedAlone(self._address))
             return solo(self._node, self._runtime.entropy(16))
-        return await self._bootstrap(acceptors, await read_state(self._runtime.disk))
+        return await self._bootstrap(acceptors, await read_state(self._runtime.disk), on_note)
 
     async def _bootstrap(
-        self, acceptors: tuple[Address, ...], state: BootstrapState | None
+        self,
+        acceptors: tuple[Address, ...],
+        state: BootstrapState | None,
+        on_note: Callable[[object], None],
     ) -> Cluster:
         self.bootstrapper = Bootstrapper(
             runtime=self._runtime,
@@ -151,22 +142,31 @@ class Join:
                 now=self._runtime.clock.now(),
             ),
             seen=lambda: self._seen(acceptors),
-            send=self._send,
-            on_note=self._on_note,
+            send=self._transport.links.send,
+            on_note=on_note,
         )
-        self.members_changed()
+        self._transport.receivers[Channel.BOOTSTRAP] = self._receive
+        self._members_changed()
         try:
             return await self.bootstrapper.run()
         finally:
             self.bootstrapper = None
+            del self._transport.receivers[Channel.BOOTSTRAP]
+
+    def _receive(self, body: bytes, sender: NodeId) -> None:
+        address = self._members.gossip.address_of(sender)
+        if self.bootstrapper is not None and address is not None:
+            self.bootstrapper.receive(body, address)
 
     def _seen(
         self, acceptors: Sequence[Address]
     ) -> tuple[Mapping[Address, NodeId], Sequence[NodeId]]:
         """Return the live node at each acceptor's address, and the nodes that may become voters."""
-        group = self._group()
+        group = self._members.adverts.group()
         live = {
-            m.address: m.node for m in self._members() if m.state == State.ALIVE and m.node in group
+            m.address: m.node
+            for m in self._members.all()
+            if m.state == State.ALIVE and m.node in group
         }
         by_acceptor = {acceptor: live[acceptor] for acceptor in acceptors if acceptor in live}
         durable = [node for node in live.values() if group[node].durable]
@@ -174,13 +174,13 @@ class Join:
         has_durable_acceptor = any(node in durable for node in by_acceptor.values())
         return by_acceptor, durable if has_durable_acceptor else list(live.values())
 
-    def members_changed(self) -> None:
+    def _members_changed(self) -> None:
         """End the bootstrap if a member already belongs to a cluster."""
         if self.bootstrapper is None:
             return
         announced = Counter(
             cluster
-            for member in self._members()
+            for member in self._members.all()
             if member.state == State.ALIVE and (cluster := self._announced(member)) is not None
         )
         if announced:
@@ -192,7 +192,7 @@ class Join:
     def in_later_epoch(self, cluster: Cluster) -> list[NodeId]:
         """Return the live members that announce a later epoch of this cluster."""
         found = []
-        for member in self._members():
+        for member in self._members.all():
             later = self._announced(member) if member.state is State.ALIVE else None
             if later is not None and later.id == cluster.id and later.epoch > cluster.epoch:
                 found.append(member.node)

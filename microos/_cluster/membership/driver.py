@@ -68,7 +68,7 @@ class Membership:
         udp: Udp,
         links: Links,
         keyring: Keyring | None = None,
-        on_change: Callable[[], None],
+        on_change: Callable[[], None] = lambda: None,
         on_note: Callable[[object], None],
         on_error: Callable[[str, Exception], None],
     ) -> None:
@@ -81,7 +81,7 @@ class Membership:
         self._links = links
         self._keyring = keyring
         self._replay_guard = ReplayGuard(boot, runtime.entropy)
-        self._on_change = on_change
+        self.on_change = on_change
         self._on_note = on_note
         self._on_error = on_error
         self._counter = 0
@@ -261,7 +261,7 @@ class Membership:
             self._next_change = now + CHANGE_INTERVAL
         self._members = members
         self._by_id = {member.node: member for member in members}
-        self._on_change()
+        self.on_change()
 
     def _publish_later(self) -> None:
         self._is_change_due = False

@@ -2,7 +2,7 @@
 
     settings, leaving ─▶ user state of gossip ─▶ member table of every node
     member table ─▶ Proposer (on the leader; `ring_ownership.py`)
-    member table ─▶ AutopilotDriver (on the leader), Leaving
+    member table ─▶ AutopilotDriver (on the leader), VoteHandover
 
 A leaving node first announces that it gives up its slots. It answers requests until other nodes
 have copied and taken over all of them.

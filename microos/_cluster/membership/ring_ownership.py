@@ -141,7 +141,7 @@ class Proposer:
         seen: Returns the members and this node's own health score.
         leads: Whether this node leads the Raft group.
         submit: Commits one command of the machine and returns its answer; raises the errors of
-            `Kernel.submit`.
+            `kernel.log.submit`.
         observe: Called with each note of the planner.
     """
 

@@ -9,8 +9,9 @@ because every node must use the same list of acceptors.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from itertools import chain
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -19,32 +20,19 @@ from microos._cluster.runtime import Runtime
 from microos.gossip.reconnect import Answer
 from microos.settings import Settings, is_loopback
 
+if TYPE_CHECKING:
+    from microos._cluster.membership.directory import MemberDirectory
+
 
 class Seeds:
-    """The seeds of one node.
+    """Resolves the seeds of one node, and lets gossip join at their addresses."""
 
-    Args:
-        join: Called with the new addresses of a seed, and with those that it no longer has.
-        missing: Returns whether no living member is known at some address of the seeds.
-        leaving: Whether this node is leaving, so that it must not join again.
-    """
-
-    def __init__(
-        self,
-        *,
-        runtime: Runtime,
-        settings: Settings,
-        join: Callable[[Sequence[Address], Sequence[Address]], None],
-        missing: Callable[[], bool],
-        leaving: Callable[[], bool],
-    ) -> None:
+    def __init__(self, runtime: Runtime, settings: Settings, members: MemberDirectory) -> None:
         self._clock = runtime.clock
         self._network = runtime.network
         self._counters = runtime.counters
         self._settings = settings
-        self._join = join
-        self._missing = missing
-        self._leaving = leaving
+        self._members = members
         self._found: dict[str, tuple[Address, ...]] = {}
         """Addresses of the seeds whose names have been resolved."""
         self.resolved = trio.Event()
@@ -62,11 +50,11 @@ class Seeds:
             except OSError:
                 self._counters["seeds.unresolved"] += 1
                 continue
-            if self._leaving():
+            if self._members.is_departing:
                 return  # Joining now would announce this node as alive again.
             self._found[seed] = found
             known = dict.fromkeys(chain.from_iterable(self._found.values()))
-            self._join(
+            self._members.meet(
                 [each for each in found if each not in before],
                 [each for each in before if each not in known],
             )
@@ -75,10 +63,10 @@ class Seeds:
 
     async def keep_resolving(self) -> None:
         """Repeat `resolve` while a name is unresolved or a seed is missing."""
-        while not self._leaving():
+        while not self._members.is_departing:
             pause = self._settings.gossip.reconnect_interval
             await self._clock.sleep_until(self._clock.now() + pause)
-            if not self.resolved.is_set() or self._missing():
+            if not self.resolved.is_set() or self._members.gossip.seeds_missing():
                 await self.resolve()
 
     @property

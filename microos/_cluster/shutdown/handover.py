@@ -1,7 +1,8 @@
 """Tracks the data that a stopping node still has to hand over to the nodes that stay.
 
 Features move their own data. Each registers a function that returns its `Backlog`
-(`Kernel.add_handover`), and `Handovers` polls these functions to decide when the node may exit:
+(`kernel.shutdown.add_handover`), and `Handovers` polls these functions to decide when the node may
+exit:
 
     no backlog                            complete
     no node can take it                   warn that in-memory data is dropped; exit normally

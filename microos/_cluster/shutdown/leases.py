@@ -13,11 +13,13 @@ their sessions are renewed until then. This module only decides how long the nod
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 
 import msgspec
 import trio
 
+from microos._base.scopes import CancelScopes
+from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.sessions import Session
 from microos._cluster.runtime import Runtime
 from microos.settings import Settings
@@ -39,42 +41,32 @@ class ShutdownPhase:
     def __init__(self) -> None:
         self.is_reached = False
         self.callbacks: list[Callable[[], None]] = []
-        self._scopes: dict[trio.CancelScope, None] = {}
+        self._scopes = CancelScopes()
 
     @contextmanager
     def cancels(self) -> Iterator[trio.CancelScope]:
         """Cancel the block when this phase is reached, or immediately if it has been."""
-        with trio.CancelScope() as scope:
+        with self._scopes.open() as scope:
             if self.is_reached:
                 scope.cancel()
-            self._scopes[scope] = None
-            try:
-                yield scope
-            finally:
-                del self._scopes[scope]
+            yield scope
 
     def reach(self) -> None:
         if not self.is_reached:
             self.is_reached = True
             for callback in self.callbacks:
                 callback()
-            for scope in self._scopes:
-                scope.cancel()
+            self._scopes.cancel()
 
 
 class Leases:
     """Tracks the application code that runs under a lease on this node."""
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        settings: Settings,
-        until_cluster_gone: Callable[[], AbstractContextManager[object]],
-    ) -> None:
+    def __init__(self, runtime: Runtime, settings: Settings, probe: QuorumProbe) -> None:
         self._clock = runtime.clock
         self._observe = runtime.observe
         self._settings = settings
-        self._until_cluster_gone = until_cluster_gone
+        self._probe = probe
         self.stopping = ShutdownPhase()
         self.closed = ShutdownPhase()
         self.overdue = ShutdownPhase()
@@ -128,7 +120,7 @@ class Leases:
         # pointless once the lease would have expired.
         now, election = self._clock.now(), self._settings.raft.election_timeout_max
         deadline = max(now + 2 * election, min(deadline, now + self._settings.sync.ttl))
-        with self._clock.timeout_at(deadline), self._until_cluster_gone():
+        with self._clock.timeout_at(deadline), self._probe.until_cluster_gone():
             while self._unsettled:
                 await self._changed.park()
 

@@ -12,23 +12,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
 
 import trio
 
-from microos._base.clock import Clock
-from microos._cluster.calls.driver import Calls
-from microos._cluster.consensus.quorum_probe import Presence
-from microos._cluster.membership.driver import Membership
-from microos._cluster.membership.health import OwnHealth
-from microos._cluster.membership.ring_membership import RingMembership
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.consensus.quorum_probe import QuorumProbe
+from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.shutdown.handover import Backlog, Handovers
 from microos._cluster.shutdown.leases import Leases
 from microos._cluster.shutdown.vote_handover import VoteHandover
-from microos._net.links import Links
+from microos._cluster.telemetry import NodeTelemetry
+from microos._cluster.transport import NodeTransport
 from microos.errors import ShutdownError
-from microos.settings import Settings
+from microos.gossip.notes import LeaveDone
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the handovers."""
@@ -43,65 +43,78 @@ UNHEARD_BYE_TIMEOUT = 0.1
 """Seconds that a client's links get to close if its cluster doesn't respond."""
 
 
-class Leaving:
-    """Stops one node cleanly.
-
-    Args:
-        on_stop, on_leave, backlogs: What features have registered with the `Kernel`.
-        note: Reports a diagnostic event.
-    """
+class ShutdownSequence:
+    """Stops one node cleanly, with the steps that its features have registered."""
 
     def __init__(
         self,
-        *,
-        clock: Clock,
-        settings: Settings,
-        name: str,
-        membership: Membership,
-        links: Links,
-        calls: Calls,
-        leases: Leases,
-        health: OwnHealth,
-        ring_membership: RingMembership,
-        on_stop: Sequence[Callable[[float], Awaitable[None]]],
-        on_leave: Sequence[Callable[[], Awaitable[None]]],
-        backlogs: Mapping[str, Callable[[], Backlog | None]],
-        note: Callable[[object], None],
-        presence: Presence,
-        vote: VoteHandover,
+        local: LocalNode,
+        telemetry: NodeTelemetry,
+        transport: NodeTransport,
+        members: MemberDirectory,
+        log: ReplicatedLog,
+        probe: QuorumProbe,
     ) -> None:
-        self._clock = clock
-        self._settings = settings
-        self._name = name
-        self._membership = membership
-        self._links = links
-        self._calls = calls
-        self._leases = leases
-        self._health = health
-        self._ring_membership = ring_membership
-        self._on_stop = on_stop
-        self._on_leave = on_leave
-        self._backlogs = backlogs
-        self._note = note
-        self._presence = presence
-        self._vote = vote
+        self._clock = local.runtime.clock
+        self._settings = local.settings
+        self._name = local.name
+        self._note = partial(telemetry.note, "node")
+        self._transport = transport
+        self._members = members
+        self._probe = probe
+        self._vote = VoteHandover(local, members, log, probe)
+        self._on_stop: list[Callable[[float], Awaitable[None]]] = []
+        self._on_leave: list[Callable[[], Awaitable[None]]] = []
+        self._backlogs: dict[str, Callable[[], Backlog | None]] = {}
         self._is_acknowledged = False
         self._is_spread = trio.Event()
         self._lock = trio.Lock()
         self._has_left = False
         self._drain_scope = trio.CancelScope()
         self._aborted_at = inf
-        self.began = inf
-        """When the shutdown began, on the node's clock; infinite until then."""
+        self.leases = Leases(local.runtime, local.settings, probe)
         self.error: ShutdownError | None = None
         """Set if the node gave up a handover that was possible."""
-        self.has_handed_over = False
-        """Whether draining has ended, completely or not, so that this node must not join again."""
+        self.has_successor = False
+        """Whether a sibling worker will restart this node from its files after it has stopped."""
+        telemetry.follow(LeaveDone, self._departure_spread)
 
-    def departure_spread(self, acknowledgements: int) -> None:
-        """Note that gossip has finished announcing the departure."""
-        self._is_acknowledged = acknowledgements > 0
-        self._is_spread.set()
+    def on_stop(self, task: Callable[[float], Awaitable[None]]) -> None:
+        """Run `task` when a shutdown begins, to end application code.
+
+        All such tasks run concurrently. Each receives the end of the grace period on the node's
+        clock and must return soon after it. An aborted shutdown cancels them.
+        """
+        self._on_stop.append(task)
+
+    def on_leave(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Run a short cleanup `task` after the `on_stop` tasks, while the node is still a member.
+
+        The tasks run in the order of registration. An aborted shutdown cancels or skips them.
+        """
+        self._on_leave.append(task)
+
+    def add_handover(self, name: str, backlog: Callable[[], Backlog | None]) -> None:
+        """Keep a stopping node running while a feature hands over its data.
+
+        Args:
+            name: Identifies the feature in logs and errors.
+            backlog: Returns what is left to hand over, or None if nothing is. It is polled
+                throughout the shutdown, and at least once after application code has ended.
+        """
+        self._backlogs[name] = backlog
+
+    async def stop(self) -> None:
+        """Hand over the node's keys and leadership, then announce that it has left.
+
+        A voter with a data directory keeps its vote for its return, unless `leave_on_stop` is set.
+        """
+        is_last_run = self._settings.leave_on_stop or self._settings.data_dir is None
+        await self._run_once(is_permanent=is_last_run and not self.has_successor)
+
+    async def leave(self) -> None:
+        """Stop and give up the vote in the Raft group, because this node will not return."""
+        await self._run_once(is_permanent=True)
 
     def abort(self) -> None:
         """Stop waiting for application code and handovers, now or when the shutdown begins."""
@@ -110,46 +123,45 @@ class Leaving:
 
     def conclude_interrupted(self) -> None:
         """Report the data at risk if the node's tasks ended in the middle of the handover."""
-        if self.began < inf and not self.has_handed_over:
+        if self._members.shutdown_began < inf and not self._members.is_departing:
             now = self._clock.now()
             handovers = Handovers(self._backlogs, self._settings.shutdown, self._note, now)
             handovers.poll(now)
             self.error = handovers.conclude(self._name, "aborted")
 
-    async def run(self, *, for_good: bool) -> None:
-        """Hand over and leave; if another task does so already, wait until it is done.
+    def _departure_spread(self, note: LeaveDone) -> None:
+        self._is_acknowledged = note.acknowledged > 0
+        self._is_spread.set()
 
-        Args:
-            for_good: Also give up the vote in the Raft group.
-        """
+    async def _run_once(self, *, is_permanent: bool) -> None:
+        """Hand over and leave, or wait for the task that is already doing so."""
         async with self._lock:
             if not self._has_left:
-                await self._leave(for_good=for_good)
+                await self._leave(is_permanent=is_permanent)
                 self._has_left = True
 
-    async def _leave(self, *, for_good: bool) -> None:
+    async def _leave(self, *, is_permanent: bool) -> None:
         await self._drain()
-        self.has_handed_over = True
-        await self._hand_over_vote(for_good=for_good)
-        self._membership.ask(lambda gossip, now: gossip.leave(now))
+        self._members.is_departing = True
+        await self._hand_over_vote(is_permanent=is_permanent)
+        self._members.gossip.ask(lambda gossip, now: gossip.leave(now))
         deadline = self._clock.now() + SPREAD_TIMEOUT
-        with self._clock.timeout_at(deadline), self._presence.until_cluster_gone():
+        with self._clock.timeout_at(deadline), self._probe.until_cluster_gone():
             await self._is_spread.wait()
         timeout = self._settings.gossip.leave_timeout
-        if self._settings.client and (self._presence.is_cluster_gone or not self._is_acknowledged):
+        if self._settings.client and (self._probe.is_cluster_gone or not self._is_acknowledged):
             timeout = min(timeout, UNHEARD_BYE_TIMEOUT)
-        await self._links.bye(timeout)
+        await self._transport.links.bye(timeout)
 
-    async def _hand_over_vote(self, *, for_good: bool) -> None:
+    async def _hand_over_vote(self, *, is_permanent: bool) -> None:
         """Wait until the Raft group can do without this node, and report if it can't."""
         clock, vote, settings = self._clock, self._vote, self._settings
         drain_timeout = settings.shutdown.drain_timeout
         # Even a shutdown that was cut short has time for an ordinary change of the voters.
         least = settings.raft.election_timeout_max
-        limit = (
-            inf if drain_timeout is None else max(self.began + drain_timeout, clock.now() + least)
-        )
-        vote.begin(self.began, is_permanent=for_good)
+        began = self._members.shutdown_began
+        limit = inf if drain_timeout is None else max(began + drain_timeout, clock.now() + least)
+        vote.begin(is_permanent=is_permanent)
         reason = ""
         while not await vote.poll():
             if clock.now() > self._aborted_at + least:
@@ -169,10 +181,10 @@ class Leaving:
     async def _drain(self) -> None:
         """Let application code finish while the data moves, and record an incomplete handover."""
         clock, settings = self._clock, self._settings.shutdown
-        self.began = min(self.began, clock.now())
-        self._health.enter("draining")
-        self._ring_membership.end()
-        handovers = Handovers(self._backlogs, settings, self._note, self.began)
+        began = self._members.shutdown_began = min(self._members.shutdown_began, clock.now())
+        self._members.health.enter("draining")
+        self._members.adverts.end()
+        handovers = Handovers(self._backlogs, settings, self._note, began)
         work_ended = trio.Event()
         reason = "aborted"
         # A scope can be entered only once, and a cancelled `leave` is followed by another run.
@@ -181,7 +193,7 @@ class Leaving:
             self._drain_scope.cancel()
         with self._drain_scope:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._end_work, self.began + settings.grace_period, work_ended)
+                nursery.start_soon(self._end_work, began + settings.grace_period, work_ended)
                 while not work_ended.is_set():
                     handovers.poll(clock.now())
                     with clock.timeout_at(clock.now() + POLL_INTERVAL):
@@ -199,7 +211,7 @@ class Leaving:
     async def _end_work(self, deadline: float, ended: trio.Event) -> None:
         """Give application code until `deadline` to finish, then let the features clean up."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._leases.shut_down, deadline, self._calls.drain)
+            nursery.start_soon(self.leases.shut_down, deadline, self._transport.calls.drain)
             for stop in self._on_stop:
                 nursery.start_soon(stop, deadline)
         with self._clock.timeout_at(self._clock.now() + CLEANUP_TIMEOUT):

@@ -14,21 +14,19 @@ leader knows of its departure, because it could otherwise be promoted just as it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
-from microos._base.clock import Clock
 from microos._base.types import NodeId
-from microos._cluster.consensus.quorum_probe import Pong, Presence
-from microos._cluster.membership.driver import Membership
-from microos._cluster.membership.ring_membership import RingMembership
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.consensus.quorum_probe import Pong, QuorumProbe
+from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.notes import MajorityStopped
 from microos._cluster.shutdown.handover import Backlog
 from microos._cluster.statistics import names_of
 from microos.raft.autopilot import MemberView
 from microos.raft.configuration import is_voter, voters
-from microos.raft.entry import Configuration
 from microos.raft.quorum import tolerated
-from microos.settings import Settings
 
 STOP_TIMEOUT = 5.0
 """Seconds that a node which keeps its vote waits while no leader is working on a replacement."""
@@ -39,33 +37,17 @@ outlasts a short partition, because the others could never elect a leader withou
 
 
 class VoteHandover:
-    """The state of one node's departure from the Raft group.
-
-    Args:
-        leader: Returns the group's leader, if this node knows one.
-        configuration: Returns the group's configuration as applied on this node.
-    """
+    """The state of one node's departure from the Raft group."""
 
     def __init__(
-        self,
-        clock: Clock,
-        settings: Settings,
-        node: NodeId,
-        membership: Membership,
-        ring_membership: RingMembership,
-        presence: Presence,
-        *,
-        leader: Callable[[], NodeId | None],
-        configuration: Callable[[], Configuration],
+        self, local: LocalNode, members: MemberDirectory, log: ReplicatedLog, probe: QuorumProbe
     ) -> None:
-        self._clock = clock
-        self._settings = settings
-        self._node = node
-        self._membership = membership
-        self._ring_membership = ring_membership
-        self._presence = presence
-        self._leader = leader
-        self._configuration = configuration
+        self._clock = local.runtime.clock
+        self._settings = local.settings
+        self._node = local.node_id
+        self._members = members
+        self._log = log
+        self._probe = probe
         self._is_permanent = False
         self._applied = 0
         """The last entry that this node had applied when it announced its departure."""
@@ -74,25 +56,24 @@ class VoteHandover:
         self._departed: set[NodeId] = set()
         self._caught_up: dict[NodeId, tuple[int, int]] = {}
         """The furthest `Pong.progress` of each node, capped at `_applied`."""
-        self._shutdown_began = self._advanced_at = self._led_at = 0.0
+        self._advanced_at = self._led_at = 0.0
 
-    def begin(self, shutdown_began: float, *, is_permanent: bool) -> None:
-        """Announce the departure. `shutdown_began` is a time on the node's clock."""
-        self._shutdown_began = shutdown_began
+    def begin(self, *, is_permanent: bool) -> None:
+        """Announce the departure."""
         self._is_permanent = is_permanent
-        self._applied, _ = self._presence.progress()
+        self._applied, _ = self._log.progress()
         self._advanced_at = self._led_at = self._clock.now()
-        self._presence.is_departing = True
-        self._ring_membership.end("leave" if is_permanent else "stop")
+        self._probe.is_departing = True
+        self._members.adverts.end("leave" if is_permanent else "stop")
 
     async def poll(self) -> bool:
         """Ask the rest of the group whether it stays; return whether this node may go."""
-        if self._node not in self._configuration().members() and not self._leads():
+        if self._node not in self._log.configuration.members() and not self._leads():
             return True
-        members = self._configuration().members()
-        staying, leader = self._staying(), self._leader()
+        members = self._log.configuration.members()
+        staying, leader = self._staying(), self._log.leader
         asked = [n for n in members if n == leader or (n in staying and self._is_needed())]
-        self._pongs = await self._presence.ping([node for node in asked if node != self._node])
+        self._pongs = await self._probe.ping([node for node in asked if node != self._node])
         for node, pong in self._pongs.items():
             progress = min(pong.progress, (self._applied, 0))
             if pong.is_departing:
@@ -114,21 +95,21 @@ class VoteHandover:
         )
 
     def _leads(self) -> bool:
-        return self._leader() == self._node
+        return self._log.leader == self._node
 
     def _is_needed(self) -> bool:
-        return is_voter(self._configuration(), self._node) or self._leads()
+        return is_voter(self._log.configuration, self._node) or self._leads()
 
     def _is_replaceable(self) -> bool:
         """Return whether the group depends on this vote, and has a leader that could move it."""
-        is_led = self._leader() is not None and self._is_needed()
+        is_led = self._log.leader is not None and self._is_needed()
         return is_led and bool(self._staying()) and not self._has_majority()
 
     def _is_complete(self) -> bool:
         """Return whether the group works without this node, or waiting can't help."""
         if not self._is_needed():
             return not any(pong.counts_on_sender for pong in self._pongs.values())
-        configuration, staying = self._configuration(), self._staying()
+        configuration, staying = self._log.configuration, self._staying()
         if not staying:
             # A dead member may only be cut off. Without this vote it could never elect a leader.
             return not (self._is_permanent and self._may_any_return())
@@ -156,35 +137,28 @@ class VoteHandover:
     def warning(self) -> MajorityStopped | None:
         """Return a warning if this node leaves running nodes behind without a majority."""
         running = [node for node, pong in self._pongs.items() if not pong.is_stopping]
-        configuration = self._configuration()
+        configuration = self._log.configuration
         if not running or not self._is_needed() or self._has_majority():
             return None
-        names = names_of(self._membership.members)
+        names = names_of(self._members.all())
         stopped = [names.get(node, node) for node in voters(configuration) if node not in running]
         return MajorityStopped(tuple(stopped), tuple(names.get(node, node) for node in running))
 
     def _staying(self) -> Mapping[NodeId, MemberView]:
-        # A suspected node is probably alive: under packet loss, all others may be suspected.
-        # One that falls silent during the shutdown may be stalled or cut off, and need this vote.
-        ended = {m.node for m in self._membership.members if m.is_refused}
+        """Return the running nodes that haven't announced their departure from the group."""
+        views = self._members.adverts.group()
         return {
-            node: member
-            for node, member in self._ring_membership.group().items()
-            if node not in (self._node, *self._departed)
-            and (
-                member.state in ("alive", "suspect")
-                or (
-                    member.state == "dead"
-                    and member.since > self._shutdown_began
-                    and node not in ended
-                )
-            )
+            member.node: view
+            for member in self._members.possibly_running()
+            if (view := views.get(member.node)) is not None
+            and view.state not in ("left", "stopped")
+            and member.node not in self._departed
         }
 
     def _has_majority(self) -> bool:
         """Return whether a majority of the voters has confirmed that it isn't departing."""
         confirmed = [node for node, pong in self._pongs.items() if not pong.is_departing]
-        configuration = self._configuration()
+        configuration = self._log.configuration
         return bool(configuration.voters) and tolerated(configuration, confirmed) >= 0
 
     def _may_any_return(self) -> bool:
@@ -193,14 +167,14 @@ class VoteHandover:
         If its process has ended, which a refused connection proves, it can return only with a data
         directory.
         """
-        views = self._ring_membership.group()
-        ended = {m.node for m in self._membership.members if m.is_refused}
+        views = self._members.adverts.group()
+        ended = {m.node for m in self._members.all() if m.is_refused}
         return any(
             views[node].state == "dead"
             and node not in self._departed
             and not (
                 self._settings.raft.evidence and node in ended and views[node].durable is False
             )
-            for node in self._configuration().members()
+            for node in self._log.configuration.members()
             if node in views
         )

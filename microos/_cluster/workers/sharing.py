@@ -22,7 +22,7 @@ import trio
 
 from microos._base.codec import encode
 from microos._base.types import Address, NodeId, parse_address
-from microos._cluster.lifecycle import Lifecycle
+from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import NUMBER as RING
 from microos._cluster.notes import DirectoryTakenOver, TakeoverFailed
 from microos._cluster.workers.siblings import (
@@ -45,9 +45,7 @@ RETRY_DELAY = 1.0
 REFRESH_INTERVAL = 0.2
 """Minimum number of seconds between two reads of the registrations."""
 
-RunMember = Callable[
-    [Settings, SystemDisk, Callable[[Lifecycle], Awaitable[None]]], Awaitable[None]
-]
+RunMember = Callable[[Settings, SystemDisk, Callable[[Kernel], Awaitable[None]]], Awaitable[None]]
 
 
 class Sharing:
@@ -75,24 +73,24 @@ class Sharing:
             seeds=(), data_dir=None, leave_on_stop=False, raft={"observer": True}
         )
 
-    async def start(self, own: Lifecycle) -> None:
+    async def start(self, own: Kernel) -> None:
         """Connect this process's own node to its siblings, for as long as it runs."""
         is_observer = own.settings.raft.observer
         try:
-            await self._siblings.publish([own.address], own.node, is_observer=is_observer)
+            await self._siblings.publish([own.local.address], own.node, is_observer=is_observer)
         except OSError as error:
             raise StorageError(
                 f"can't register this worker in {self._siblings.directory}: {error}; "
                 "make the directory writable, or free space on its disk",
                 reason="failed",
             ) from error
-        own.spawn(partial(self._follow_siblings, own))
+        own.tasks.spawn(partial(self._follow_siblings, own))
         if is_observer:
-            own.spawn(partial(self._take_over, own))
+            own.tasks.spawn(partial(self._take_over, own))
             if not self.member_settings.seeds:
-                own.expect_takeovers()
+                own.quorum_probe.restarts_voter = True
 
-    async def _take_over(self, own: Lifecycle) -> None:
+    async def _take_over(self, own: Kernel) -> None:
         """Run the directory's member once its lock is free.
 
         This continues while `own` stops, because its handlers and its handover need the log.
@@ -105,14 +103,16 @@ class Sharing:
                 await self._hold_directory(own)
             except (MicroosError, OSError) as error:
                 # `open` must report a wrong cluster label, for example, or an incomplete handover.
-                if not own.is_ready or isinstance(error, ShutdownError):
+                if not own.readiness.is_ready or isinstance(error, ShutdownError):
                     raise
                 if str(error) != reported:
                     reported = str(error)
-                    own.note("node", TakeoverFailed(str(self._siblings.directory), reported))
+                    own.telemetry.note(
+                        "node", TakeoverFailed(str(self._siblings.directory), reported)
+                    )
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
 
-    async def _hold_directory(self, own: Lifecycle) -> None:
+    async def _hold_directory(self, own: Kernel) -> None:
         try:
             disk = await SystemDisk.at(self._siblings.directory)
         except StorageError as error:
@@ -126,26 +126,26 @@ class Sharing:
             with trio.CancelScope(shield=True):
                 await disk.close()
 
-    async def _accompany(self, own: Lifecycle, member: Lifecycle) -> None:
+    async def _accompany(self, own: Kernel, member: Kernel) -> None:
         """Connect the member that this process has just started to all workers, until cancelled."""
-        own.note("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
-        member.meet([own.address], [])
+        own.telemetry.note("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
+        member.members.meet([own.local.address], [])
         try:
             with suppress(OSError):  # The member still dials the siblings itself.
-                addresses = [own.address, member.address]
+                addresses = [own.local.address, member.local.address]
                 await self._siblings.publish(addresses, own.node, is_observer=True)
             await self._follow_siblings(member)
         finally:
             await self._look_for_successor(member)
 
-    async def _follow_siblings(self, node: Lifecycle) -> None:
+    async def _follow_siblings(self, node: Kernel) -> None:
         """Keep the live siblings as the seeds of `node`; as the member, clean up after the others.
 
         Every process publishes its address before it reads those of the others, so of any two
         processes at least one finds the other.
         """
         clock, changed = node.runtime.clock, trio.Event()
-        node.on_members(lambda: changed.set())
+        node.members.on_change(lambda: changed.set())
         known: list[Address] = []
         while True:
             changed, is_done = trio.Event(), False
@@ -153,7 +153,7 @@ class Sharing:
                 live, ended = await self._siblings.read()
                 self._has_had_siblings |= len(live) > 1
                 found = [address for sibling in live for address in sibling.addresses]
-                node.meet(
+                node.members.meet(
                     [a for a in found if a not in known], [a for a in known if a not in found]
                 )
                 known, is_done = found, True
@@ -168,20 +168,20 @@ class Sharing:
             with clock.timeout_at(inf if is_done else clock.now() + RETRY_DELAY):
                 await changed.wait()
 
-    async def prepare_stop(self, own: Lifecycle) -> None:
+    async def prepare_stop(self, own: Kernel) -> None:
         """Run what must precede the shutdown of this process's own node."""
         with trio.CancelScope(shield=True):
             await self._wait_for_replacement(own)
             if not own.settings.raft.observer:
                 await self._look_for_successor(own)
 
-    async def _look_for_successor(self, member: Lifecycle) -> None:
+    async def _look_for_successor(self, member: Kernel) -> None:
         """Let the directory's member keep its vote if a sibling is about to restart it."""
         with trio.CancelScope(shield=True), suppress(OSError):
             live, _ = await self._siblings.read()
-            member.has_successor = bool(self._siblings.staying(live))
+            member.shutdown.has_successor = bool(self._siblings.staying(live))
 
-    async def _wait_for_replacement(self, own: Lifecycle) -> None:
+    async def _wait_for_replacement(self, own: Kernel) -> None:
         """Keep the last worker running until its replacement can take over the in-memory data.
 
         A server doesn't wait for new workers before it stops the old ones. That happens on
@@ -194,30 +194,34 @@ class Sharing:
         # A server starts a replacement only after the old worker has exited, so somebody must go.
         is_replaced = self._has_had_siblings and has_reached_request_limit()
         with suppress(OSError):
-            while own.is_ready and clock.now() < deadline:
-                able = [v.node for v in own.views() if v.state == "alive" and v.participate]
+            while own.readiness.is_ready and clock.now() < deadline:
+                able = [
+                    v.node
+                    for v in own.members.adverts.views()
+                    if v.state == "alive" and v.participate
+                ]
                 if await siblings.try_to_stop(able, expects_replacement=is_replaced):
                     return
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
 
 
-async def _retire(member: Lifecycle, node_id: NodeId) -> bool:
+async def _retire(member: Kernel, node_id: NodeId) -> bool:
     """Remove a worker that has exited from the cluster; return whether that is complete.
 
     A node that is merely unreachable may return, so the ring waits for an operator if most owners
     of a key are dead. The released lock proves that this one won't.
     """
-    if not member.is_ready:
+    if not member.readiness.is_ready:
         return False
-    state = next((each.state for each in member.members() if each.node == node_id), None)
+    state = next((each.state for each in member.members.all() if each.node == node_id), None)
     if state is State.ALIVE:
         return False  # Gossip hasn't noticed yet, or this directory is a copy.
     if state in (State.SUSPECT, State.DEAD):
-        member.forget(node_id)
+        member.members.forget(node_id)
         return False
-    ring = member.ring()[1]
+    ring = member.ring.current()[1]
     owners = tuple(each for each in ring.owners() if each.node == node_id and each not in ring.gone)
     if owners and state is None:  # After a full stop, gossip has never heard of the worker.
         with suppress(MicroosError):
-            await member.submit(RING, encode(Gone(owners)), timeout=RETRY_DELAY)
+            await member.log.submit(RING, encode(Gone(owners)), timeout=RETRY_DELAY)
     return not owners

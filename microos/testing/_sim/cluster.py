@@ -334,7 +334,7 @@ class Cluster:
         running = [m for m in self.machines if m.running]
         return all(
             m.node is not None
-            and m.node._lifecycle.is_ready  # Cheap, and false for most of the wait.
+            and m.node._kernel.readiness.is_ready  # Cheap, and false for most of the wait.
             and (s := m.node.statistics())
             and s.members_alive == len(running)
             and s.leader
@@ -420,7 +420,7 @@ class Cluster:
 
     async def stop(self, number: int) -> None:
         """Stop a node cleanly, as SIGTERM does, and end its process."""
-        await self._end(number, self[number]._lifecycle.stop)
+        await self._end(number, self[number]._kernel.shutdown.stop)
 
     async def _end(self, number: int, way: Callable[[], Awaitable[None]]) -> None:
         machine = self.machines[number]

@@ -61,7 +61,7 @@ def test_reads_of_a_member_end_when_its_disk_fails() -> None:
             nursery.start_soon(read)
             await cluster.sleep(1.0)
             assert refusals == []
-            group = cluster[0]._lifecycle._group
+            group = cluster[0]._kernel.log.group
             assert isinstance(group, Group)
             group.consensus._end(OSError("disk"))
             with trio.fail_after(0.1):
@@ -78,7 +78,7 @@ def test_a_confirmed_read_fails_if_the_disk_fails_before_the_member_has_caught_u
         leader, follower = cluster.leader(), (cluster.leader() + 1) % 3
         cluster.machines[follower].set_disk_fault("stall", True)
         await cluster[leader].config.set("orders", 1)
-        group = cluster[follower]._lifecycle._group
+        group = cluster[follower]._kernel.log.group
         assert isinstance(group, Group)
         cluster.world.after(SECOND // 10, lambda: group.consensus._end(OSError("disk")))
 

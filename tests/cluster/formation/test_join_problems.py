@@ -137,9 +137,9 @@ def test_a_node_whose_seed_has_accepted_its_connection_does_not_think_it_is_alon
         cluster.weather(latency=0.02)
         cluster.start(1)
         await cluster.machines[1].opened.wait()
-        lifecycle = cluster[1]._lifecycle
-        while not lifecycle.is_ready:
-            assert not lifecycle.finds_nobody
+        kernel = cluster[1]._kernel
+        while not kernel.readiness.is_ready:
+            assert not kernel.readiness.finds_nobody
             await cluster.sleep(0.005)
 
     run_cluster(scenario, 2, seed=1, seeds=1, first=1)

@@ -137,7 +137,7 @@ def test_who_waits_for_a_node_without_a_majority_notices_when_it_is_ready_in_a_n
         await cluster.machines[0].opened.wait()
         with trio.fail_after(60.0):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(cluster[0]._lifecycle.wait_ready)
+                nursery.start_soon(cluster[0]._kernel.readiness.wait_ready)
                 await recover(cluster, 1)
                 cluster.start(1)
 

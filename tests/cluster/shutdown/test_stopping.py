@@ -97,9 +97,9 @@ def test_the_only_voter_hands_its_vote_over_to_a_node_that_it_suspects() -> None
         only = cluster.leader()
         other = 1 - only
         cluster.weather(latency=0.05)  # Leaves time to cut the link before the vote moves.
-        leaving = cluster[only]._lifecycle._leaving
+        members = cluster[only]._kernel.members
         cluster.start_soon(lambda: cluster.leave(only))
-        await cluster.wait_until(lambda: leaving.has_handed_over, 30.0, "its keys have moved")
+        await cluster.wait_until(lambda: members.is_departing, 30.0, "its keys have moved")
         cluster.partition([only], [other])
         await cluster.wait_until(
             lambda: any(member.state is State.SUSPECT for member in cluster[only].members()),
@@ -233,6 +233,6 @@ def test_a_node_does_not_wait_for_a_process_that_has_ended_with_its_data() -> No
 
 async def test_requests_to_gossip_after_the_end_of_the_node_are_ignored() -> None:
     async with microos.open(settings=Settings.local()) as node:
-        membership = node._lifecycle._membership
+        membership = node._kernel.members.gossip
 
     membership.ask(lambda gossip, now: gossip.join((Address("127.0.0.1", 1),), now))

@@ -76,7 +76,7 @@ class ClusterChecks:
         if node is None or state is None:
             return
         applied, digest = state
-        has_log, group = node._lifecycle.has_log, node._lifecycle._group
+        has_log, group = node._kernel.log.is_local, node._kernel.log.group
         if not has_log and group is not None:
             # It lacks the machine of events, and has results of that only from snapshots.
             digest = xxh3(b"".join(group.machines.freeze_only(group.machines._machines)))

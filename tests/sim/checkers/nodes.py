@@ -49,7 +49,7 @@ from tests.sim.workloads.node_feature import PLAN, FeatureChecker
 
 def raft_of(node: Node) -> Raft | None:
     """Return the Raft core of a node, or None if the node has not joined the group yet."""
-    group = node._lifecycle._group
+    group = node._kernel.log.group
     return group.consensus.raft if isinstance(group, Group) else None
 
 
@@ -201,7 +201,7 @@ class NodesChecker(LogChecker):
         Returns:
             Names by fencing token. Every lock appears here shortly before its release.
         """
-        running = {node._lifecycle.boot: node for node in nodes}
+        running = {node._kernel.local.boot: node for node in nodes}
         found = {}
         for lock in self._locks.owners():
             session = self.oracle.sessions().get(lock.session)
@@ -221,7 +221,7 @@ class NodesChecker(LogChecker):
             return
         segments = {f: b for f, b in files.items() if f.startswith(PREFIX) and f.endswith(SUFFIX)}
         try:
-            found = recover(segments, node._lifecycle._files.identity)
+            found = recover(segments, node._kernel.local.files.identity)
         except StorageError as error:
             self._fail("safety", "storage.damaged", f"{name}: {error}")
             return
@@ -248,7 +248,7 @@ class NodesChecker(LogChecker):
         A digest of the oracle after every commit would take much of the time of a world. A
         difference lasts, so a later call finds it as well.
         """
-        group, applied = node._lifecycle._group, self.oracle.applied
+        group, applied = node._kernel.log.group, self.oracle.applied
         if applied not in self.committed:
             return  # The first snapshot has facts that the oracle lacks.
         if not isinstance(group, Group) or group.machines.applied != applied:

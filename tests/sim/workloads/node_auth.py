@@ -56,7 +56,7 @@ class AuthUsers:
         self._stop = layer.stop_ns
         self._chance: Random = process.random("users of accounts")
         # The links stay plain, because TLS would take most of the time.
-        node._lifecycle.keyring = Keyring((b"k" * 32,), "sim")
+        node._kernel.keyring = Keyring((b"k" * 32,), "sim")
 
     async def run(self) -> None:
         """Log in and out until `stop_ns`."""

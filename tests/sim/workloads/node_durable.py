@@ -44,7 +44,7 @@ class DurableHistory:
 
     async def run(self, node: Node, chance: Random, stop_ns: float = inf) -> None:
         """Run one operation after the other until `stop_ns`."""
-        bucket, clock = node.kv.bucket("durable", int, durable=True), node._lifecycle.runtime.clock
+        bucket, clock = node.kv.bucket("durable", int, durable=True), node._kernel.runtime.clock
         while True:
             await clock.sleep_until(clock.now() + 2 * THINK * chance.random())
             if self._world.now >= stop_ns:

@@ -113,7 +113,7 @@ class LinkUsers:
                 self._checker.counted(key, await bucket.incr(key, timeout=INCR_TIMEOUT))
 
     async def _change(self) -> None:
-        while self._node._lifecycle.settings.client and await self._continues():
+        while self._node._kernel.settings.client and await self._continues():
             with self._required("link.commit"):
                 self._checker.changed(
                     await self._node.config.set(

@@ -26,7 +26,7 @@ from random import Random
 
 import trio
 
-from microos._cluster.consensus.observer import FEED
+from microos._cluster.consensus.feed import FEED
 from microos._node.node import Node
 from microos.errors import MicroosError
 from microos.service._remote import remote
@@ -96,7 +96,7 @@ class StreamChecker:
                     self.fail("message.lost", f"message {number} never reached {missing}")
         left: Counter[str] = Counter()
         for node in nodes:
-            calls = node._lifecycle.calls
+            calls = node._kernel.calls
             left.update(calls.running_by_service())
             left.update(s._endpoint for peer in calls._ends() for s in peer.streams.values())
         # Each client follows one member for as long as it runs.

@@ -1,0 +1,41 @@
+"""A set of blocks that are cancelled together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import trio
+
+
+class CancelScopes:
+    """The cancel scopes of all blocks that are currently waiting for the same thing."""
+
+    def __init__(self) -> None:
+        self._tags: dict[trio.CancelScope, object] = {}
+
+    def __len__(self) -> int:
+        return len(self._tags)
+
+    def __contains__(self, scope: object) -> bool:
+        return scope in self._tags
+
+    def __iter__(self) -> Iterator[trio.CancelScope]:
+        """Iterate over the scopes, oldest first."""
+        return iter(self._tags)
+
+    @contextmanager
+    def open(self, tag: object = None) -> Iterator[trio.CancelScope]:
+        """Run the block in a new scope that belongs to this set until the block exits."""
+        with trio.CancelScope() as scope:
+            self._tags[scope] = tag
+            try:
+                yield scope
+            finally:
+                del self._tags[scope]
+
+    def cancel(self, *, keep: object = None) -> None:
+        """Cancel the open blocks, except those that were opened with the tag `keep`."""
+        for scope, tag in self._tags.items():
+            if keep is None or tag != keep:
+                scope.cancel()

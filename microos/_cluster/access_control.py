@@ -1,0 +1,41 @@
+"""Connects a node's authorization policy to its diagnostics and to waiting tasks."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+
+from microos._base import limits
+from microos._base.scopes import CancelScopes
+from microos._cluster.local_node import LocalNode
+from microos._cluster.telemetry import NodeTelemetry
+from microos._security.access import Access, Refused
+
+
+class AccessControl:
+    """Records denied requests, and interrupts waits when the policy changes."""
+
+    def __init__(self, local: LocalNode, telemetry: NodeTelemetry) -> None:
+        self._runtime = local.runtime
+        self._telemetry = telemetry
+        self._waits = CancelScopes()
+        self.refusals: dict[Refused, tuple[int, float]] = {}
+        """How often each request was denied, or would have been, and the latest Unix time."""
+        self.policy = Access(local.service, self.report_refusal)
+        self.policy.on_change.append(self._waits.cancel)
+
+    def report_refusal(self, refused: Refused) -> None:
+        """Count a denial, and log it if it is the first of its kind.
+
+        Reading the config calls this from any thread.
+        """
+        self._runtime.counters["access.refused"] += refused.enforced
+        count, _ = self.refusals.get(refused, (0, 0.0))
+        if not count:
+            if len(self.refusals) >= limits.REFUSALS_KEPT:
+                self.refusals.clear()
+            self._telemetry.note("access", refused)
+        self.refusals[refused] = (count + 1, self._runtime.clock.wall())
+
+    def until_rules_change(self) -> AbstractContextManager[object]:
+        """Cancel the block when the policy changes, so that the caller can check it again."""
+        return self._waits.open()

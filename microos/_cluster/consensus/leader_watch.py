@@ -1,0 +1,57 @@
+"""Starts an election early when the leader's process has provably exited.
+
+A lost link proves nothing by itself, but a refused connection or a new boot id at the same address
+does. A voter then needn't wait for its election timeout.
+"""
+
+from __future__ import annotations
+
+from microos._cluster.consensus.driver import Consensus
+from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.directory import MemberDirectory
+from microos._cluster.tasks import NodeTasks
+from microos._net.links import Links
+from microos._net.notes import LinkLost
+from microos.raft.configuration import voters as all_voters
+
+REDIAL_TIMEOUT = 0.2
+"""Seconds allowed for the dial that checks whether the leader's process still exists."""
+
+
+class LeaderWatch:
+    """Redials the leader after its link has broken."""
+
+    def __init__(
+        self,
+        local: LocalNode,
+        tasks: NodeTasks,
+        links: Links,
+        members: MemberDirectory,
+        log: ReplicatedLog,
+    ) -> None:
+        self._local = local
+        self._tasks = tasks
+        self._links = links
+        self._members = members
+        self._log = log
+
+    def link_lost(self, lost: LinkLost) -> None:
+        group = self._log.group
+        if not self._local.settings.raft.evidence or self._members.is_departing:
+            return
+        if isinstance(group, Group) and group.leader == lost.node and not lost.clean:
+            self._tasks.spawn(lambda: self._redial(group.consensus, lost))
+
+    async def _redial(self, consensus: Consensus, lost: LinkLost) -> None:
+        address = self._members.gossip.address_of(lost.node)
+        if address is None:
+            return
+        result = await self._links.dial(address, lost.node, REDIAL_TIMEOUT)
+        # A different node at that address proves nothing: addresses get swapped and translated.
+        has_restarted = result.node == lost.node and result.boot != lost.boot
+        if result.outcome == "refused" or has_restarted:
+            others = [v for v in all_voters(self._log.configuration) if v != lost.node]
+            if self._local.node_id in others:
+                consensus.evidence(lost.node, others.index(self._local.node_id))

@@ -1,0 +1,287 @@
+"""The replicated log as features use it, whatever this node's role in the Raft group is.
+
+The group behind it changes over time (`role.py`): there is none until the node knows its cluster,
+then a `Group` on a node that holds the log, or a `ClientGroup` on a client or an observer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+
+import trio
+
+from microos._base.types import NodeId
+from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.observer import ClientGroup
+from microos._cluster.consensus.sessions import Session
+from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.directory import MemberDirectory
+from microos._cluster.statistics import names_of
+from microos._cluster.telemetry import NodeTelemetry
+from microos._telemetry.durations import Durations
+from microos.errors import NoQuorumError, UnavailableError
+from microos.raft.entry import Configuration
+from microos.raft.quorum import tolerated
+
+
+class ReplicatedLog:
+    """Commits commands, confirms reads and opens sessions through the current group.
+
+    Args:
+        explain: Returns why this node can't serve requests, for error messages.
+    """
+
+    def __init__(
+        self,
+        local: LocalNode,
+        telemetry: NodeTelemetry,
+        members: MemberDirectory,
+        explain: Callable[[], str],
+    ) -> None:
+        self._local = local
+        self._clock = local.runtime.clock
+        self._recorder = telemetry.recorder
+        self._members = members
+        self._explain = explain
+        self._commits = Durations(
+            telemetry.metrics,
+            "microos_commit_duration_seconds",
+            "Time to commit a change of config, locks or the ring.",
+        )
+        self._volatile: tuple[object, object, list[str]] = None, None, []
+        """The latest result of `volatile_majority`, after the inputs that it was computed from."""
+        self.group: Group | ClientGroup | None = None
+        self.joined = trio.Event()
+        """Set once `group` can be used. Each cluster epoch has a new event."""
+        self.caught_up = trio.Event()
+        """Set once this node has applied what was committed before it joined the current epoch."""
+        self.is_closed = False
+
+    # Commands and reads.
+
+    async def submit(self, machine: int, command: bytes, *, timeout: float) -> bytes:
+        """Commit a command exactly once, and return the machine's result.
+
+        Raises:
+            NoQuorumError: If it wasn't submitted, because no leader was known by the deadline.
+            UncertainError: If it was submitted without a response in time. It may still commit.
+            OverloadedError: If earlier commands left no room until the deadline.
+            LimitError: If the command is too large, or the node's disk is full.
+        """
+        deadline = self._clock.now() + timeout
+        with self._recorder.span("commit", "commit", durations=self._commits):
+            sessions = (await self.wait_joined(deadline)).sessions
+            session = await sessions.get(self._local.settings.sync.command_ttl, deadline)
+            return await sessions.submit(machine, command, session, deadline)
+
+    async def submit_in(
+        self,
+        session: Session,
+        machine: int,
+        command: bytes,
+        *,
+        timeout: float,
+        at_leader: bool = False,
+    ) -> bytes:
+        """Like `submit`, but under the given session.
+
+        Args:
+            at_leader: Let the leader return the result, which works while this node's disk is full.
+        """
+        deadline = self._clock.now() + timeout
+        with self._recorder.span("commit", "commit", durations=self._commits):
+            sessions = (await self.wait_joined(deadline)).sessions
+            # Without a log, no local disk is involved, and the leader may be out of reach.
+            at_leader = at_leader and self.is_local
+            return await sessions.submit(machine, command, session, deadline, at_leader=at_leader)
+
+    async def session(self, ttl: float, *, timeout: float) -> Session:
+        """Return this node's session for leases with the given TTL, and open it if necessary.
+
+        Both arguments are in seconds. The TTL is raised to at least two election timeouts.
+
+        Raises:
+            NoQuorumError, UncertainError, OverloadedError: If it wasn't opened in time.
+        """
+        deadline = self._clock.now() + timeout
+        # A process whose leases have lapsed because it is hung must not win them back.
+        with self._clock.timeout_at(deadline) as scope:
+            await self._local.runtime.loop.wait_responsive()
+        if scope.cancelled_caught:
+            raise UnavailableError(
+                "no lease was acquired, because this process's event loop is blocked; move "
+                "blocking calls to a thread",
+                reason="deadline",
+            )
+        return await (await self.wait_joined(deadline)).sessions.get(ttl, deadline)
+
+    async def barrier(self, *, timeout: float) -> None:
+        """Wait until this node has applied everything committed before the call (read index).
+
+        Raises:
+            NoQuorumError: If no majority confirms it in time.
+        """
+        deadline = self._clock.now() + timeout
+        while True:
+            group = await self.wait_joined(deadline)
+            try:
+                await group.barrier(deadline)
+                return
+            except NoQuorumError:
+                if group is self.group:  # Otherwise this node's role has changed, so try again.
+                    raise
+
+    async def member_barrier(self, deadline: float) -> None:
+        """Like `barrier`, but also for the machines that only nodes with a log hold.
+
+        Raises:
+            NoQuorumError: If no majority confirms it in time, or this node has no log.
+        """
+        group = await self.wait_joined(deadline)
+        if isinstance(group, Group):
+            await group.barrier(deadline)
+        if not isinstance(group, Group) or group is not self.group:
+            raise NoQuorumError("no node with a log is available")
+
+    async def wait_joined(self, deadline: float) -> Group | ClientGroup:
+        """Return the group once this node knows its cluster.
+
+        Raises:
+            NoQuorumError: If it doesn't by the deadline, or the node has stopped.
+        """
+        if self.is_closed:
+            raise NoQuorumError(
+                "the node has stopped; use it inside `async with microos.open(...)`",
+                reason="stopped",
+            )
+        if not self.joined.is_set():  # `wait` would yield to all other tasks even if it is set.
+            with self._clock.timeout_at(deadline):
+                await self.joined.wait()
+        if self.group is None or not self.joined.is_set():
+            raise NoQuorumError(f"not sent: {self._explain()}")
+        return self.group
+
+    async def wait_member(self, deadline: float) -> Group:
+        """Like `wait_joined`, but raise `UnavailableError` if this node doesn't hold the log."""
+        group = await self.wait_joined(deadline)
+        if not isinstance(group, Group):
+            others = ", ".join(map(self._members.gossip.name_of, self._members.with_log()))
+            advice = f"use one of these nodes: {others}" if others else "start a node that has one"
+            raise UnavailableError(f"node {self._local.name!r} has no copy of the log; {advice}")
+        return group
+
+    # This node's place in the group.
+
+    @property
+    def is_local(self) -> bool:
+        """Whether this node holds a replica of the log, instead of following a node that does."""
+        return not isinstance(self.group, ClientGroup)
+
+    @property
+    def followed(self) -> NodeId | None:
+        """The node that this one follows, if it has no log itself."""
+        return self.group.source if isinstance(self.group, ClientGroup) else None
+
+    def until_following_another(self, member: NodeId) -> AbstractContextManager[object]:
+        """Cancel the block if this node starts to follow a member other than `member`."""
+        group = self.group
+        return group.requests.open(member) if isinstance(group, ClientGroup) else trio.CancelScope()
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The leader of the Raft group, if this node knows one."""
+        return self.group.leader if self.group is not None else None
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether this node follows a leader. If it doesn't, it may lack committed changes."""
+        return self.leader is not None
+
+    def leads(self) -> bool:
+        """Return whether this node leads the Raft group."""
+        return self.group is not None and self.group.leads()
+
+    @property
+    def configuration(self) -> Configuration:
+        """The members of the Raft group as applied on this node. It is empty at first."""
+        return self.group.machines.configuration if self.group is not None else _NO_MEMBERS
+
+    def progress(self) -> tuple[int, int]:
+        """Return the last applied index, and the bytes received so far of a newer snapshot."""
+        if not isinstance(self.group, Group):
+            return 0, 0
+        return self.group.machines.applied, self.group.snapshots.received
+
+    def digest(self) -> tuple[int, int] | None:
+        """Return the applied index and a digest of all machines, or None before there are any."""
+        if self.group is None or not self.joined.is_set():
+            return None
+        return self.group.machines.applied, self.group.machines.digest()
+
+    # Durability.
+
+    def is_durable(self) -> bool:
+        """Return whether a member of the Raft group, running or not, has a data directory."""
+        if self._local.settings.data_dir is not None:
+            return True
+        views = self._members.adverts.group()
+        return any(node in views and views[node].durable for node in self.configuration.members())
+
+    def volatile_majority(self) -> list[str]:
+        """Return the names of the voters without a data directory, if every quorum needs one.
+
+        A commit may then be lost when all nodes stop.
+        """
+        members, configuration = self._members.all(), self.configuration
+        if self._volatile[0] is not members or self._volatile[1] is not configuration:
+            views, names = self._members.adverts.group(), names_of(members)
+            voters = configuration.voters
+            lacking = [names[v] for v in voters if v in views and views[v].durable is False]
+            is_in_every_quorum = 2 * len(lacking) >= len(voters)
+            self._volatile = members, configuration, lacking if is_in_every_quorum else []
+        return self._volatile[2]
+
+    def staying_voters_have_quorum(self) -> bool:
+        """Return whether the log could still commit if every stopping member were gone."""
+        staying = [member.node for member in self._members.staying()]
+        return bool(self.configuration.voters) and tolerated(self.configuration, staying) >= 0
+
+    # Rolling upgrades.
+
+    @property
+    def level(self) -> int:
+        """The feature level of the cluster."""
+        return self.group.machines.level if self.group is not None else 1
+
+    def older_than(self, level: int) -> tuple[str, ...]:
+        """Return the names of the members that don't support a feature level."""
+        if self.group is None:
+            return ()
+        views, names = self._members.adverts.group(), names_of(self._members.all())
+        alive = [node for node, view in views.items() if view.state == "alive"]
+        return tuple(
+            names.get(node, node)
+            for node in dict.fromkeys((*self.configuration.members(), *alive))
+            if node not in views or views[node].level < level
+        )
+
+    def require_level(self, level: int, what: str) -> None:
+        """Reject a command or a message that some members may not understand.
+
+        Args:
+            level: The feature level that introduced it (`raft/sessions.py`).
+            what: Its name, as the subject of an error message.
+
+        Raises:
+            UnavailableError: If the cluster has a lower level. The message names the members.
+        """
+        if self.level < level:
+            older = ", ".join(self.older_than(level))
+            raise UnavailableError(
+                f"{what} needs feature level {level}, and the cluster has {self.level}; "
+                + (f"upgrade these nodes first: {older}" if older else "try again in a moment")
+            )
+
+
+_NO_MEMBERS = Configuration()

@@ -1,0 +1,59 @@
+"""The replicated state machines that features register, and the dispatch of their events."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from microos._cluster.telemetry import NodeTelemetry
+from microos.raft.machine import Machine
+
+
+class MachineRegistry:
+    """The state machines of one node. Features register theirs before the node starts."""
+
+    def __init__(self, telemetry: NodeTelemetry) -> None:
+        self._telemetry = telemetry
+        self.all: list[Machine] = []
+        self.members_only: dict[int, None] = {}
+        """The numbers of the machines that clients and observers don't hold."""
+        self.handlers: dict[int, Callable[[object], None]] = {}
+        """The event handler of each machine, by number."""
+        self._on_snapshot: list[Callable[[], Awaitable[None]]] = []
+        self._on_cluster_replaced: list[Callable[[], None]] = []
+
+    def register(
+        self, machine: Machine, on_event: Callable[[object], None], *, members_only: bool = False
+    ) -> None:
+        """Add a replicated state machine.
+
+        Args:
+            on_event: Receives its events on this node, in log order.
+            members_only: Clients and observers don't hold it, and read it through a `Query`
+                (`queries.py`). Its results must not contain the state either.
+        """
+        if members_only:
+            self.members_only[machine.number] = None
+        self.all.append(machine)
+        self.handlers[machine.number] = on_event
+
+    def on_snapshot(self, save: Callable[[], Awaitable[None]]) -> None:
+        """Call `save` before each snapshot, to write the files that the state refers to."""
+        self._on_snapshot.append(save)
+
+    def on_cluster_replaced(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when a client has received the state of a different cluster."""
+        self._on_cluster_replaced.append(callback)
+
+    def dispatch(self, machine: int, event: object) -> None:
+        handler = self.handlers.get(machine)
+        if handler is not None:
+            handler(event)
+        self._telemetry.publish(event)
+
+    async def save_files(self) -> None:
+        for save in self._on_snapshot:
+            await save()
+
+    def cluster_replaced(self) -> None:
+        for callback in self._on_cluster_replaced:
+            callback()

@@ -1,0 +1,229 @@
+"""Streams the replicated state to the clients and observers that follow this member.
+
+A follower (`observer.py`) gets a snapshot and then each applied entry. It also sends its commands
+and read barriers here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from math import inf
+from weakref import ref
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.scopes import CancelScopes
+from microos._base.types import Index, NodeId
+from microos._cluster.calls.driver import Calls, Incoming
+from microos._cluster.consensus.feed import (
+    BARRIER,
+    COMMIT,
+    FEED,
+    MEMBER_TIMEOUT,
+    PROBE,
+    PROBE_AGE,
+    Applied,
+    Chunk,
+    Committed,
+    Feed,
+    decode_follow,
+)
+from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.consensus.machines import MachineRegistry
+from microos._cluster.local_node import LocalNode
+from microos.errors import (
+    OverloadedError,
+    RejectedError,
+    UnavailableError,
+)
+from microos.raft.composite import Machines
+from microos.raft.entry import Entry, Kind, SnapshotMark, decode_command
+from microos.raft.log import size_of
+
+FEED_WAIT = 1.0
+"""Entries that concern only members wait so long for others before a client gets them [s]."""
+
+FEED_WAIT_BYTES = limits.MIB
+"""Such entries wait until they have so many bytes. Members soon drop them from their memory, and a
+client that needs them would get the whole state."""
+
+FEED_BYTES = 256 * limits.KIB
+"""Entries in one message. A larger single entry travels alone."""
+
+
+class _Snapshot:
+    """A copy of the replicated state, which several streams share."""
+
+    def __init__(self, machines: Machines, members_only: Collection[int]) -> None:
+        self.epoch = machines.epoch
+        self.index = machines.applied
+        self.chunks = machines.freeze(members_only)
+
+
+class StateStreamer:
+    """Serves the followers of one member."""
+
+    def __init__(
+        self, local: LocalNode, calls: Calls, log: ReplicatedLog, machines: MachineRegistry
+    ) -> None:
+        self._local = local
+        self._clock = local.runtime.clock
+        self._log = log
+        self._members_only = machines.members_only
+        self._streams = CancelScopes()
+        self._searched: tuple[Group | None, Index, Index, int] = None, Index(0), Index(0), 0
+        """A group, the last entry that was looked at, the last one for which clients are woken, and
+        the bytes after it."""
+        self._snapshot: Callable[[], _Snapshot | None] = lambda: None
+        """The newest one, while a stream still sends it."""
+        self._confirmed_at = -inf
+        """When the last successful barrier of a probe began."""
+        calls.serve(FEED, self._feed, while_draining=True)
+        calls.serve(COMMIT, self._commit, while_draining=True)
+        calls.serve(BARRIER, self._barrier, while_draining=True)
+        calls.serve(PROBE, self._probe, while_draining=True)
+
+    async def end(self) -> None:
+        """End all streams, because this node stops. The clients continue with other members."""
+        self._streams.cancel()
+
+    async def _commit(self, call: Incoming) -> bytes:
+        group = await self._log.wait_member(call.deadline)
+        result = await group.consensus.submit_for_another(call.body, call.caller, call.deadline)
+        return encode(Committed(self._newest(group), result))
+
+    async def _barrier(self, call: Incoming) -> bytes:
+        group = await self._log.wait_member(call.deadline)
+        await group.barrier(call.deadline)
+        return encode(self._newest(group))
+
+    async def _probe(self, call: Incoming) -> bytes:
+        # Give up before the client does, so that it learns the reason.
+        deadline = call.deadline - MEMBER_TIMEOUT / 8
+        group = await self._log.wait_member(deadline)
+        now = self._clock.now()
+        if now >= self._confirmed_at + PROBE_AGE:
+            await group.barrier(deadline)
+            self._confirmed_at = now
+        return encode(self._newest(group))
+
+    async def _feed(self, call: Incoming) -> bytes:
+        if call.streams is None:
+            raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
+        if len(self._streams) >= limits.FEEDS_MAX:
+            raise OverloadedError(
+                f"this member already sends its state to {limits.FEEDS_MAX} clients, which is the "
+                "limit; ask another member"
+            )
+        follow = decode_follow(call.body)
+        group = await self._log.wait_member(self._clock.now() + MEMBER_TIMEOUT)
+        if follow.needs_all:
+            # The log of the new member must not lack an entry that it has acknowledged before.
+            await group.barrier(self._clock.now() + MEMBER_TIMEOUT)
+        is_same = (follow.cluster, follow.epoch) == (self._local.cluster_id, group.machines.epoch)
+        position = follow.index if is_same else Index(0)
+        if position > group.machines.applied:
+            raise UnavailableError("this member is behind the client")
+        results = call.streams.results
+        with self._streams.open():
+            if follow.needs_all:
+                for chunk in self._whole_state(group):
+                    await results.send(encode(chunk))
+                results.end()
+                await results.wait_arrived()
+                return b""
+            while True:
+                leader = await self._wait_leader(group)
+                for message, after in self._next(group, position, leader):
+                    await results.send(encode(message))
+                    position = after
+                while (position, leader) == (group.machines.applied, group.leader):
+                    await group.consensus.wait_progress()
+                with self._clock.timeout_at(self._clock.now() + FEED_WAIT):
+                    while self._newest(group) <= position and leader == group.leader:
+                        await group.consensus.wait_progress()
+        return b""
+
+    async def _wait_leader(self, group: Group) -> NodeId:
+        """Return the leader. Without one, this member may be cut off from the others.
+
+        Raises:
+            UnavailableError: There is still none after an election.
+        """
+        with self._clock.timeout_at(self._clock.now() + MEMBER_TIMEOUT):
+            while group.leader is None:
+                await group.consensus.wait_progress()
+        if group.leader is None:
+            raise UnavailableError(group.reason())
+        return group.leader
+
+    def _next(self, group: Group, position: Index, leader: NodeId) -> Iterator[tuple[Feed, Index]]:
+        """Yield what follows a position, each message with the position after it."""
+        log, applied = group.consensus.raft.log, group.machines.applied
+        if not position or position + 1 < log.first_index:
+            # The entries are no longer in memory.
+            snapshot = self._snapshot_after(position, group.machines, log.first_index)
+            for chunk in self._chunks(snapshot):
+                yield chunk, snapshot.index if chunk.is_last else position
+            yield Applied(leader, ()), snapshot.index
+        else:
+            entries = log.slice(Index(position + 1), applied, bytes_max=FEED_BYTES)
+            position = entries[-1].index if entries else position
+            yield Applied(leader, tuple(map(self._for_client, entries))), position
+
+    def _whole_state(self, group: Group) -> Iterator[Chunk]:
+        machines = group.machines
+        term = group.consensus.raft.log.term(machines.applied)
+        if term is None:
+            raise UnavailableError("this member is about to receive a newer state itself")
+        mark = SnapshotMark(machines.applied, term, machines.configuration, machines.time)
+        return self._chunks(_Snapshot(machines, ()), mark)
+
+    def _chunks(self, snapshot: _Snapshot, mark: SnapshotMark | None = None) -> Iterator[Chunk]:
+        cluster, epoch, index = self._local.cluster_id, snapshot.epoch, snapshot.index
+        *chunks, last = snapshot.chunks
+        for data in chunks:
+            yield Chunk(cluster, epoch, index, data, False)
+        yield Chunk(cluster, epoch, index, last, True, mark)
+
+    def _newest(self, group: Group) -> Index:
+        """Return the index of the last applied entry for which clients are woken."""
+        log, applied = group.consensus.raft.log, group.machines.applied
+        searched, last, newest, size = self._searched
+        if searched is not group or last + 1 < log.first_index:
+            last = newest = Index(log.first_index - 1)  # Earlier entries are no longer in memory.
+            size = 0
+        if last < applied:
+            for entry in log.slice(Index(last + 1), applied):
+                size += size_of(entry)
+                if self._concerns_clients(entry) or size >= FEED_WAIT_BYTES:
+                    newest, size = entry.index, 0
+            last = applied
+        self._searched = group, last, newest, size
+        return newest
+
+    def _concerns_clients(self, entry: Entry) -> bool:
+        # The first element of a `Command` is the number of its machine.
+        return entry.kind != Kind.COMMAND or entry.data[1] not in self._members_only
+
+    def _for_client(self, entry: Entry) -> Entry:
+        """Return an entry without a command that concerns only members."""
+        if self._concerns_clients(entry):
+            return entry
+        command = msgspec.structs.replace(decode_command(entry.data), body=b"")
+        return msgspec.structs.replace(entry, data=encode(command))
+
+    def _snapshot_after(self, position: Index, machines: Machines, first: Index) -> _Snapshot:
+        """Return a copy of the state from which the log in memory continues."""
+        snapshot = self._snapshot()
+        if (
+            snapshot is None
+            or snapshot.epoch != machines.epoch
+            or snapshot.index < max(position, first - 1)
+        ):
+            snapshot = _Snapshot(machines, self._members_only)
+            self._snapshot = ref(snapshot)
+        return snapshot

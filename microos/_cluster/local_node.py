@@ -1,0 +1,117 @@
+"""The identity, files and sockets that a node acquires before any of its tasks start."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from microos._base.types import Address, BootId, NodeId, parse_address
+from microos._cluster.admission.admission import Credentials, obtain
+from microos._cluster.consensus.files import Files, OpenLog
+from microos._cluster.port import bind
+from microos._cluster.runtime import Runtime
+from microos._net.network import Listener, Udp
+from microos._security.keyring import Keyring, parse_keys
+from microos.gossip.members import MemberFile
+from microos.settings import Settings
+
+
+class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
+    """What the kernel's parts know about the node that they run in."""
+
+    runtime: Runtime
+    settings: Settings
+    service: str
+    """The first service of this process, or an empty string."""
+    node_id: NodeId
+    boot: BootId
+    name: str
+    address: Address
+    """The address at which other nodes reach this one."""
+    files: Files
+    recovered_log: OpenLog | None
+    remembered: MemberFile | None
+    """The members that this node knew before it last stopped."""
+    shared_keyring: Keyring | None
+    """The keys of the shared secret, if there is one."""
+    credentials: Credentials | None
+    """This node's own keys, if the cluster uses join tokens."""
+    listeners: Sequence[Listener]
+    udp: Udp
+
+    @property
+    def cluster_id(self) -> bytes:
+        """The id of the cluster, which is empty until this node knows it."""
+        return self.files.identity.cluster
+
+    @property
+    def only_follows(self) -> bool:
+        """Whether this node never joins the Raft group."""
+        return self.settings.client or self.settings.raft.observer
+
+    @property
+    def has_state(self) -> bool:
+        """Whether this node started with the state in its data directory."""
+        return self.recovered_log is not None and not self.files.quarantined
+
+
+async def open_local_node(
+    runtime: Runtime,
+    settings: Settings,
+    service: str = "",
+    listen_locally: Callable[[Address], Listener | None] = lambda address: None,
+) -> LocalNode:
+    """Load a node's files and open its sockets, which `Kernel.close` releases.
+
+    Args:
+        service: The first service of this process.
+        listen_locally: Returns the listener for this user's admin commands, if there is one. It is
+            called with the node's address as soon as the port is open.
+
+    Raises:
+        UnavailableError: If the port is taken.
+        StorageError: If the data directory belongs to another node or cluster, or is in use.
+        UnauthorizedError: If the join token is rejected.
+    """
+    files = await Files.load(runtime, settings.cluster)
+    log = await files.recover()
+    remembered = await files.remembered()
+    listener, udp = await bind(runtime.network, parse_address(settings.bind))
+    address, node_id = _advertised(listener.address, settings), files.identity.node
+    name = settings.name or f"node-{node_id[:4]}"
+    try:
+        credentials = await obtain(
+            runtime, settings, node_id, name, address, is_member=bool(files.identity.cluster)
+        )
+        local = listen_locally(address)
+    except BaseException:
+        listener.close()
+        udp.close()
+        raise
+    if settings.name and (settings.client or settings.raft.observer):
+        name += f"-{node_id[:4]}"  # Several processes share these settings.
+    secret = settings.secret
+    return LocalNode(
+        runtime=runtime,
+        settings=settings,
+        service=service,
+        node_id=node_id,
+        boot=BootId(int.from_bytes(runtime.entropy(8), "big") | 1),
+        name=name,
+        address=address,
+        files=files,
+        recovered_log=log,
+        remembered=remembered,
+        shared_keyring=None if secret is None else Keyring(parse_keys(secret), settings.cluster),
+        credentials=credentials,
+        listeners=[listener] if local is None else [listener, local],
+        udp=udp,
+    )
+
+
+def _advertised(bound: Address, settings: Settings) -> Address:
+    if not settings.advertise:
+        return bound
+    advertised = parse_address(settings.advertise)
+    return Address(advertised.host, advertised.port or bound.port)

@@ -1,0 +1,108 @@
+"""The ring as features see it: who owns which slots, and how owners report their replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from microos._base.codec import encode
+from microos._cluster.calls.driver import Calls
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.directory import MemberDirectory
+from microos._cluster.membership.ring_ownership import NUMBER as RING
+from microos._cluster.membership.ring_ownership import REPORT, OwnershipMachine, Proposer
+from microos._cluster.telemetry import NodeTelemetry
+from microos.raft.composite import Restored
+from microos.raft.notes import BecameLeader, LeaderChanged
+from microos.ring.epochs import RingState
+from microos.ring.notes import CopiesLost, OwnersGone
+from microos.ring.planner import Report
+from microos.ring.ring import Owner, Ring
+
+TIMEOUT = 5.0
+"""Seconds allowed for a command that changes the ring, and for a report to the leader."""
+
+
+class RingOwnership:
+    """Connects the ownership machine and its proposer (`ring_ownership.py`) to the other parts."""
+
+    def __init__(
+        self,
+        local: LocalNode,
+        telemetry: NodeTelemetry,
+        calls: Calls,
+        members: MemberDirectory,
+        log: ReplicatedLog,
+    ) -> None:
+        self._runtime = local.runtime
+        self._calls = calls
+        self._members = members
+        self._log = log
+        self._callbacks: list[Callable[[], None]] = []
+        self.owner = Owner(local.node_id, local.boot)
+        """This process, as the ring identifies it."""
+        self.has_application_data: Callable[[tuple[Owner, ...]], bool] = lambda departed: True
+        """Returns whether a current owner or one of `departed` has reported application data."""
+        self.machine = OwnershipMachine(self._changed)
+        self.proposer = Proposer(
+            clock=local.runtime.clock,
+            settings=local.settings.ring,
+            state=lambda: self.machine.state,
+            seen=members.adverts.table,
+            leads=log.leads,
+            submit=lambda command: log.submit(RING, command, timeout=TIMEOUT),
+            observe=self.report_event,
+        )
+        calls.serve_inline(REPORT, self.proposer.reported)
+        members.on_change(self.proposer.notify)
+        telemetry.follow(BecameLeader, lambda note: self.proposer.notify())
+        telemetry.follow(LeaderChanged, lambda note: self.proposer.notify())
+
+    def current(self) -> tuple[Ring, RingState]:
+        """Return the ring and its replicated state, as applied on this node."""
+        return self.machine.ring(), self.machine.state
+
+    def on_change(self, callback: Callable[[], None]) -> None:
+        """Call `callback` after each change of `current()`."""
+        self._callbacks.append(callback)
+
+    def report(self, report: Report) -> None:
+        """Tell the leader which replicas on this node are in sync."""
+        leader = self._log.leader
+        if leader == self.owner.node:
+            self.proposer.report(report)
+        elif leader is not None:
+            # Reports are repeated, so the outcome doesn't matter.
+            deadline = self._runtime.clock.now() + TIMEOUT
+            self._calls.post(leader, REPORT, encode(report), deadline, lambda outcome: None)
+
+    def report_event(self, event: object) -> None:
+        """Log an event of the machine or the planner, unless it is old news."""
+        members = self._members
+        # A single node loses its in-memory store at every restart, which is not a fault.
+        if isinstance(event, CopiesLost) and len(members.all()) == 1 and not members.former:
+            return
+        if isinstance(event, CopiesLost | OwnersGone):
+            has_data = self.has_application_data(event.owners)
+            event = msgspec.structs.replace(event, application_data=has_data)
+        # A node that is catching up applies old entries, whose events other nodes have logged.
+        if self._log.caught_up.is_set() and not isinstance(event, Restored):
+            self._runtime.observe("ring", event)
+
+    def _changed(self, ring: Ring) -> None:
+        self.proposer.notify()
+        self._supersede_predecessor()
+        for callback in self._callbacks:
+            callback()
+
+    def _supersede_predecessor(self) -> None:
+        """Raise this process's incarnation above the one that the ring has for its predecessor.
+
+        It can be lower if the member file was lost. After a restart of all nodes, gossip has
+        forgotten the old one, and the ring would reject this process as outdated forever.
+        """
+        incarnation, boot = self.machine.state.newest.get(self.owner.node, (0, self.owner.boot))
+        if boot != self.owner.boot:
+            self._members.gossip.ask(lambda gossip, now: gossip.supersede(incarnation, now))

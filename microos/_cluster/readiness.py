@@ -1,0 +1,178 @@
+"""Decides when a node is ready, and explains why it isn't.
+
+no cluster yet ─▶ in the group and caught up ─▶ all readiness conditions met
+                  `is_ready`, `wait_ready`      `missing_data`, `wait_data`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+import trio
+
+from microos._base.clock import next_second
+from microos._cluster.admission.admission import Admission
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.consensus.observer import ClientGroup
+from microos._cluster.formation.join import ClusterFinder
+from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.directory import MemberDirectory
+from microos._cluster.notes import AwaitingData, DiskFull, DiskWritable, NotReady
+from microos._cluster.telemetry import NodeTelemetry
+from microos.errors import NoQuorumError
+from microos.gossip.reconnect import NO_ANSWER
+
+POLL_INTERVAL = 0.05
+"""Seconds between two polls of the readiness conditions that haven't been met yet."""
+
+LOG_WAITING_AFTER = 10.0
+"""Seconds after which the reason for waiting is logged, even if no seed has a problem."""
+
+
+class NodeReadiness:
+    """The readiness of one node."""
+
+    def __init__(
+        self,
+        local: LocalNode,
+        telemetry: NodeTelemetry,
+        members: MemberDirectory,
+        log: ReplicatedLog,
+        finder: ClusterFinder,
+        admission: Admission | None,
+    ) -> None:
+        self._local = local
+        self._clock = local.runtime.clock
+        self._telemetry = telemetry
+        self._members = members
+        self._log = log
+        self._finder = finder
+        self._admission = admission
+        self._unmet: list[Callable[[], str]] = []
+        self._has_data = trio.Event()
+        self.failed = trio.Event()
+        """Set when the node's storage has failed permanently."""
+        self.disk_problem = ""
+        """Why this node can't create its log: the disk is full, or has failed."""
+
+    def add_condition(self, missing: Callable[[], str]) -> None:
+        """Keep `Node.wait_ready()` and the readiness probe from passing until a feature has data.
+
+        Args:
+            missing: Returns what the node still lacks, or an empty string. It is polled from the
+                moment the node has caught up with the log, and never again once it has returned
+                an empty string, so the condition latches.
+        """
+        self._unmet.append(missing)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether this node is in the Raft group, has caught up, and can use its files."""
+        return self._log.caught_up.is_set() and self.storage != "failed"
+
+    @property
+    def storage(self) -> str:
+        if self.disk_problem:
+            return "full"
+        return self._log.group.storage if self._log.group is not None else "ok"
+
+    @property
+    def finds_nobody(self) -> bool:
+        """Whether there is no other member at any seed."""
+        missing = self._members.gossip.seeds_missing()
+        # A seed that has accepted the connection is about to send its member table.
+        is_pending = any(each == NO_ANSWER or each.outcome == "ok" for each in missing.values())
+        return bool(missing) and len(self._members.all()) == 1 and not is_pending
+
+    async def wait_ready(self, timeout: float = inf) -> None:
+        """Wait until this node is in the group and has caught up.
+
+        Raises:
+            NoQuorumError: If it isn't ready in time. The message says why.
+        """
+        with self._clock.timeout_at(self._clock.now() + timeout):
+            while not self._log.caught_up.is_set():
+                await self._log.caught_up.wait()
+        if not self._log.caught_up.is_set():
+            raise NoQuorumError(f"not ready after {timeout:g} s: {self.reason()}")
+
+    async def wait_data(self) -> None:
+        """Wait until every readiness condition has been met once."""
+        await self._has_data.wait()
+
+    async def wait_failed(self) -> str:
+        """Wait until the node fails because of its own files, and return the reason."""
+        await self.failed.wait()
+        return self.reason()
+
+    def missing_data(self) -> str:
+        """Return what this node lacks before it is ready; empty once it has had all its data."""
+        if self._has_data.is_set():
+            return ""
+        if not self._log.caught_up.is_set():
+            return self.reason() or "not ready yet"
+        unmet = [(missing, what) for missing in self._unmet if (what := missing())]
+        self._unmet = [missing for missing, _ in unmet]
+        if not unmet:
+            self._has_data.set()
+        return "; ".join(what for _, what in unmet)
+
+    def reason(self) -> str:
+        """Return why this node can't serve, with seed problems first, or an empty string."""
+        local, group, is_ready = self._local, self._log.group, self._log.caught_up.is_set()
+        if self.disk_problem:
+            return self.disk_problem
+        if group is not None:
+            if group.storage != "ok":
+                return group.reason()
+            if is_ready and group.leader:
+                return ""
+        problems = self._seed_problems()
+        if isinstance(group, ClientGroup) and not is_ready:
+            problems += group.problems()
+        if group is None or (local.only_follows and not is_ready):
+            waiting = self._finder.seeds.waiting(local.address, is_well=not problems)
+            return f"no cluster yet: {'; '.join([*problems, waiting])}"
+        if not is_ready and local.files.quarantined:
+            return f"rejoining, its log was set aside: {local.files.quarantined}"
+        why = "; ".join([*problems, group.reason()])
+        return why if is_ready else f"not in the group yet: {why}"
+
+    def report_disk(self, note: DiskFull | DiskWritable) -> None:
+        """Report whether the disk has room for a new log."""
+        self.disk_problem = note.why if isinstance(note, DiskFull) else ""
+        self._telemetry.note("node", note)
+
+    async def poll_conditions(self) -> None:
+        """Poll the readiness conditions, so that they latch even if nobody asks."""
+        await self.wait_ready()
+        report_at = self._clock.now() + LOG_WAITING_AFTER
+        while why := self.missing_data():
+            if self._clock.now() >= report_at and self._members.health.phase == "ready":
+                report_at = self._clock.now() + LOG_WAITING_AFTER
+                self._telemetry.note("node", AwaitingData(why))
+            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+
+    async def log_waiting(self) -> None:
+        """Log why this node isn't ready or has no leader, if that lasts or a seed has a problem."""
+        healthy_at, logged = self._clock.now(), ""
+        while True:
+            await self._clock.sleep_until(next_second(self._clock.now()))
+            why, now = self.reason(), self._clock.now()
+            if not why:
+                healthy_at, logged = now, ""
+            elif why != logged and self.storage == "ok":  # Storage problems are logged elsewhere.
+                has_problem = not self._log.caught_up.is_set() and self._seed_problems()
+                if has_problem or now - healthy_at > LOG_WAITING_AFTER:
+                    self._telemetry.note("node", NotReady(why))
+                    logged = why
+
+    def _seed_problems(self) -> list[str]:
+        local, seeds = self._local, self._finder.seeds
+        problems = seeds.problems(local.address, local.name, self._members.gossip.seeds_missing())
+        if self._admission is not None and self._admission.fault:
+            problems.append(self._admission.fault)
+        if self._log.group is None:
+            problems += seeds.bootstrap_problems(local.address) + self._finder.problems()
+        return problems

@@ -1,0 +1,46 @@
+"""The background tasks of a node. They share one nursery, so an exception stops the node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from microos._cluster.runtime import Runtime
+
+
+class NodeTasks:
+    """Starts tasks that live no longer than the node."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._counters = runtime.counters
+        self._nursery: trio.Nursery | None = None
+        self._on_start: list[Callable[[], Awaitable[None]]] = []
+
+    @property
+    def has_started(self) -> bool:
+        """Whether `spawn` may be called."""
+        return self._nursery is not None
+
+    def attach(self, nursery: trio.Nursery) -> None:
+        """Run all tasks in `nursery` from now on."""
+        self._nursery = nursery
+
+    def on_start(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Run `task` once the node starts."""
+        self._on_start.append(task)
+
+    def start_registered(self) -> None:
+        for task in self._on_start:
+            self.spawn(task)
+
+    def spawn(self, task: Callable[[], Awaitable[None]]) -> bool:
+        """Start `task`, or return False if the node has already stopped."""
+        assert self._nursery is not None
+        try:
+            self._nursery.start_soon(task)
+        except RuntimeError:
+            # An application block has outlived the node. Its locks expire with the session.
+            self._counters["tasks.after_the_end"] += 1
+            return False
+        return True

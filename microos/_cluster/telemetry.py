@@ -1,0 +1,67 @@
+"""Where the parts and features of a node report diagnostic events, metrics, spans and queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from traceback import format_exception
+from typing import Any, TypeVar
+
+from microos._cluster.local_node import LocalNode
+from microos._cluster.notes import InternalError
+from microos._cluster.statistics import QueueStatistics
+from microos._cluster.tasks import NodeTasks
+from microos._telemetry.metric_registry import Registry
+from microos._telemetry.span_recorder import Recorder
+
+T = TypeVar("T")
+
+
+class NodeTelemetry:
+    """The diagnostics of one node."""
+
+    def __init__(self, local: LocalNode, tasks: NodeTasks) -> None:
+        self._runtime = runtime = local.runtime
+        self._tasks = tasks
+        self._followers: dict[type, list[Callable[[Any], None]]] = {}
+        self._queues: list[Callable[[], tuple[QueueStatistics, ...]]] = []
+        self.metrics = Registry()
+        self.recorder = Recorder(
+            runtime.clock.timer, runtime.clock.wall, runtime.random("trace"), local.settings.trace
+        )
+
+    def note(self, source: str, note: object) -> None:
+        """Report a diagnostic event, and pass it to its followers."""
+        self._runtime.observe(source, note)
+        self.publish(note)
+
+    def follow(self, kind: type[T], callback: Callable[[T], None]) -> None:
+        """Call `callback` with each diagnostic event or state machine event of this exact type."""
+        self._followers.setdefault(kind, []).append(callback)
+
+    def publish(self, event: object) -> None:
+        """Pass an event to its followers without reporting it."""
+        for callback in self._followers.get(type(event), ()):
+            callback(event)
+
+    def internal_error(self, source: str, error: Exception) -> None:
+        """Report an exception that has cost one message or one connection.
+
+        The node keeps running, unless the exception is a broken invariant.
+        """
+        if isinstance(error, AssertionError):
+
+            async def crash() -> None:
+                raise error
+
+            self._tasks.spawn(crash)
+            return
+        self._runtime.counters["internal_errors"] += 1
+        self._runtime.observe(source, InternalError("".join(format_exception(error))))
+
+    def add_queues(self, queues: Callable[[], tuple[QueueStatistics, ...]]) -> None:
+        """Add a feature's queues to the node's statistics."""
+        self._queues.append(queues)
+
+    def queues(self) -> Iterator[QueueStatistics]:
+        for queues in self._queues:
+            yield from queues()

@@ -1,0 +1,236 @@
+"""Connects a node's links to the protocols that use them.
+
+    UDP ──────────────▶ gossip
+    links ─▶ frames ──▶ gossip, calls, and whatever is in `receivers` (Raft, sessions, bootstrap)
+          └▶ up, lost ▶ gossip, calls, telemetry
+
+It also decides which peers may connect at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from microos._base.hashing import label_hash
+from microos._base.types import Address, BootId, NodeId
+from microos._cluster.admission.admission import Admission
+from microos._cluster.calls.driver import Calls
+from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.driver import Membership
+from microos._cluster.notes import OtherCluster
+from microos._cluster.tasks import NodeTasks
+from microos._cluster.telemetry import NodeTelemetry
+from microos._net.handshake import Hello
+from microos._net.links import Links
+from microos._net.network import Stream
+from microos._net.notes import DialFailed, Foreign, LinkLost, LinkNote, LinkUp, SameIdentity
+from microos._net.sealed import Sealer
+from microos._net.wire import Channel
+from microos.errors import StorageError
+from microos.gossip.core import Gossip
+from microos.gossip.members import CLIENT, OBSERVER, LocalMember
+from microos.gossip.notes import Died, Joined, Refuted, Restarted
+
+COPY_EXIT_DELAY = 0.2
+"""Seconds that a duplicate process keeps running, so that the original receives its `Hello`."""
+
+OTHER_CLUSTERS_MAX = 16
+"""The number of foreign clusters that are reported, because a faulty peer could invent any."""
+
+OTHER_CLUSTER_AGE = 600.0
+"""Seconds of silence after which a foreign cluster disappears from the statistics."""
+
+
+class NodeTransport:
+    """The links of one node, with the gossip and RPC drivers on top of them."""
+
+    def __init__(
+        self,
+        local: LocalNode,
+        tasks: NodeTasks,
+        telemetry: NodeTelemetry,
+        admission: Admission | None,
+    ) -> None:
+        self._local = local
+        self._clock = local.runtime.clock
+        self._counters = local.runtime.counters
+        self._tasks = tasks
+        self._telemetry = telemetry
+        self._admission = admission
+        self._keyring = local.shared_keyring if admission is None else admission.traffic
+        self._started_at = self._clock.now()
+        self._other_clusters: dict[bytes, tuple[float, str]] = {}
+        """For each foreign cluster, when one of its nodes was last heard, and that node."""
+        self._is_copy = False
+        self._on_control: Callable[[Stream], Awaitable[None]] | None = None
+        self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
+        """The handlers of the channels that only exist at times. Other frames are dropped."""
+        self.calls = Calls(
+            clock=self._clock,
+            send=self._send_calls,
+            is_backlogged=lambda node_id, resume: self.links.is_backlogged(node_id, resume),
+            on_error=telemetry.internal_error,
+            name_of=lambda node_id: self.gossip.name_of(node_id),
+        )
+        self.calls.open(local.node_id, local.service)
+        self.links: Links = self._create_links()
+        self.gossip: Membership = self._create_gossip()
+
+    def _create_links(self) -> Links:
+        local = self._local
+        return Links(
+            self._hello,
+            label=label_hash(local.settings.cluster),
+            clock=self._clock,
+            random=local.runtime.random("links"),
+            network=local.runtime.network,
+            address_of=lambda node_id: self.gossip.address_of(node_id),
+            on_frame=self._frame,
+            on_calls=self.calls.receive,
+            on_note=self._link_note,
+            on_error=self._telemetry.internal_error,
+            on_control=self._serve_control,
+            admit=self._admit,
+            on_admission=self._admission.serve if self._admission is not None else None,
+            sealer=self._create_tls(),
+        )
+
+    def _create_tls(self) -> Sealer | None:
+        if self._keyring is None:
+            return None
+        # Imported here because OpenSSL is slow to load, and many nodes have no secret.
+        from microos._net.tls import Tls
+
+        local = self._local
+        return Tls(
+            self._keyring,
+            label=local.settings.cluster,
+            name=local.service or local.name,
+            node=local.node_id,
+            entropy=local.runtime.entropy,
+            private=local.credentials.private if local.credentials is not None else None,
+        )
+
+    def _create_gossip(self) -> Membership:
+        local, settings = self._local, self._local.settings
+        labels = {CLIENT if settings.client else OBSERVER: ""} if local.only_follows else {}
+        return Membership(
+            runtime=local.runtime,
+            gossip=Gossip(
+                LocalMember(local.node_id, local.boot, local.name, local.address, labels),
+                settings=settings.gossip,
+                random=local.runtime.random("gossip"),
+                now=self._clock.now(),
+                wall_ms=int(self._clock.wall() * 1000),
+                remembered=local.remembered,
+                prover=self._admission,
+            ),
+            boot=local.boot,
+            label=label_hash(settings.cluster),
+            udp=local.udp,
+            links=self.links,
+            keyring=self._keyring,
+            on_note=self._gossip_note,
+            on_error=self._telemetry.internal_error,
+        )
+
+    def on_control(self, serve: Callable[[Stream], Awaitable[None]]) -> None:
+        """Let `serve` handle the connections of the command line. Call this before the start."""
+        self._on_control = serve
+
+    def send_raft(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
+        # All Raft messages are urgent, so that none overtakes another. Appends are split, so none
+        # is long.
+        return self.links.send(node_id, channel, body, urgent=True)
+
+    def other_clusters(self) -> tuple[str, ...]:
+        """Return one node of each foreign cluster that has recently tried to connect."""
+        since = self._clock.now() - OTHER_CLUSTER_AGE
+        return tuple(node for heard, node in self._other_clusters.values() if heard > since)
+
+    def _send_calls(self, node_id: NodeId, frames: Sequence[bytes]) -> int:
+        return self.links.send_each(node_id, Channel.RPC, frames, bulk=True)
+
+    async def _serve_control(self, stream: Stream) -> None:
+        assert self._on_control is not None
+        await self._on_control(stream)
+
+    def _hello(self) -> Hello:
+        local = self._local
+        return Hello(
+            node=local.node_id,
+            boot=local.boot,
+            name=local.name,
+            address=local.address,
+            label=local.settings.cluster,
+            cluster=local.cluster_id,
+            service=local.service,
+            age=self._clock.now() - self._started_at,
+        )
+
+    def _admit(self, hello: Hello, certified_key: bytes) -> str:
+        """Return the reason to reject a link, or an empty string."""
+        admission = self._admission
+        if admission is not None and (objection := admission.objection(hello, certified_key)):
+            self._counters[f"admission.{objection}"] += 1
+            self.links.note_foreign(hello.address, objection)
+            return objection
+        ours, theirs = self._local.cluster_id, hello.cluster
+        if not ours or not theirs or theirs == ours:
+            return ""
+        is_new = theirs not in self._other_clusters
+        if is_new and len(self._other_clusters) >= OTHER_CLUSTERS_MAX:
+            return "other_cluster"
+        address = str(hello.address)
+        self._other_clusters[theirs] = self._clock.now(), f"{hello.name} ({address})"
+        if is_new:
+            note = OtherCluster(ours.hex(), theirs.hex(), hello.name, address)
+            self._telemetry.note("node", note)
+        return "other_cluster"
+
+    def _frame(self, channel: Channel, node_id: NodeId, boot: BootId, body: bytes) -> None:
+        """Pass a frame to the receiver of its channel.
+
+        Raises:
+            RemoteProtocolError: If the frame is malformed. The link is then closed.
+        """
+        if channel == Channel.GOSSIP:
+            address = self.gossip.address_of(node_id) or Address("", 0)
+            self.gossip.receive(body, node_id, boot, address)
+        elif (receive := self.receivers.get(channel)) is not None:
+            receive(body, node_id)
+        else:
+            self._counters["frames.too_early"] += 1
+
+    def _link_note(self, note: LinkNote) -> None:
+        match note:
+            case LinkUp():
+                self.calls.link_up(note.node, note.boot, note.service)
+            case LinkLost():
+                self.gossip.link_lost(note.node, note.boot, note.clean)
+                self.calls.link_lost(note.node, note.boot)
+            case DialFailed():
+                self.calls.dial_failed(note.node, note.outcome)
+            case SameIdentity() if note.is_older and not self._is_copy:
+                self._is_copy = True
+                self._tasks.spawn(lambda: self._exit_as_copy(note.address))
+            case Foreign():
+                self._counters["links.foreign"] += 1
+        self._telemetry.note("links", note)
+
+    def _gossip_note(self, note: object) -> None:
+        match note:
+            case Died():
+                self.calls.died(note.node)
+            case Joined() | Restarted() | Refuted():
+                self.links.reset_backoff(note.node)
+        self._telemetry.note("gossip", note)
+
+    async def _exit_as_copy(self, original: Address) -> None:
+        """Stop this process without leaving, because the node itself lives on elsewhere."""
+        await self._clock.sleep_until(self._clock.now() + COPY_EXIT_DELAY)
+        raise StorageError(
+            f"the process at {original} has the identity of this node, and has run for "
+            "longer, so this one ends; its data directory is probably a copy: use an empty one",
+            reason="locked",
+        )
