@@ -43,7 +43,7 @@ SPAN = "microos_span"
 """Attribute of a record: the ids of the trace and of the span in which it was written."""
 
 IDENTITY = "microos_identity"
-"""Attribute of a record: `identity` when it was logged, so that all outputs show the same names."""
+"""Attribute of a node's record: `identity` when it was logged, so that all outputs agree."""
 
 USUAL = {
     *vars(logging.makeLogRecord({})),

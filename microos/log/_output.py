@@ -155,7 +155,6 @@ class BackgroundHandler(logging.Handler):
         """Queue a record. Critical ones are urgent, so that the last line of `fatal` survives."""
         record = immutable(record)
         add_ids(record)
-        setattr(record, IDENTITY, identity.copy())
         is_urgent = record.levelno >= logging.CRITICAL
         for sender in self._senders:
             if sender.has_exited:
@@ -173,6 +172,7 @@ def log_node_event(event: LogRecord, *, emit: bool = True) -> None:
     """Keep an event of a node for `node.logs` and, if `emit` is set, pass it to `logging`."""
     record = record_of_node(event)
     add_ids(record)
+    setattr(record, IDENTITY, identity.copy())
     recent.add(record)
     logger = logging.getLogger(NODE)
     if emit and logger.isEnabledFor(record.levelno):
