@@ -22,6 +22,7 @@ EXPENSIVE = {
     "ssl",
     "cryptography",
     "starlette",
+    "cloudevents",
     "anycorn",
     "httpx2",
     "rich",

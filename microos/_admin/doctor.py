@@ -17,7 +17,6 @@ import msgspec
 from microos._admin.view import NodeView
 from microos._base import limits
 from microos._base.clock import Clock
-from microos._base.hlc import AHEAD_MAX
 from microos._base.types import NodeId, region_of
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of
 from microos._cluster.statistics import NodeStatistics
@@ -57,6 +56,9 @@ restarts again and again."""
 
 LOGGED = ("links.files_exhausted", "node.loop_blocked", "node.threads_stuck")
 """Log lines about problems that the figures of the nodes do not show."""
+
+CLOCK_SKEW_MAX = 0.5
+"""Seconds by which the wall clock of a node may differ from the others without a warning."""
 
 Level = Literal["critical", "warning"]
 
@@ -421,7 +423,7 @@ def _clocks(seen: Picture) -> Found:
     clocks = {node.name: node.ahead for node in seen.nodes if node.usage}
     usual = sorted(clocks.values())[(len(clocks) - 1) // 2] if clocks else 0.0  # The median.
     for name, ahead in clocks.items():
-        if abs(ahead - usual) > AHEAD_MAX:
+        if abs(ahead - usual) > CLOCK_SKEW_MAX:
             direction = "ahead of" if ahead > usual else "behind"
             yield (
                 "warning",

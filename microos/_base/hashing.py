@@ -8,9 +8,9 @@ import zlib
 import xxhash
 
 
-def u64(data: bytes, seed: int = 0) -> int:
+def u64(data: bytes) -> int:
     """Return xxh64 of `data`, range 0..2**64 - 1. Cost: about 0.1 µs for 20 bytes."""
-    return xxhash.xxh64_intdigest(data, seed)
+    return xxhash.xxh64_intdigest(data)
 
 
 def secure_u64(data: bytes) -> int:

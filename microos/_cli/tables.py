@@ -1,11 +1,14 @@
-"""Tables on standard output."""
+"""Tables on standard output, printed once or updated live. The only importer of rich."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Sequence
 
 from rich.console import Console
+from rich.live import Live
 from rich.table import Table
+from rich.text import Text
 
 from microos._telemetry.log_record import shown
 
@@ -24,6 +27,19 @@ def show(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     if not console.is_terminal:
         console = Console(width=WIDTH)
     console.print(table)
+
+
+class LiveScreen(Live):
+    """A full-screen view on the terminal's alternate screen."""
+
+    def __init__(self) -> None:
+        console = Console(force_terminal=sys.stdout.isatty())
+        super().__init__(console=console, screen=True, auto_refresh=False)
+        self.is_supported = console.is_terminal and not console.is_dumb_terminal
+
+    def draw(self, lines: Iterable[str]) -> None:
+        """Replace the content of the screen, cropping whatever doesn't fit."""
+        self.update(Text("\n".join(lines), no_wrap=True, overflow="crop"), refresh=True)
 
 
 def _cell(value: object) -> str:

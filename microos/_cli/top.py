@@ -20,10 +20,8 @@ from itertools import count
 from typing import Any, NamedTuple
 
 import msgspec
-from rich.console import Console
-from rich.live import Live
-from rich.text import Text
 
+from microos._cli.tables import LiveScreen
 from microos._cli.verb import Target
 from microos._telemetry.log_record import shown
 from microos.discovery._record import is_internal
@@ -71,23 +69,21 @@ NODES = (
 
 def top(target: Target, *, once: bool) -> None:
     """Show the cluster until `q` is pressed, or print it once."""
-    console = Console(force_terminal=sys.stdout.isatty())
-    is_interactive = sys.stdin.isatty() and console.is_terminal and not console.is_dumb_terminal
-    if target.as_json or once or not is_interactive:
+    screen = LiveScreen()
+    if target.as_json or once or not (sys.stdin.isatty() and screen.is_supported):
         found = read(target)
-        width = console.width if console.is_terminal else WIDTH
+        width = screen.console.width if sys.stdout.isatty() else WIDTH
         target.show(found, "\n".join(lines_of(found, None, width)))
         return
     sort: int | None = None
     help = f"q quit   1-{len(CALLS) + 1} sort by a column"
-    live = Live(console=console, screen=True, auto_refresh=False)
-    with _full_screen(live) as read_key:
+    with _full_screen(screen) as read_key:
         while True:
             began, found = time.monotonic(), read(target)
             pressed: str | None = ""
             while pressed is not None:
-                lines = [*lines_of(found, sort, console.width, console.height - 2), "", help]
-                live.update(Text("\n".join(lines), no_wrap=True, overflow="crop"), refresh=True)
+                width, height = screen.console.size
+                screen.draw([*lines_of(found, sort, width, height - 2), "", help])
                 pressed = read_key(began + REFRESH - time.monotonic())
                 if pressed == "q":
                     return
@@ -204,8 +200,8 @@ def _table(heading: str, rows: Sequence[Row], columns: Sequence[Column], width: 
 
 
 @contextmanager
-def _full_screen(live: Live) -> Iterator[Callable[[float], str | None]]:
-    """Show `live` and read single key presses, and restore the terminal when the block exits.
+def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
+    """Show `screen` and read single key presses, and restore the terminal when the block exits.
 
     Yields a function that waits for a key, and returns None if none is pressed in time.
     """
@@ -227,13 +223,13 @@ def _full_screen(live: Live) -> Iterator[Callable[[float], str | None]]:
         changed = termios.tcgetattr(terminal)
         changed[6][termios.VSUSP] = b"\0"
         termios.tcsetattr(terminal, termios.TCSANOW, changed)
-        live.start()
+        screen.start()
         yield key
     finally:
         interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
         with suppress(OSError, termios.error):  # The terminal was closed.
             termios.tcsetattr(terminal, termios.TCSADRAIN, before)
-            live.stop()
+            screen.stop()
         for number, handler in {**handlers, signal.SIGINT: interrupt}.items():
             signal.signal(number, handler)
 

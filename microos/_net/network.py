@@ -1,7 +1,7 @@
 """The interface between a node and its network: datagrams, streams and name resolution.
 
 `_net/system.py` implements it with real sockets under trio, and `testing/_sim/memory_network.py` in
-memory for the simulator. Both pass the same tests (`tests/contract`).
+memory for the simulator. Both pass the same tests (`tests/net/test_network_contract.py`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""A simulated disk that distinguishes durable data from data that is only visible.
+"""An in-memory disk that distinguishes durable data from data that is only visible.
+
+Nodes without a data directory keep their files here, and the simulator injects disk faults into it.
 
 `MemoryDisk` is the disk itself and survives all processes. `attach()` returns the handle of one
 process. Unsynced changes are recorded in order:
@@ -16,7 +18,6 @@ Faults:
 
 - `before` is awaited before each operation. It can delay the operation or fail it with OSError.
 - `full` refuses every operation that needs more space; `capacity` limits the total size.
-- `corrupt` changes a byte (bit rot).
 
 Without `before`, operations complete without a checkpoint.
 """
@@ -132,13 +133,6 @@ class MemoryDisk:
         self._unsynced.clear()
         self._durable = {name: _Inode(data) for name, data in files.items()}
         self._names = dict(self._durable)
-
-    def corrupt(self, name: str, offset: int, byte: int) -> None:
-        """Change one byte of a file, both the durable and the visible copy."""
-        inode = self._names[name]
-        for data in (inode.durable, inode.seen):
-            if offset < len(data):
-                data.apply(_Write(offset, bytes([byte])))
 
     def check(self) -> None:
         """Assert the invariants: without unsynced changes, visible and durable data are equal."""

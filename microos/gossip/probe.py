@@ -85,7 +85,6 @@ class Probe(msgspec.Struct):
     boot: BootId
     address: Address
     aim: Aim
-    sent_at: float
     verdict_at: float
     asked: dict[BootId, None] = msgspec.field(default_factory=dict)
     """Relays that were asked to probe the target."""

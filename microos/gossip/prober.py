@@ -115,9 +115,7 @@ class Prober:
         wait = ack_timeout(high, self._state.awareness.lag(now), self._state.settings)
         verdict_at = now + verdict_after(wait, self._state.settings) * factor
         seq = self._state.next_seq()
-        self.probes[seq] = Probe(
-            seq, entry.node, entry.boot, entry.address, aim, now, verdict_at=verdict_at
-        )
+        self.probes[seq] = Probe(seq, entry.node, entry.boot, entry.address, aim, verdict_at)
         self.probing[entry.node] = seq
         put_bounded(self.pinged, seq, (entry.boot, now))
         self.ping(seq, entry.address, entry.boot, now)

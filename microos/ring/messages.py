@@ -400,7 +400,6 @@ def _checked(decode: Decoder[T]) -> Callable[[bytes | memoryview], T]:
     return decode_and_check
 
 
-decode_request = _checked(Decoder[AnyRequest](AnyRequest))
 decode_requests = _checked(Decoder[AnyRequest | Many](AnyRequest | Many))
 decode_answers = _checked(Decoder[Answers](Answers))
 decode_answer = _checked(Decoder[AnyAnswer](AnyAnswer))

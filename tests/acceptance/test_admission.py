@@ -47,6 +47,7 @@ from microos.raft.sessions import Close
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import Calls, Work
+from tests.sim.disk_faults import corrupt
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -601,7 +602,7 @@ def test_a_machine_with_a_second_id_is_excluded_by_its_name() -> None:
         platter = cluster.machines[2].platter
         log = next(name for name in platter.seen() if name.startswith("wal-"))
         middle = len(platter.seen()[log].rstrip(b"\0")) // 2
-        platter.corrupt(log, middle, platter.seen()[log][middle] ^ 0x55)
+        corrupt(platter, log, middle, platter.seen()[log][middle] ^ 0x55)
         cluster.start(2)
         await cluster.wait_until(lambda: is_ready(cluster, 2), 30.0, "n2 was ready again")
         await has_three_voters(cluster)

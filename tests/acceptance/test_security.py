@@ -20,10 +20,10 @@ from microos._net.wire import Datagram
 from microos._security.keyring import key_text
 from microos.errors import SettingsError, UnauthorizedError
 from microos.settings import KINDS, Settings
-from microos.testing._sim.cluster import Captured
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import AGAIN, Work
 from tests.proc.processes import CLUSTER, Processes, eventually, run_node
+from tests.sim.packets import Captured
 from tests.sim.scenario import Cluster, run_cluster
 
 ROOT = Path(__file__).parents[2] / "microos"

@@ -17,10 +17,10 @@ from microos.errors import MicroosError
 from microos.gossip.members import State
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import Settings
-from microos.testing._sim.cluster import Captured
 from microos.testing._sim.machine import PORT
 from tests.acceptance.packages import PACKAGES, SETTINGS, Uses, prepare, serve
 from tests.acceptance.work import AGAIN, ONCE, Calls, Work, names
+from tests.sim.packets import Captured
 from tests.sim.scenario import Cluster, run_cluster
 from tests.tasks import running_tasks
 

@@ -31,6 +31,7 @@ from microos.ring.notes import EpochProposed
 from microos.settings import RaftSettings, Settings
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.process import Process
+from tests.sim.disk_faults import corrupt
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -206,7 +207,7 @@ def test_a_damaged_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
         cluster.crash(victim)
         platter, name = cluster.machines[victim].platter, first_log(cluster, victim)
         middle = len(platter.seen()[name].rstrip(b"\0")) // 2
-        platter.corrupt(name, middle, platter.seen()[name][middle] ^ 0x55)
+        corrupt(platter, name, middle, platter.seen()[name][middle] ^ 0x55)
         cluster.restart(victim)
 
         back = cluster.machines[victim]
@@ -235,7 +236,7 @@ def test_a_node_starts_without_its_damaged_list_of_members() -> None:
         )
         cluster.crash(1)
         platter = cluster.machines[1].platter
-        platter.corrupt("members", 20, platter.seen()["members"][20] ^ 0x55)
+        corrupt(platter, "members", 20, platter.seen()["members"][20] ^ 0x55)
         cluster.restart(1)
         await cluster.ready()
 

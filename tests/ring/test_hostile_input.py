@@ -23,7 +23,7 @@ from microos.ring.messages import (
     Write,
     WriteMany,
     decode_answer,
-    decode_request,
+    decode_requests,
 )
 from microos.ring.version_clock import STAMP_MAX, STEP, VersionClock
 from tests.ring.harness import NAME, Harness, entry
@@ -43,7 +43,7 @@ def test_no_request_or_answer_stops_the_core(seed: int) -> None:
     for _ in range(60):
         _use(rng, harness)
         try:
-            request = decode_request(encode(nonsense.of(AnyRequest)))
+            request = decode_requests(encode(nonsense.of(AnyRequest)))
             core.serve(request, NodeId(rng.choice("bcz")), harness.now, 1)
         except RemoteProtocolError:
             pass
@@ -100,7 +100,7 @@ def test_a_version_above_the_clock_of_its_sender_is_refused() -> None:
         harness.core.me.boot, 1, harness.core.stamp(), ((harness.slot, NAME, invented),)
     )
     with pytest.raises(RemoteProtocolError, match="clock"):
-        decode_request(encode(request))
+        decode_requests(encode(request))
 
 
 def test_clocks_that_one_message_has_advanced_to_the_maximum_still_follow_each_other() -> None:

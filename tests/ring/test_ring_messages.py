@@ -30,7 +30,7 @@ from microos.ring.messages import (
     Write,
     WriteMany,
     decode_answer,
-    decode_request,
+    decode_requests,
 )
 
 REQUESTS = get_args(AnyRequest)
@@ -122,7 +122,7 @@ def oracle(message: msgspec.Struct) -> bytes:
 @given(st.one_of([made(kind) for kind in REQUESTS]))
 def test_requests_round_trip_as_plain_messagepack(message: Any) -> None:
     assert encode(message) == oracle(message)
-    assert decode_request(encode(message)) == message
+    assert decode_requests(encode(message)) == message
 
 
 @given(st.one_of([made(kind) for kind in ANSWERS]))
@@ -140,7 +140,7 @@ def test_kinds_are_numbered_as_documented() -> None:
 
 
 def attempt(data: bytes) -> None:
-    for decode in (decode_request, decode_answer):
+    for decode in (decode_requests, decode_answer):
         try:
             decode(data)
         except RemoteProtocolError:
@@ -188,7 +188,7 @@ def test_damaged_bytes_are_a_message_or_a_protocol_error(message: Any, data: st.
 )
 def test_request_out_of_bounds_is_refused(message: Any) -> None:
     with pytest.raises(RemoteProtocolError):
-        decode_request(encode(message))
+        decode_requests(encode(message))
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from microos.ring.core import (
 )
 from microos.ring.entry import is_tombstone, number_of, shown_version_of, value_of
 from microos.ring.epochs import Done, RingState, apply
-from microos.ring.messages import decode_answer, decode_request
+from microos.ring.messages import Many, decode_answer, decode_requests
 from microos.ring.placement import Scores
 from microos.ring.planner import Answered, MemberTable, Planner, Report, View
 from microos.ring.quorum import wanted
@@ -278,10 +278,11 @@ class World:
         def arrive() -> None:
             if node.core is None or not self._arrives(number, to):
                 return
-            handle = self._handle(back)
+            handle, request = self._handle(back), decode_requests(body)
+            assert not isinstance(request, Many)
             answer = self._with(
                 to,
-                lambda k, now: k.serve(decode_request(body), self.nodes[number].id, now, handle),
+                lambda k, now: k.serve(request, self.nodes[number].id, now, handle),
             )
             if answer is not None:
                 back(encode(answer))

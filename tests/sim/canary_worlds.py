@@ -30,6 +30,7 @@ from tests.acceptance import test_kv_operations, test_routes
 from tests.discovery import test_guard
 from tests.sim import swarm as swarms
 from tests.sim.cores import CoresWorld
+from tests.sim.disk_faults import corrupt
 from tests.sim.host import node_id
 from tests.sim.layer import Layer
 from tests.sim.nodes import NodesWorld
@@ -461,7 +462,7 @@ async def _rotten(number: int) -> Outcome:
     name = chance.choice([name for name in platter.seen() if name.endswith(SUFFIX)])
     data = platter.seen()[name]
     offset = chance.randrange(len(data.rstrip(b"\0")))
-    platter.corrupt(name, offset, data[offset] ^ 1 << chance.randrange(8))
+    corrupt(platter, name, offset, data[offset] ^ 1 << chance.randrange(8))
 
     try:
         _, loaded = await Wal.open(platter.attach(), IDENTITY, segment_bytes=SEGMENT)

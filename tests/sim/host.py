@@ -15,6 +15,7 @@ from microos.testing._sim.gate import Gate
 from microos.testing._sim.machine import Machine
 from microos.testing._sim.network import SimulatedNetwork
 from microos.testing._sim.world import World
+from tests.sim.disk_faults import crash_disk
 from tests.sim.heap_clock import HeapClock
 from tests.sim.heap_coroutine import Delay
 from tests.sim.swarm import Config
@@ -90,7 +91,7 @@ class Host(Machine):
         self.silent = silent
         self.note("process", "Crashed")
         self.gate.kill()
-        self.crash_disk(self._crash_chance)
+        crash_disk(self, self._crash_chance)
 
     def is_running(self, boot: int) -> bool:
         return self.boot == boot and not self.gate.dead

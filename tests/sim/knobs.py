@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
-from microos.testing._sim.world import MILLISECOND, SECOND, log_uniform
+from microos.testing._sim.world import MILLISECOND, SECOND
 
 
 def draw_raft(chance: Random, tail: int) -> RaftSettings:
@@ -86,3 +86,13 @@ def draw_kv(chance: Random) -> KvSettings:
 def _some(chance: Random, **choices: tuple[int, ...]) -> dict[str, Any]:
     """Return values for about half of these settings."""
     return {name: chance.choice(c) for name, c in choices.items() if chance.random() < 0.5}
+
+
+def log_uniform(bits: int, low: int, high: int) -> int:
+    """Map 64 random bits to an integer from `low` to `high`, log-uniformly distributed."""
+    assert 0 < low <= high
+    # Approximation in integers: a uniform choice of the octave, then a uniform value within it.
+    octaves = (high // low).bit_length()
+    octave = (bits >> 32) * octaves >> 32
+    base = low << octave
+    return min(high, base + base * (bits & 0xFFFF_FFFF) // (1 << 32))

@@ -14,6 +14,7 @@ from microos.testing._sim.world import FAULT, SECOND, World, exponential
 from tests.sim.checkers.calls import CallChecker
 from tests.sim.checkers.kv import KvChecker
 from tests.sim.columns import Columns
+from tests.sim.disk_faults import set_disk_fault
 from tests.sim.faulty_member import FaultyMember
 from tests.sim.swarm import LEADER, Config, Fault, calmed, tail_weather
 from tests.sim.workloads.store_history import keys_of
@@ -97,7 +98,7 @@ class Layer:
         self.config = calmed(self.config, timeout)
         for machine in self.machines:
             for kind in ("stall", "full", "sync_error"):
-                machine.set_disk_fault(kind, False)
+                set_disk_fault(machine, kind, False)
             machine.gate.slow(0)
             machine.gate.resume()
             self.start(machine.number)
@@ -265,10 +266,10 @@ class Layer:
                 machine.gate.slow(fault.number("delay_ns"))
                 return lambda: machine.gate.slow(0)
             case "stall" | "full":
-                machine.set_disk_fault(fault.kind, True)
-                return lambda: machine.set_disk_fault(fault.kind, False)
+                set_disk_fault(machine, fault.kind, True)
+                return lambda: set_disk_fault(machine, fault.kind, False)
             case "sync_error":
-                machine.set_disk_fault(fault.kind, True)
+                set_disk_fault(machine, fault.kind, True)
             case "nonsense":
                 machine.is_faulty = True
                 until = min(self.network.horizon, self.world.now + fault.number("for_ns"))

@@ -33,6 +33,7 @@ from microos.testing._sim.network import BREAKAGES
 from microos.testing._sim.process import Process
 from microos.testing._sim.world import FAULT, SECOND
 from tests.sim.checkers.nodes import NodesChecker, core_of, raft_of
+from tests.sim.disk_faults import crash_disk
 from tests.sim.faulty_member import FaultyMember
 from tests.sim.layer import RESTART_AFTER, Layer
 from tests.sim.operator import Operator, Rollout
@@ -367,7 +368,7 @@ class NodesWorld(Layer):
         """Let the process lose its files, then check the disk."""
         self.note(machine, "process", "Crashed")
         node, machine.node = machine.node, None
-        machine.crash_disk(machine.chance)
+        crash_disk(machine, machine.chance)
         if node is not None:
             core = core_of(node)
             if core is not None and self.kv is not None:

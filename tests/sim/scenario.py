@@ -2,15 +2,37 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from math import ceil, log2, log10
 from typing import Any
 
+import msgspec
+
+from microos._base.types import region_of
+from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
 from microos.service._service import Service
-from microos.settings import Settings
+from microos.settings import GossipSettings, Settings
 from microos.testing._sim import cluster as engine
 from microos.testing._sim.cluster import SCENARIO_TIMEOUT, Note
+from microos.testing._sim.memory_network import MemoryHost
 from microos.testing._sim.network import Weather
 from tests.sim.checkers.cluster import ClusterChecks
+from tests.sim.packets import Captured, kinds_in
+
+
+class Bounds(msgspec.Struct, frozen=True):
+    """The time bounds of `docs/guarantees.md` for this cluster, in seconds."""
+
+    T: float
+    """Probe interval."""
+    S: float
+    """Longest time that a member stays suspect."""
+    E: float
+    """Upper end of the election timeout."""
+    G: float
+    """Time in which gossip reaches all members."""
+    tick: float = 0.01
 
 
 class Cluster(engine.Cluster):
@@ -19,6 +41,47 @@ class Cluster(engine.Cluster):
     def __init__(self, nodes: int, **options: Any) -> None:
         super().__init__(nodes, **options)
         self.checks = ClusterChecks(self.world, self.settings.gossip, self.machines, self.departed)
+
+    @property
+    def bounds(self) -> Bounds:
+        """The time bounds of this cluster."""
+        gossip: GossipSettings = self.settings.gossip
+        n = len(self.machines)
+        interval = gossip.probe_interval
+        base = gossip.suspicion_factor * max(1.0, log10(n)) * interval
+        return Bounds(
+            T=interval,
+            S=SUSPICION_CEILING_FACTOR * base,
+            E=self.settings.raft.election_timeout_max,
+            G=ceil(log2(n) + 2) * gossip.gossip_interval,
+        )
+
+    def regions(self) -> dict[str, list[int]]:
+        """Return the numbers of the machines in each region."""
+        found: dict[str, list[int]] = {}
+        for number, zone in enumerate(self.zones):
+            found.setdefault(region_of(zone), []).append(number)
+        return found
+
+    def outside_host(self, name: str = "client") -> MemoryHost:
+        """Return a network host that is not a member of the cluster."""
+        return self.hub.host(name, ip="10.0.9.9")
+
+    def count_frames(self) -> Counter[tuple[str, str]]:
+        """Return a counter of the frames that arrive from now on, by (sender, kind)."""
+        frames: Counter[tuple[str, str]] = Counter()
+
+        def count(kind: str, sender: str, receiver: str, data: bytes) -> None:
+            frames.update((sender, frame) for frame in kinds_in(kind, data))
+
+        self.rules.taps["count"] = count
+        return frames
+
+    def capture(self) -> list[Captured]:
+        """Return a list that receives every packet from now on, in order of arrival."""
+        packets: list[Captured] = []
+        self.rules.taps["capture"] = lambda *packet: packets.append(Captured(*packet))
+        return packets
 
     def _record(self, note: Note) -> None:
         super()._record(note)

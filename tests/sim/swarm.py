@@ -16,9 +16,10 @@ from microos._base.types import region_of
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
 from microos.testing._sim.application import FrontEnd
 from microos.testing._sim.network import BREAKAGES, Weather
-from microos.testing._sim.world import MICROSECOND, MILLISECOND, SECOND, exponential, log_uniform
-from tests.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring
+from microos.testing._sim.world import MILLISECOND, SECOND, exponential
+from tests.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring, log_uniform
 
+MICROSECOND = MILLISECOND // 1000
 TAIL_MIN = 10 * SECOND
 """Minimum length of the quiet tail [ns]. Otherwise it is the last third of the world."""
 

@@ -21,6 +21,7 @@ from microos._storage.files import (
 )
 from microos._storage.memory import MemoryDisk
 from microos.errors import StorageError
+from tests.sim.disk_faults import corrupt
 from tests.storage.history import IDENTITY, OTHER
 from tests.storage.test_crash import PowerLoss, PowerLossAfter
 
@@ -45,10 +46,10 @@ async def test_any_changed_byte_is_detected() -> None:
     data = platter.durable()["members"]
 
     for offset in range(len(data)):
-        platter.corrupt("members", offset, data[offset] ^ 4)
+        corrupt(platter, "members", offset, data[offset] ^ 4)
         with pytest.raises(DamagedError, match="members"):
             await read_small(disk, "members")
-        platter.corrupt("members", offset, data[offset])
+        corrupt(platter, "members", offset, data[offset])
 
     assert await read_small(disk, "members") == b"content"
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from microos._storage.memory import MemoryDisk
 from microos.errors import StorageError
+from tests.sim.disk_faults import corrupt
 
 
 async def write_file(platter: MemoryDisk, data: bytes) -> None:
@@ -173,6 +174,6 @@ async def test_corruption_is_durable() -> None:
     platter = MemoryDisk()
     await write_file(platter, b"abc")
 
-    platter.corrupt("a", 1, 0x21)
+    corrupt(platter, "a", 1, 0x21)
 
     assert platter.durable() == {"a": b"a!c"} == platter.seen()

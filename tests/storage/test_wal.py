@@ -19,6 +19,7 @@ from microos._storage.snapshot import write_snapshot
 from microos._storage.wal import Wal
 from microos.errors import StorageError
 from microos.raft.entry import HardState
+from tests.sim.disk_faults import corrupt
 from tests.storage.history import (
     IDENTITY,
     ME,
@@ -437,7 +438,7 @@ async def test_corrupted_byte_is_detected_or_harmless() -> None:
     for name, data in files.items():
         for offset in range(0, len(data), 7):
             platter = copy_of(files)
-            platter.corrupt(name, offset, data[offset] ^ 1 << generator.randrange(8))
+            corrupt(platter, name, offset, data[offset] ^ 1 << generator.randrange(8))
             try:
                 _, found = await opened(platter.attach())
             except DamagedError:

@@ -17,8 +17,8 @@ from microos.testing._sim.world import (
     World,
     exponential,
     instant,
-    log_uniform,
 )
+from tests.sim.knobs import log_uniform
 
 BITS = st.integers(0, 2**64 - 1)
 

@@ -28,9 +28,9 @@ FrontEnd = Literal["trio", "threads", "asyncio"]
 class SimulatedApplication(OwnLoop):
     """Runs the code that holds a lease as the given front end would."""
 
-    def __init__(self, clock: Clock, front_end: FrontEnd = "trio") -> None:
+    def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.front_end = front_end
+        self.front_end: FrontEnd = "trio"
         self.hung_since: float | None = None
         """When the event loop stopped running callbacks, on the process's clock."""
         self._callbacks: list[Callable[[], object]] = []

@@ -9,11 +9,9 @@ that an application gets from `microos.open`.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import chain
-from math import ceil, log2, log10
 from pathlib import Path
 from typing import Any
 
@@ -21,44 +19,25 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from microos._base import limits
-from microos._base.types import region_of
-from microos._net import wire
 from microos._node.node import Node
 from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
-from microos.errors import RemoteProtocolError
-from microos.gossip.messages import decode_datagram
-from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
-from microos.raft.messages import decode_message, unpack_epoch
 from microos.service._service import Service
-from microos.settings import GossipSettings, Settings
+from microos.settings import Settings
 from microos.testing._sim.application import FrontEnd
 from microos.testing._sim.clock import Line
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.machine import PORT, NodeMachine
-from microos.testing._sim.memory_network import MemoryHost, MemoryNetwork
+from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import Breakage, SimulatedNetwork, Weather
 from microos.testing._sim.process import Process
 from microos.testing._sim.world import MILLISECOND, SECOND, World, exponential
 
-
-class Bounds(msgspec.Struct, frozen=True):
-    """The time bounds of `docs/guarantees.md` for this cluster, in seconds."""
-
-    T: float
-    """Probe interval."""
-    S: float
-    """Longest time that a member stays suspect."""
-    E: float
-    """Upper end of the election timeout."""
-    G: float
-    """Time in which gossip reaches all members."""
-    tick: float = 0.01
-
-
 DISTANCE = 40 * MILLISECOND
 """Added to the latency between regions, in each direction [ns]."""
+
+POLL_INTERVAL = 0.005
+"""Seconds between two checks of a condition."""
 
 SCENARIO_TIMEOUT = 600.0
 """A scenario fails if it runs longer than this [s of world time]."""
@@ -75,18 +54,8 @@ class Note(msgspec.Struct, frozen=True):
     what: object
 
 
-class Captured(msgspec.Struct, frozen=True):
-    """A packet as an eavesdropper on the network sees it."""
-
-    kind: str
-    """`datagram` or `segment`."""
-    sender: str
-    receiver: str
-    data: bytes
-
-
 class Wires(SimulatedNetwork):
-    """A network that can capture packets and count frames.
+    """A simulated network whose packets can be observed.
 
     Args:
         sealed: Streams use TLS. OpenSSL's random numbers change their bytes in every run, but not
@@ -96,41 +65,14 @@ class Wires(SimulatedNetwork):
     def __init__(self, world: World, weather: Weather, *, sealed: bool = False) -> None:
         super().__init__(world, weather)
         self._sealed = sealed
-        self.captured: list[Captured] | None = None
-        """All packets that arrived since `Cluster.capture`; None before that."""
-        self.frames: Counter[tuple[str, str]] | None = None
-        """Arrived frames by (sender, kind) since `Cluster.count_frames`; None before that."""
+        self.taps: dict[str, Callable[[str, str, str, bytes], None]] = {}
+        """Called with the kind, the sender, the receiver and the data of each delivered packet."""
 
     def delivered(self, kind: str, sender: str, receiver: str, data: bytes) -> None:
         hidden = self._sealed and kind == "segment"
         super().delivered(kind, sender, receiver, b"%d" % len(data) if hidden else data)
-        if self.captured is not None:
-            self.captured.append(Captured(kind, sender, receiver, data))
-        if self.frames is not None:
-            self.frames.update((sender, frame) for frame in kinds_in(kind, data))
-
-
-def kinds_in(kind: str, data: bytes) -> Iterator[str]:
-    """Yield the kinds of message in a datagram or segment: `gossip.Ping`, `raft.Append`, …
-
-    The kind is `part` for a segment that begins in the middle of a frame, and for encrypted data.
-    """
-    try:
-        if kind == "datagram":
-            messages, _ = decode_datagram(data[limits.DATAGRAM_HEAD : -limits.DATAGRAM_TAIL])
-            yield from (f"gossip.{type(message).__name__}" for message in messages)
-            return
-        if data.startswith(wire.MAGIC):
-            yield "preface"
-            data = data[wire.PREFACE_SIZE :]
-        for channel, body in wire.FrameReader().feed(data):
-            if channel is wire.Channel.RAFT:
-                _, message = unpack_epoch(body)
-                yield f"raft.{type(decode_message(message)).__name__}"
-            else:
-                yield channel.name.lower()
-    except RemoteProtocolError:
-        yield "part"
+        for tap in self.taps.values():
+            tap(kind, sender, receiver, data)
 
 
 class Member(NodeMachine):
@@ -322,7 +264,7 @@ class Cluster:
         while not condition():
             if self.now - begun > within:
                 raise AssertionError(f"{what} did not hold within {within:g} s (seed {self.seed})")
-            await self.sleep(self.bounds.tick / 2)
+            await self.sleep(POLL_INTERVAL)
         return self.now - begun
 
     async def ready(self, within: float = 30.0) -> None:
@@ -341,30 +283,9 @@ class Cluster:
             for m in running
         )
 
-    def regions(self) -> dict[str, list[int]]:
-        """Return the numbers of the machines in each region."""
-        found: dict[str, list[int]] = {}
-        for number, zone in enumerate(self.zones):
-            found.setdefault(region_of(zone), []).append(number)
-        return found
-
     @property
     def seed(self) -> int:
         return self.world.seed
-
-    @property
-    def bounds(self) -> Bounds:
-        """The time bounds of this cluster."""
-        gossip: GossipSettings = self.settings.gossip
-        n = len(self.machines)
-        interval = gossip.probe_interval
-        base = gossip.suspicion_factor * max(1.0, log10(n)) * interval
-        return Bounds(
-            T=interval,
-            S=SUSPICION_CEILING_FACTOR * base,
-            E=self.settings.raft.election_timeout_max,
-            G=ceil(log2(n) + 2) * gossip.gossip_interval,
-        )
 
     def leader(self) -> int:
         """Return the machine number of the Raft leader.
@@ -495,20 +416,6 @@ class Cluster:
             machine.stalled = stalled
         if sync is not None:
             machine.sync_ns = int(sync * SECOND)
-
-    def count_frames(self) -> Counter[tuple[str, str]]:
-        """Return a counter of the frames that arrive from now on, by (sender, kind)."""
-        self.rules.frames = Counter()
-        return self.rules.frames
-
-    def capture(self) -> list[Captured]:
-        """Return a list that receives every packet from now on, in order of arrival."""
-        self.rules.captured = []
-        return self.rules.captured
-
-    def outside_host(self, name: str = "client") -> MemoryHost:
-        """Return a network host that is not a member of the cluster."""
-        return self.hub.host(name, ip="10.0.9.9")
 
     def pause(self, number: int, seconds: float) -> None:
         """Pause a process for `seconds`."""

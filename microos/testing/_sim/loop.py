@@ -17,10 +17,8 @@ class Steps(trio.abc.Instrument):
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self.count = 0
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self.count += 1
         self._world.trace("step", task.name)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
-from random import Random
 
 import trio
 
@@ -49,23 +48,6 @@ class Machine:
     @property
     def running(self) -> bool:
         return not self.gate.dead
-
-    def set_disk_fault(self, kind: str, on: bool) -> None:
-        """Begin or end a fault of the disk: `stall`, `full` or `sync_error`."""
-        if kind == "stall":
-            self.stalled = on
-        elif kind == "full":
-            self.platter.full = on
-        else:
-            self.sync_fails = on
-
-    def crash_disk(self, chance: Random) -> None:
-        """Let the process lose its files; half of the time the machine loses power, too."""
-        self.sync_fails = False
-        if self.fsync_failed or chance.random() < 0.5:
-            self.platter.crash(chance)
-        else:
-            self.platter.kill()
 
     async def _before(self, operation: str, name: str) -> None:
         """Delay a disk operation, or let it fail."""

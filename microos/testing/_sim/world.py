@@ -29,7 +29,6 @@ import xxhash
 
 SECOND = 1_000_000_000
 MILLISECOND = 1_000_000
-MICROSECOND = 1_000
 
 TIME_MAX = (1 << 23) * SECOND
 """Upper bound of world time. Below it, every nanosecond is a distinct float of seconds."""
@@ -214,16 +213,6 @@ def uniform(bits: int, low: int, high: int) -> int:
 def exponential(bits: int, mean: int) -> int:
     """Map 64 random bits to an exponentially distributed integer, at most 9 times the mean."""
     return EXPONENTIAL[bits >> 64 - TABLE_BITS] * mean // TABLE_ONE
-
-
-def log_uniform(bits: int, low: int, high: int) -> int:
-    """Map 64 random bits to an integer from `low` to `high`, log-uniformly distributed."""
-    assert 0 < low <= high
-    # Approximation in integers: a uniform choice of the octave, then a uniform value within it.
-    octaves = (high // low).bit_length()
-    octave = (bits >> 32) * octaves >> 32
-    base = low << octave
-    return min(high, base + base * (bits & 0xFFFF_FFFF) // (1 << 32))
 
 
 def _exponential_table() -> tuple[int, ...]:

@@ -11,6 +11,7 @@ from microos._cluster.consensus.group import Group
 from microos.errors import NoQuorumError
 from microos.raft.messages import Append, Message
 from microos.testing._sim.world import SECOND
+from tests.sim.disk_faults import set_disk_fault
 from tests.sim.scenario import Cluster, run_cluster
 
 
@@ -76,7 +77,7 @@ def test_a_confirmed_read_fails_if_the_disk_fails_before_the_member_has_caught_u
         await cluster.ready()
         await cluster.sleep(5.0)
         leader, follower = cluster.leader(), (cluster.leader() + 1) % 3
-        cluster.machines[follower].set_disk_fault("stall", True)
+        set_disk_fault(cluster.machines[follower], "stall", True)
         await cluster[leader].config.set("orders", 1)
         group = cluster[follower]._kernel.log.group
         assert isinstance(group, Group)

@@ -1,0 +1,35 @@
+"""Faults that tests inject into a simulated disk."""
+
+from __future__ import annotations
+
+from random import Random
+
+from microos._storage.memory import MemoryDisk, _Write
+from microos.testing._sim.machine import Machine
+
+
+def set_disk_fault(machine: Machine, kind: str, on: bool) -> None:
+    """Begin or end a fault of the disk: `stall`, `full` or `sync_error`."""
+    if kind == "stall":
+        machine.stalled = on
+    elif kind == "full":
+        machine.platter.full = on
+    else:
+        machine.sync_fails = on
+
+
+def crash_disk(machine: Machine, chance: Random) -> None:
+    """Let the process lose its files; half of the time the machine loses power, too."""
+    machine.sync_fails = False
+    if machine.fsync_failed or chance.random() < 0.5:
+        machine.platter.crash(chance)
+    else:
+        machine.platter.kill()
+
+
+def corrupt(disk: MemoryDisk, name: str, offset: int, byte: int) -> None:
+    """Change one byte of a file, both the durable and the visible copy."""
+    inode = disk._names[name]
+    for data in (inode.durable, inode.seen):
+        if offset < len(data):
+            data.apply(_Write(offset, bytes([byte])))
