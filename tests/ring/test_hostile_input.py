@@ -20,6 +20,7 @@ from microos.ring.messages import (
     Kept,
     List,
     Listing,
+    Many,
     Write,
     WriteMany,
     decode_answer,
@@ -44,6 +45,7 @@ def test_no_request_or_answer_stops_the_core(seed: int) -> None:
         _use(rng, harness)
         try:
             request = decode_requests(encode(nonsense.of(AnyRequest)))
+            assert not isinstance(request, Many)
             core.serve(request, NodeId(rng.choice("bcz")), harness.now, 1)
         except RemoteProtocolError:
             pass
