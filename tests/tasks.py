@@ -10,8 +10,8 @@ import trio
 def running_tasks() -> Counter[str]:
     """Return the number of running tasks by name.
 
-    Workers are left out, because a few of them wait for the next call. `calls.running` counts those
-    that run a handler.
+    Workers are left out, because a few of them wait for the next call. `calls.handlers.running`
+    counts those that run a handler.
     """
     found: Counter[str] = Counter()
     todo = [trio.lowlevel.current_root_task()]

@@ -20,10 +20,12 @@ import trio
 
 from microos._cluster.access_control import AccessControl
 from microos._cluster.admission.admission import Admission
+from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.consensus.group import RaftStatus
 from microos._cluster.consensus.leader_watch import LeaderWatch
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.machines import MachineRegistry
+from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.role import RaftRole
 from microos._cluster.formation.epochs import Epochs
@@ -46,7 +48,6 @@ from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
 from microos._net.notes import LinkLost
-from microos._security.keyring import Keyring
 from microos.gossip.members import State, listed_members
 from microos.raft.configuration import voters as all_voters
 from microos.raft.notes import BecameLeader
@@ -68,28 +69,33 @@ class Kernel:
         self.access_control = AccessControl(local, telemetry)
         self.access = self.access_control.policy
 
-        admission = Admission(self, local.credentials) if local.credentials is not None else None
-        self.admission: Admission | None = admission
-        """The registered members and their keys, if the cluster uses join tokens."""
-        self.keyring: Keyring | None = admission.secrets if admission else local.shared_keyring
+        credentials = local.credentials
+        keys = ClusterKeys(local, credentials, self.access_control) if credentials else None
+        self.keyring = keys.secrets if keys is not None else local.shared_keyring
         """Encrypts stored values, if the cluster has a secret."""
-        self.transport = NodeTransport(local, tasks, telemetry, admission)
-        self.calls = calls = self.transport.calls
-        self.members = members = MemberDirectory(local, self.transport.gossip, admission)
-        self.finder = ClusterFinder(local, self.transport, members)
+        self.transport = transport = NodeTransport(local, tasks, telemetry, keys)
+        self.calls = calls = transport.calls
+        self.members = members = MemberDirectory(local, transport.gossip, keys)
+        self.finder = finder = ClusterFinder(local, transport, members)
 
         self.log = log = ReplicatedLog(local, telemetry, members, lambda: self.readiness.reason())
         self.ring = RingOwnership(local, telemetry, calls, members, log)
+        self.readiness: NodeReadiness = NodeReadiness(local, telemetry, members, log, finder, keys)
+        self.quorum_probe = probe = QuorumProbe(local, calls, members, log)
+        self.shutdown = ShutdownSequence(local, telemetry, transport, members, log, probe)
         self.reencryption = Reencryption(runtime.clock, tasks, log, self.keyring)
-        self.quorum_probe = QuorumProbe(local, calls, members, log)
-        self.readiness: NodeReadiness = NodeReadiness(
-            local, telemetry, members, log, self.finder, admission
+        self.admission = None
+        """Admits and revokes members, if the cluster uses join tokens."""
+        if keys is not None:
+            self.admission = Admission(
+                local, keys, self.access, transport, members, log, self.reencryption
+            )
+
+        parts = GroupParts(local, telemetry, self.access_control, transport, members, self.machines)
+        self.epochs = Epochs(parts, log, finder, self.readiness)
+        self._role = RaftRole(
+            parts, log, self.ring, finder, self.epochs, self.readiness, self.shutdown
         )
-        self.shutdown = ShutdownSequence(
-            local, telemetry, self.transport, members, log, self.quorum_probe
-        )
-        self.epochs = Epochs(self)
-        self._role = RaftRole(self)
         self._connect_parts()
 
     def _connect_parts(self) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from microos._base.types import Address, BootId, NodeId, parse_address
-from microos._cluster.admission.admission import Credentials, obtain
+from microos._cluster.admission.credentials import Credentials, obtain
 from microos._cluster.consensus.files import Files, OpenLog
 from microos._cluster.port import bind
 from microos._cluster.runtime import Runtime

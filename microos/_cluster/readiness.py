@@ -12,7 +12,7 @@ from math import inf
 import trio
 
 from microos._base.clock import next_second
-from microos._cluster.admission.admission import Admission
+from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.formation.join import ClusterFinder
@@ -40,7 +40,7 @@ class NodeReadiness:
         members: MemberDirectory,
         log: ReplicatedLog,
         finder: ClusterFinder,
-        admission: Admission | None,
+        keys: ClusterKeys | None,
     ) -> None:
         self._local = local
         self._clock = local.runtime.clock
@@ -48,7 +48,7 @@ class NodeReadiness:
         self._members = members
         self._log = log
         self._finder = finder
-        self._admission = admission
+        self._keys = keys
         self._unmet: list[Callable[[], str]] = []
         self._has_data = trio.Event()
         self.failed = trio.Event()
@@ -171,8 +171,8 @@ class NodeReadiness:
     def _seed_problems(self) -> list[str]:
         local, seeds = self._local, self._finder.seeds
         problems = seeds.problems(local.address, local.name, self._members.gossip.seeds_missing())
-        if self._admission is not None and self._admission.fault:
-            problems.append(self._admission.fault)
+        if self._keys is not None and self._keys.fault:
+            problems.append(self._keys.fault)
         if self._log.group is None:
             problems += seeds.bootstrap_problems(local.address) + self._finder.problems()
         return problems

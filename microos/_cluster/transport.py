@@ -13,14 +13,14 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
-from microos._cluster.admission.admission import Admission
+from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.calls.driver import Calls
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.driver import Membership
 from microos._cluster.notes import OtherCluster
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
-from microos._net.handshake import Hello
+from microos._net.handshake import Connection, Hello, LinkMessage
 from microos._net.links import Links
 from microos._net.network import Stream
 from microos._net.notes import DialFailed, Foreign, LinkLost, LinkNote, LinkUp, SameIdentity
@@ -49,20 +49,22 @@ class NodeTransport:
         local: LocalNode,
         tasks: NodeTasks,
         telemetry: NodeTelemetry,
-        admission: Admission | None,
+        keys: ClusterKeys | None,
     ) -> None:
         self._local = local
         self._clock = local.runtime.clock
         self._counters = local.runtime.counters
         self._tasks = tasks
         self._telemetry = telemetry
-        self._admission = admission
-        self._keyring = local.shared_keyring if admission is None else admission.traffic
+        self._keys = keys
+        self._keyring = local.shared_keyring if keys is None else keys.traffic
         self._started_at = self._clock.now()
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
         """For each foreign cluster, when one of its nodes was last heard, and that node."""
         self._is_copy = False
         self._on_control: Callable[[Stream], Awaitable[None]] | None = None
+        self.on_admission: Callable[[Connection], Awaitable[LinkMessage]] | None = None
+        """Responds to machines that lack the keys of the cluster."""
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
         """The handlers of the channels that only exist at times. Other frames are dropped."""
         self.calls = Calls(
@@ -91,7 +93,7 @@ class NodeTransport:
             on_error=self._telemetry.internal_error,
             on_control=self._serve_control,
             admit=self._admit,
-            on_admission=self._admission.serve if self._admission is not None else None,
+            on_admission=self._serve_admission if self._keys is not None else None,
             sealer=self._create_tls(),
         )
 
@@ -123,7 +125,7 @@ class NodeTransport:
                 now=self._clock.now(),
                 wall_ms=int(self._clock.wall() * 1000),
                 remembered=local.remembered,
-                prover=self._admission,
+                prover=self._keys,
             ),
             boot=local.boot,
             label=label_hash(settings.cluster),
@@ -155,6 +157,10 @@ class NodeTransport:
         assert self._on_control is not None
         await self._on_control(stream)
 
+    async def _serve_admission(self, connection: Connection) -> LinkMessage:
+        assert self.on_admission is not None
+        return await self.on_admission(connection)
+
     def _hello(self) -> Hello:
         local = self._local
         return Hello(
@@ -170,8 +176,7 @@ class NodeTransport:
 
     def _admit(self, hello: Hello, certified_key: bytes) -> str:
         """Return the reason to reject a link, or an empty string."""
-        admission = self._admission
-        if admission is not None and (objection := admission.objection(hello, certified_key)):
+        if self._keys is not None and (objection := self._keys.objection(hello, certified_key)):
             self._counters[f"admission.{objection}"] += 1
             self.links.note_foreign(hello.address, objection)
             return objection

@@ -22,7 +22,8 @@ from microos._admin.connections import ControlConnections
 from microos._admin.node_service import node_service
 from microos._base import limits
 from microos._base.handle import Handle, any_thread, in_caller, in_node
-from microos._cluster.calls.driver import CallerStreams, Handler, Incoming
+from microos._cluster.calls.incoming import Handler, Incoming
+from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics, QueueStatistics

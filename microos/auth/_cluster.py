@@ -99,7 +99,7 @@ class ClusterCredentials(Handle):
     @any_thread
     def secret(self) -> str:
         """Return the secret that currently encrypts backups. You need it to restore them."""
-        return key_text(self._admission().secrets.first)
+        return key_text(self._admission().keys.secrets.first)
 
     @any_thread
     def machines(self) -> tuple[AdmittedMachine, ...]:
@@ -117,7 +117,7 @@ class ClusterCredentials(Handle):
                 member.revoked or admission.valid_until,
                 member.revoked > 0,
             )
-            for member in admission.members.values()
+            for member in admission.keys.members.values()
         )
 
     def _admission(self) -> Admission:

@@ -22,7 +22,7 @@ from microos._base.handle import (
 )
 from microos._base.watch import Watch
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.combiner import Combiner
 from microos._cluster.kernel import Kernel
 from microos._values import Codec, InvalidValueError, codec_of

@@ -17,7 +17,7 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError
 from microos.event._chunk import Chunk, Selection, decode_chunk

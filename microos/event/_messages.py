@@ -30,7 +30,9 @@ from microos._base.codec import Decoder, encode, type_name
 from microos._base.handle import in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator, Release
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import NO_METADATA, Handler, Incoming, Later, Outcome
+from microos._cluster.calls.incoming import NO_METADATA, Handler, Incoming
+from microos._cluster.calls.outgoing import Outcome
+from microos._cluster.calls.peer import Later
 from microos._cluster.kernel import Kernel
 from microos._telemetry.durations import Durations
 from microos._telemetry.span_recorder import is_in_trace
@@ -370,7 +372,9 @@ class Messages:
             has_room = self._running[name] < limits.MESSAGES_RUNNING
             if has_room:
                 try:
-                    self._kernel.calls.start(name, partial(self._handle, subscriber, sent, sender))
+                    self._kernel.calls.handlers.start(
+                        name, partial(self._handle, subscriber, sent, sender)
+                    )
                 except UnavailableError:  # This node is leaving.
                     return False
                 self._running[name] += 1

@@ -27,7 +27,8 @@ from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import Incoming, Later
+from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.peer import Later
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of
 from microos._cluster.notes import Ready

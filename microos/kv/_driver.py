@@ -27,7 +27,9 @@ from microos._base.alarm import Alarm
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
-from microos._cluster.calls.driver import TOGETHER_FROM, Later, Outcome
+from microos._cluster.calls.driver import TOGETHER_FROM
+from microos._cluster.calls.outgoing import Outcome
+from microos._cluster.calls.peer import Later
 from microos._cluster.combiner import Combiner
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import Backlog

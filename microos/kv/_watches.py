@@ -24,7 +24,7 @@ from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.clock import Clock
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import Outcome
+from microos._cluster.calls.outgoing import Outcome
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.ring.core import StoreCore
 from microos.ring.entry import is_newer, is_tombstone

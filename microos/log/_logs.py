@@ -16,7 +16,7 @@ import msgspec
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.kernel import Kernel
 from microos.config._config import Config
 from microos.discovery._discovery import Discovery, nodes_with

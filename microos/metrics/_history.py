@@ -16,7 +16,7 @@ import msgspec
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.metric import OVERFLOW
@@ -188,7 +188,7 @@ class History(Handle):
         if query.period not in PERIODS:
             raise RejectedError(f"this node has no history of {query.period} s, only of {PERIODS}")
         self._sample()
-        running = self._kernel.calls.running_by_service()
+        running = self._kernel.calls.handlers.running_by_service()
         report = Report(
             version=own_version(),
             uptime=self._clock.now() - self._began,

@@ -21,7 +21,7 @@ from microos._base.codec import Decoder, encode_in_order
 from microos._base.handle import Handle
 from microos._base.types import BootId
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry import process_metrics

@@ -19,7 +19,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health, health_of
 from microos._security.access import Refused

@@ -22,7 +22,7 @@ from typing import Any
 
 from microos._base.handle import Executor
 from microos._base.types import Random
-from microos._cluster.calls.driver import CallerStreams, Waiter
+from microos._cluster.calls.outgoing import CallerStreams, Waiter
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor
 from microos._telemetry.durations import Durations

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from microos._cluster.calls.driver import Outcome, Waiter
+from microos._cluster.calls.outgoing import Outcome, Waiter
 from microos._cluster.kernel import Kernel
 from microos._telemetry.span_recorder import CANCELLED
 from microos.errors import MicroosError

@@ -29,7 +29,8 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from microos._base import limits
-from microos._cluster.calls.driver import NO_METADATA, CallerStreams
+from microos._cluster.calls.incoming import NO_METADATA
+from microos._cluster.calls.outgoing import CallerStreams
 from microos._telemetry.span_recorder import OpenSpan
 from microos.discovery._discovery import Instance
 from microos.router._selection import Selection

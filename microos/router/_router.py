@@ -18,7 +18,7 @@ from typing import Any
 from microos._base import limits
 from microos._base.handle import Executor, Handle, run_here
 from microos._base.types import is_in_region
-from microos._cluster.calls.driver import CallerStreams
+from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import advert_of
 from microos.discovery._discovery import Discovery

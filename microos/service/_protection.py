@@ -23,7 +23,7 @@ from math import inf
 import msgspec
 
 from microos._base.clock import Clock
-from microos._cluster.calls.driver import Handler, Incoming
+from microos._cluster.calls.incoming import Handler, Incoming
 from microos.errors import OverloadedError
 from microos.rpc.messages import Reply
 

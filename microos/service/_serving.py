@@ -34,7 +34,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.contexts import in_context
-from microos._cluster.calls.driver import NO_METADATA, Handler, Incoming
+from microos._cluster.calls.incoming import NO_METADATA, Handler, Incoming
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.activity import activity_context
 from microos._portal.proxy import Adapter, OwnLoop

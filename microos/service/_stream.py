@@ -20,7 +20,7 @@ import trio
 
 from microos._base.handle import in_caller, in_node
 from microos._base.iterator import ClosableIterator, Release
-from microos._cluster.calls.driver import CallerStreams
+from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.proxy import ForeignIterator
 from microos.errors import RejectedError, RemoteError, UnavailableError, UncertainError

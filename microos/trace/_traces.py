@@ -27,7 +27,9 @@ from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
 from microos._base.types import NodeId
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.driver import Incoming, Later, Outcome
+from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.outgoing import Outcome
+from microos._cluster.calls.peer import Later
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._telemetry.background_sender import BackgroundSender

@@ -15,8 +15,8 @@ from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._base.hashing import label_hash
 from microos._base.types import Address, Incarnation, NodeId, parse_address
-from microos._cluster.admission import admission
-from microos._cluster.admission.admission import obtain
+from microos._cluster.admission import admission, credentials
+from microos._cluster.admission.credentials import obtain
 from microos._cluster.consensus import observer as client
 from microos._cluster.consensus.group import Group
 from microos._cluster.consensus.sessions import SUBMIT
@@ -236,13 +236,13 @@ def test_a_machine_whose_admission_was_not_answered_joins_after_its_token_has_en
         await found(cluster)
         await join(cluster, 1)
         token, disk = await cluster[0].auth.cluster.create_join_token(), MemoryDisk()
-        answered = admission.ask_for_admission
+        answered = credentials.ask_for_admission
 
         async def unanswered(*args: Any) -> None:
             await answered(*args)
             raise UnavailableError("no answer")
 
-        monkeypatch.setattr(admission, "ask_for_admission", unanswered)
+        monkeypatch.setattr(credentials, "ask_for_admission", unanswered)
         assert await ask(cluster, token, disk) == "deadline"
         monkeypatch.undo()
         disk.kill()
@@ -274,7 +274,7 @@ def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPat
         await cluster.sleep(2 * admission.LOOK_INTERVAL)
 
         assert cluster[0]._kernel.admission is not None
-        assert saved == [encode(cluster[0]._kernel.admission._credentials)]
+        assert saved == [encode(cluster[0]._kernel.admission.keys.credentials)]
 
     run_cluster(scenario, 1, seed=16, first=0, settings=SETTINGS)
 
@@ -321,14 +321,14 @@ def test_keys_of_a_faulty_member_do_not_stop_the_machine_that_asks_for_them() ->
         faulty = cluster[1]._kernel.admission
         assert faulty is not None
         cluster.partition([0], [1, 2])
-        keys = faulty._credentials.cluster
+        keys = faulty.keys.credentials.cluster
         keys = replace(keys, secrets=keys.secrets * 2, changes=keys.changes + 1)
-        faulty._credentials = replace(faulty._credentials, cluster=keys)
+        faulty.keys.credentials = replace(faulty.keys.credentials, cluster=keys)
         cluster.crash(2, power=False)
         cluster.restart(2)
         await cluster.sleep(10.0)
-        faulty._credentials = replace(
-            faulty._credentials, cluster=replace(keys, secrets=keys.secrets[:1])
+        faulty.keys.credentials = replace(
+            faulty.keys.credentials, cluster=replace(keys, secrets=keys.secrets[:1])
         )
         cluster.heal()
         await cluster.ready()
@@ -347,9 +347,9 @@ def test_a_refusal_by_a_member_that_was_cut_off_is_forgotten() -> None:
         cluster.partition([2, 3], [0, 1])
         members = cluster[3]._kernel.admission
         assert members is not None
-        await cluster.wait_until(lambda: bool(members.fault), 20.0, "n2 refused n3")
+        await cluster.wait_until(lambda: bool(members.keys.fault), 20.0, "n2 refused n3")
         cluster.heal()
-        await cluster.wait_until(lambda: not members.fault, 20.0, "n3 was well again")
+        await cluster.wait_until(lambda: not members.keys.fault, 20.0, "n3 was well again")
 
     run_cluster(scenario, 4, seed=1, first=0, settings=SETTINGS)
 
@@ -478,6 +478,7 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
 
 def test_secrets_stay_readable_while_all_keys_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "KEYS_MAX", 2)
+    monkeypatch.setattr("microos._cluster.admission.keys.KEYS_MAX", 2)
 
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
@@ -518,6 +519,7 @@ def test_no_secret_is_lost_if_keys_are_replaced_many_times_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(admission, "KEYS_MAX", 2)
+    monkeypatch.setattr("microos._cluster.admission.keys.KEYS_MAX", 2)
 
     async def scenario(cluster: Cluster) -> None:
         await form(cluster, 1, 2)
@@ -642,7 +644,7 @@ def test_a_recorded_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> N
         members = cluster[0]._kernel.admission
         assert members is not None
         (left,) = members.registry.tokens.values()
-        assert (left.uses, len(members.members)) == (1, 2)
+        assert (left.uses, len(members.keys.members)) == (1, 2)
 
     run_cluster(scenario, 1, seed=10, first=0, settings=SETTINGS)
     assert recorded
@@ -654,11 +656,11 @@ def test_a_certificate_ends_with_the_key_that_has_signed_it() -> None:
         await join(cluster, 1)
         members = cluster[0]._kernel.admission
         assert members is not None
-        old = members.traffic.first
+        old = members.keys.traffic.first
         await cluster[1].auth.cluster.rotate_keys()
         await cluster.sleep(2.0)
 
-        both = Keyring((old, members.traffic.first), "shop")
+        both = Keyring((old, members.keys.traffic.first), "shop")
         connection = await dial_as(cluster, cluster[0].id, 0, traffic=both)
 
         with pytest.raises((RemoteProtocolError, trio.BrokenResourceError)):
@@ -681,12 +683,12 @@ async def dial_as(
     members = cluster[thief]._kernel.admission
     assert members is not None
     tls = Tls(
-        traffic or members.traffic,
+        traffic or members.keys.traffic,
         label="shop",
         name="",
         node=node,
         entropy=lambda size: b"e" * size,
-        private=members._credentials.private,
+        private=members.keys.credentials.private,
     )
     stream = await cluster.outside_host().dial(parse_address(cluster[1].address))
     connection = Connection(stream)
@@ -742,7 +744,7 @@ def test_no_member_can_pose_as_another() -> None:
         me = honest.members.gossip._gossip._state
         alive = replace(me.alive_of(me.me), incarnation=Incarnation(me.me.incarnation + 5), port=1)
         assert thief.admission is not None
-        signed = replace(alive, proof=thief.admission.sign(proven_part(alive)))
+        signed = replace(alive, proof=thief.admission.keys.sign(proven_part(alive)))
         leave = encode(RingAdvert(participate=False, departure="leave"))
         state = UserState(honest.local.boot, STATE_RING, 99, leave, signed.proof)
         to = parse_address(cluster[1].address)

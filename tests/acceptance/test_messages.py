@@ -153,7 +153,7 @@ def test_nodes_without_subscribers_receive_no_messages() -> None:
             await cluster[0].publish("order.placed", Order(id))
         await cluster.sleep(1.0)
         assert served == []
-        assert all(not node._kernel.calls.running for node in cluster.nodes)
+        assert all(not node._kernel.calls.handlers.running for node in cluster.nodes)
 
     run_cluster(scenario, 5, seed=6, services=subscribers)
 
@@ -177,9 +177,9 @@ def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() 
         await cluster[0].publish("fast", 1)
         await cluster.sleep(1.0)
         assert heard == [1]
-        assert cluster[1]._kernel.calls.running == 1024
+        assert cluster[1]._kernel.calls.handlers.running == 1024
         await cluster.sleep(31.0)
-        assert cluster[1]._kernel.calls.running == 0
+        assert cluster[1]._kernel.calls.handlers.running == 0
 
     cluster = run_cluster(
         scenario, 2, seed=7, services=lambda number: (service,) if number == 1 else ()

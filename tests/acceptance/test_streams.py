@@ -286,7 +286,9 @@ def test_items_of_a_wrong_type_are_refused_after_the_items_before() -> None:
         wrong = microos.remote("feed.fail", yields=str)
         with pytest.raises(RemoteProtocolError, match=r"feed\.fail: .* items as str, but item 1"):
             await anext(node.call(wrong, 3))
-        await cluster.wait_until(lambda: not cluster[1]._kernel.calls.running, ROUND_TRIP_MAX)
+        await cluster.wait_until(
+            lambda: not cluster[1]._kernel.calls.handlers.running, ROUND_TRIP_MAX
+        )
 
     run(scenario)
 

@@ -13,7 +13,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._base.types import Address, BootId, Incarnation, Index, NodeId, Revision, Term, packed
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.calls.streams import ItemsWanted
 from microos._cluster.consensus.driver import SnapshotRefused
 from microos._cluster.consensus.group import Group

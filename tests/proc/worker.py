@@ -99,7 +99,7 @@ class Worker:
 
     async def running(self) -> int:
         """Return the number of handlers that run on this node."""
-        return self._node._kernel.calls.running
+        return self._node._kernel.calls.handlers.running
 
     async def stream(self, last: int) -> int:
         """Send numbers through a two-way stream; return their sum."""

@@ -9,7 +9,7 @@ from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 from microos._base.clock import SystemClock
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._portal.proxy import OwnLoop
 from microos._security.access import Access
 from microos.rpc.messages import Reply

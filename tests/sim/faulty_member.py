@@ -17,7 +17,8 @@ from typing import Any
 
 from microos._base.codec import encode
 from microos._base.types import Address, Index, NodeId, Term
-from microos._cluster.calls.driver import Calls, Inline, Later
+from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.peer import Inline, Later
 from microos._cluster.calls.streams import ItemsWanted
 from microos._cluster.consensus.sessions import KeepAlive, KeepAliveAnswer
 from microos._cluster.consensus.snapshots import Got, Offer, Piece

@@ -16,7 +16,8 @@ import msgspec
 
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import Calls, Later
+from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.peer import Later
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import NUMBER, REPORT, Proposer
 from microos._telemetry.metric_registry import Registry

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -20,8 +20,10 @@ from microos._cluster.consensus.autopilot import AutopilotDriver
 from microos._cluster.consensus.driver import Consensus, Storage
 from microos._cluster.consensus.files import OpenLog
 from microos._cluster.consensus.majority import why_undecided
+from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import Sessions
 from microos._cluster.consensus.snapshots import ReceivedSnapshot, Snapshots
+from microos._cluster.local_node import LocalNode
 from microos._cluster.notes import DiskFull, DiskWritable
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import Refused
@@ -30,10 +32,6 @@ from microos.raft.composite import Machines
 from microos.raft.core import Raft
 from microos.raft.entry import Configuration
 from microos.raft.notes import BecameLeader, ConfigurationChanged, LeaderChanged, Note
-
-if TYPE_CHECKING:
-    from microos._cluster.consensus.observer import ClientGroup
-    from microos._cluster.kernel import Kernel
 
 
 class RaftStatus(NamedTuple):
@@ -51,17 +49,25 @@ class Group:
 
     Args:
         machines: The replicated machines, with all committed entries of `log` applied.
+        caught_up: Set once this node has applied the old entries, whose events aren't news.
         sessions: This node's sessions, if it was an observer until now.
     """
 
     def __init__(
-        self, kernel: Kernel, log: OpenLog, machines: Machines, sessions: Sessions | None = None
+        self,
+        parts: GroupParts,
+        log: OpenLog,
+        machines: Machines,
+        caught_up: trio.Event,
+        sessions: Sessions | None = None,
     ) -> None:
-        runtime, settings, send = kernel.runtime, kernel.settings.raft, kernel.transport.links.send
-        self._kernel = kernel
+        local, send = parts.local, parts.transport.links.send
+        runtime, settings = local.runtime, local.settings.raft
+        self._parts = parts
+        self._caught_up = caught_up
         self._clock = runtime.clock
         self._settings = settings
-        self._node = kernel.node
+        self._node = local.node_id
         self.machines = machines
         self.snapshots = Snapshots(
             clock=runtime.clock,
@@ -75,27 +81,27 @@ class Group:
         self.consensus: Consensus = Consensus(
             runtime=runtime,
             settings=settings,
-            raft=_restore_core(kernel, log, machines),
+            raft=_restore_core(local, log, machines),
             wal=log.wal,
             machines=machines,
             send_snapshot=self.snapshots.send,
-            send=kernel.transport.send_raft,
-            on_event=kernel.machines.dispatch,
+            send=parts.transport.send_raft,
+            on_event=parts.machines.dispatch,
             on_note=self._noted,
             on_storage=self._storage_changed,
-            save_files=kernel.machines.save_files,
+            save_files=parts.machines.save_files,
             why_undecided=self._why_undecided,
-            on_foreign=self._foreign_command if kernel.admission is not None else None,
-            lacks_log=kernel.members.adverts.lacks_log,
+            on_foreign=self._foreign_command if local.credentials is not None else None,
+            lacks_log=parts.members.adverts.lacks_log,
         )
-        self.sessions = sessions or create_sessions(kernel, self.consensus, machines)
+        self.sessions = sessions or parts.create_sessions(self.consensus, machines)
         self.sessions.move(self.consensus, machines)
         self._autopilot = AutopilotDriver(
             clock=runtime.clock,
             settings=settings,
-            node=kernel.node,
+            node=local.node_id,
             consensus=self.consensus,
-            members=kernel.members.adverts.group,
+            members=parts.members.adverts.group,
         )
 
     async def run(self) -> None:
@@ -181,55 +187,38 @@ class Group:
         if isinstance(note, BecameLeader | LeaderChanged):
             self.sessions.notify()
             self._autopilot.notify()
-        # A node that is catching up applies old configurations, which aren't news.
-        if self._kernel.log.caught_up.is_set() or not isinstance(note, ConfigurationChanged):
-            self._kernel.telemetry.note("raft", note)
+        if self._caught_up.is_set() or not isinstance(note, ConfigurationChanged):
+            self._parts.telemetry.note("raft", note)
 
     def _storage_changed(self, storage: Storage) -> None:
-        kernel = self._kernel
-        kernel.members.adverts.set_writable(storage == "ok")
+        parts = self._parts
+        parts.members.adverts.set_writable(storage == "ok")
         if storage == "full":
-            kernel.telemetry.note("node", DiskFull(kernel.readiness.reason()))
+            parts.telemetry.note("node", DiskFull(self.reason()))
         elif storage == "ok":  # `RaftRole` reports a failure once the group's tasks have exited.
-            kernel.telemetry.note("node", DiskWritable())
+            parts.telemetry.note("node", DiskWritable())
 
     def _why_undecided(self, leader: NodeId | None, configuration: Configuration) -> str:
-        members, other = self._kernel.members, leader if leader != self._node else None
+        members, other = self._parts.members, leader if leader != self._node else None
         views = members.adverts.group()
         return why_undecided(other, configuration, members.all(), views, members.former)
 
     def _foreign_command(self, sender: NodeId) -> None:
-        name = self._kernel.members.gossip.name_of(sender)
+        name = self._parts.members.gossip.name_of(sender)
         why = "the node has sent a command in the session of another one"
-        self._kernel.access_control.report_refusal(Refused("cluster.session", "", name, why, True))
+        self._parts.access_control.report_refusal(Refused("cluster.session", "", name, why, True))
 
 
-def _restore_core(kernel: Kernel, log: OpenLog, machines: Machines) -> Raft:
-    now, settings = kernel.runtime.clock.now(), kernel.settings.raft
+def _restore_core(local: LocalNode, log: OpenLog, machines: Machines) -> Raft:
+    now, settings = local.runtime.clock.now(), local.settings.raft
     return Raft(
-        kernel.node,
+        local.node_id,
         log.log,
         log.hard_state,
         applied=machines.applied,
         settings=settings,
-        random=kernel.runtime.random("raft"),
+        random=local.runtime.random("raft"),
         now=now,
         # A restarted voter must not break a lease or a vote that it gave before.
         grant_after=now + settings.election_timeout_max / 2 if log.hard_state.term > 1 else -inf,
-    )
-
-
-def create_sessions(
-    kernel: Kernel, consensus: Consensus | ClientGroup, machines: Machines
-) -> Sessions:
-    return Sessions(
-        runtime=kernel.runtime,
-        settings=kernel.settings.raft,
-        consensus=consensus,
-        machines=machines,
-        node=kernel.node,
-        boot=kernel.local.boot,
-        send=kernel.transport.links.send,
-        attempt=kernel.calls.attempt,
-        with_log=kernel.members.with_log,
     )

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from math import inf
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -30,7 +29,7 @@ from microos._base.clock import next_second
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.calls.driver import CallerStreams
+from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.consensus.feed import (
     BARRIER,
@@ -46,7 +45,8 @@ from microos._cluster.consensus.feed import (
     decode_committed,
     decode_index,
 )
-from microos._cluster.consensus.group import RaftStatus, create_sessions
+from microos._cluster.consensus.group import RaftStatus
+from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import Sessions
 from microos._cluster.statistics import QueueStatistics
 from microos.errors import (
@@ -61,9 +61,6 @@ from microos.errors import (
 from microos.raft.composite import Machines
 from microos.raft.entry import Command
 from microos.raft.sessions import LEVEL
-
-if TYPE_CHECKING:
-    from microos._cluster.kernel import Kernel
 
 RETRY = 0.1
 """Pause before another member is asked [s]."""
@@ -102,19 +99,19 @@ class ClientGroup:
 
     def __init__(
         self,
-        kernel: Kernel,
+        parts: GroupParts,
         *,
         on_cluster: Callable[[bytes], None] = lambda cluster: None,
         sessions: Sessions | None = None,
         begin_log: Callable[[Chunk, list[bytes]], Awaitable[bool]] | None = None,
     ) -> None:
-        self._clock = kernel.runtime.clock
-        self._random = kernel.runtime.random("client")
-        self._settings = kernel.settings
-        self._node = kernel.node
-        self._calls = kernel.calls
-        self._members = kernel.members
-        self._registry = registry = kernel.machines
+        self._clock = parts.local.runtime.clock
+        self._random = parts.local.runtime.random("client")
+        self._settings = parts.local.settings
+        self._node = parts.local.node_id
+        self._calls = parts.transport.calls
+        self._members = parts.members
+        self._registry = registry = parts.machines
         self._begin_log = begin_log
         self._whole: tuple[Chunk, list[bytes]] | None = None
         """The state with which the log of this node begins."""
@@ -145,7 +142,7 @@ class ClientGroup:
         self._applied_moved = trio.lowlevel.ParkingLot()
         self._members_changed = trio.Event()
         self._in_flight = 0
-        self.sessions = sessions or create_sessions(kernel, self, self.machines)
+        self.sessions = sessions or parts.create_sessions(self, self.machines)
         self.sessions.move(self, self.machines)
 
     # Following a member.

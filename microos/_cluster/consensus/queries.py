@@ -20,7 +20,7 @@ from microos._base.backoff import Backoff
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, NoQuorumError, UnavailableError
 from microos.rpc.messages import LONG_POLL

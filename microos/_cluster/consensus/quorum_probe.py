@@ -24,7 +24,8 @@ import trio
 from microos._base.codec import Decoder, encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import Calls, Later
+from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.peer import Later
 from microos._cluster.consensus.group import Group
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
@@ -86,7 +87,7 @@ class QuorumProbe:
 
     def _pong(self, body: bytes, sender: NodeId, later: Later) -> bytes:
         progress, counts_on = self._log.progress(), self._counts_on(sender)
-        return encode(Pong(self._calls.draining, self.is_departing, progress, counts_on))
+        return encode(Pong(self._calls.handlers.draining, self.is_departing, progress, counts_on))
 
     def _counts_on(self, node_id: NodeId) -> bool:
         group = self._log.group

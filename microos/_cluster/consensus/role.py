@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import msgspec
 import trio
@@ -22,25 +22,28 @@ import trio
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.consensus.disk_retry import retry_while_full
 from microos._cluster.consensus.feed import Chunk
 from microos._cluster.consensus.files import OpenLog, replay
 from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
+from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.consensus.streamer import StateStreamer
-from microos._cluster.formation.join import announce_cluster, cluster_tag
+from microos._cluster.formation.epochs import Epochs
+from microos._cluster.formation.join import ClusterFinder, announce_cluster, cluster_tag
+from microos._cluster.membership.ring import RingOwnership
 from microos._cluster.notes import DiskFull, DiskWritable, Founded, Ready, StorageFailed
+from microos._cluster.readiness import NodeReadiness
+from microos._cluster.shutdown.sequence import ShutdownSequence
 from microos._net.wire import Channel
 from microos.errors import MicroosError, StorageError
 from microos.raft.autopilot import holders
 from microos.raft.bootstrap import Cluster
 from microos.raft.composite import SYSTEM, Machines, Restored
 from microos.raft.configuration import voters as all_voters
-
-if TYPE_CHECKING:
-    from microos._cluster.kernel import Kernel
 
 PLACE = "microos.place"
 """Endpoint of members that returns whether the group includes the caller, or has room for it."""
@@ -65,33 +68,46 @@ Replayed = tuple[OpenLog, Machines]
 class RaftRole:
     """Runs the group that matches this node's current role, and publishes it as `log.group`."""
 
-    def __init__(self, kernel: Kernel) -> None:
-        self._kernel = kernel
-        self._local = kernel.local
-        self._clock = kernel.runtime.clock
-        self._log = kernel.log
-        self._members = kernel.members
-        self._telemetry = kernel.telemetry
-        self._readiness = kernel.readiness
-        kernel.machines.handlers[SYSTEM] = self._session_event
-        kernel.members.on_change(self._members_changed)
-        if not self._local.only_follows:
-            self._random = kernel.runtime.random("place")
-            self._streamer = StateStreamer(self._local, kernel.calls, self._log, kernel.machines)
-            kernel.shutdown.on_stop(lambda deadline: self._streamer.end())
-            kernel.calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
-            kernel.calls.serve(PLACE, self._has_place, while_draining=True)
+    def __init__(
+        self,
+        parts: GroupParts,
+        log: ReplicatedLog,
+        ring: RingOwnership,
+        finder: ClusterFinder,
+        epochs: Epochs,
+        readiness: NodeReadiness,
+        shutdown: ShutdownSequence,
+    ) -> None:
+        self._parts = parts
+        self._local = local = parts.local
+        self._clock = local.runtime.clock
+        self._calls = calls = parts.transport.calls
+        self._members = parts.members
+        self._telemetry = parts.telemetry
+        self._log = log
+        self._ring = ring
+        self._finder = finder
+        self._epochs = epochs
+        self._readiness = readiness
+        parts.machines.handlers[SYSTEM] = self._session_event
+        parts.members.on_change(self._members_changed)
+        if not local.only_follows:
+            self._random = local.runtime.random("place")
+            self._streamer = StateStreamer(local, calls, log, parts.machines)
+            shutdown.on_stop(lambda deadline: self._streamer.end())
+            calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
+            calls.serve(PLACE, self._has_place, while_draining=True)
 
     async def replay(self, log: OpenLog) -> Replayed:
-        return log, await replay(log, self._kernel.machines.all)
+        return log, await replay(log, self._parts.machines.all)
 
     async def run(self, recovered: Replayed | None) -> None:
         """Find or create a cluster unless it is known, and take part until the storage fails."""
         if self._local.only_follows:
-            await self._follow(self._use(ClientGroup(self._kernel, on_cluster=self._belong_to)))
+            await self._follow(self._use(ClientGroup(self._parts, on_cluster=self._belong_to)))
             return
         if recovered is None:
-            cluster = await self._kernel.finder.run(self._readiness.report_disk)
+            cluster = await self._finder.run(self._readiness.report_disk)
             recovered = await self._open(lambda: self._local.files.join(cluster))
         while recovered is not None:
             recovered = await self._hold_log(*recovered)
@@ -105,7 +121,7 @@ class RaftRole:
     def _use(self, group: G) -> G:
         """Direct the log's requests and the group's frames to `group`."""
         self._log.group = group
-        receivers = self._kernel.transport.receivers
+        receivers = self._parts.transport.receivers
         receivers.clear()
         if group is not None:
             receivers[Channel.SESSION] = group.sessions.receive
@@ -122,7 +138,7 @@ class RaftRole:
         Return the log with which this node takes part again, in the next epoch or after a time as
         an observer. Return None if the storage has failed.
         """
-        kernel, epochs = self._kernel, self._kernel.epochs
+        epochs = self._epochs
         group = self._enter_group(log, machines)
         has_place = True
 
@@ -135,7 +151,7 @@ class RaftRole:
         async with trio.open_nursery() as nursery:
             epochs.begin(nursery.cancel_scope)
             nursery.start_soon(leave_without_place)
-            nursery.start_soon(kernel.ring.proposer.run)
+            nursery.start_soon(self._ring.proposer.run)
             nursery.start_soon(self._become_ready, group)
             nursery.start_soon(epochs.follow, group)
             await group.run()
@@ -159,11 +175,11 @@ class RaftRole:
         self._members.gossip.ask(announce_cluster(identity.cluster, identity.epoch))
         self._members.adverts.set_has_log(True)
         sessions = earlier.sessions if earlier is not None else None
-        group = self._use(Group(self._kernel, log, machines, sessions))
+        group = self._use(Group(self._parts, log, machines, self._log.caught_up, sessions))
         if isinstance(earlier, ClientGroup):
             earlier.end()
-        for machine in self._kernel.machines.all:
-            self._kernel.machines.dispatch(machine.number, Restored(machines.applied))
+        for machine in self._parts.machines.all:
+            self._parts.machines.dispatch(machine.number, Restored(machines.applied))
         self._log.joined.set()
         return group
 
@@ -181,7 +197,7 @@ class RaftRole:
                 continue
             member, deadline = self._random.choice(able), self._clock.now() + PLACE_TIMEOUT
             with suppress(MicroosError):
-                reply = await self._kernel.calls.attempt(member, PLACE, b"", deadline)
+                reply = await self._calls.attempt(member, PLACE, b"", deadline)
                 if not _decode_bool(reply.body):
                     return
 
@@ -204,7 +220,7 @@ class RaftRole:
 
     async def _observe(self, former: Group) -> Replayed | None:
         """Follow the members until the group takes this node; return as `_hold_log` does."""
-        readiness, registry = self._readiness, self._kernel.machines
+        readiness, registry = self._readiness, self._parts.machines
         log: OpenLog | None = None
 
         async def begin_log(last: Chunk, state: list[bytes]) -> bool:
@@ -226,7 +242,7 @@ class RaftRole:
 
         self._members.adverts.set_has_log(False)
         await self._streamer.end()
-        group = self._use(ClientGroup(self._kernel, sessions=former.sessions, begin_log=begin_log))
+        group = self._use(ClientGroup(self._parts, sessions=former.sessions, begin_log=begin_log))
         await former.end()
         for machine in registry.all:
             if machine.number in registry.members_only:

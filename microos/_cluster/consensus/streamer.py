@@ -16,7 +16,8 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import Index, NodeId
-from microos._cluster.calls.driver import Calls, Incoming
+from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.consensus.feed import (
     BARRIER,
     COMMIT,

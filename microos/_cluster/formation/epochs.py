@@ -9,25 +9,25 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import trio
 
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import Term
-from microos._cluster.calls.driver import Incoming
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.consensus.files import OpenLog
 from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
+from microos._cluster.consensus.parts import GroupParts
+from microos._cluster.formation.join import ClusterFinder
+from microos._cluster.readiness import NodeReadiness
 from microos._cluster.statistics import names_of
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UncertainError
 from microos.raft.bootstrap import Cluster
 from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import SnapshotMark
-
-if TYPE_CHECKING:
-    from microos._cluster.kernel import Kernel
 
 CONFIRM = "microos.epoch"
 """Endpoint of members: answers with their `Cluster`."""
@@ -48,13 +48,17 @@ _decode_cluster: Decoder[Cluster] = Decoder(Cluster)
 class Epochs:
     """The epochs of the cluster, as one node takes part in them."""
 
-    def __init__(self, kernel: Kernel) -> None:
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
-        self._files = kernel.local.files
-        self._log = kernel.log
-        if not kernel.local.only_follows:
-            kernel.calls.serve(CONFIRM, self._confirm)
+    def __init__(
+        self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder, readiness: NodeReadiness
+    ) -> None:
+        self._parts = parts
+        self._clock = parts.local.runtime.clock
+        self._files = parts.local.files
+        self._log = log
+        self._finder = finder
+        self._readiness = readiness
+        if not parts.local.only_follows:
+            parts.transport.calls.serve(CONFIRM, self._confirm)
         self._scope = trio.CancelScope()
         self.ended = trio.Event()
         """Set when this node has left the group of the present epoch."""
@@ -86,12 +90,12 @@ class Epochs:
             if group.consensus.hears_leader:
                 heard_at = self._clock.now()
             is_silent = self._clock.now() - heard_at >= SILENCE
-            for node in self._kernel.finder.in_later_epoch(ours):
+            for node in self._finder.in_later_epoch(ours):
                 if not is_silent and node not in all_voters(group.machines.configuration):
                     continue
                 try:
                     deadline = self._clock.now() + CONFIRM_TIMEOUT
-                    reply = await self._kernel.calls.attempt(node, CONFIRM, b"", deadline)
+                    reply = await self._parts.transport.calls.attempt(node, CONFIRM, b"", deadline)
                     found = _decode_cluster(reply.body)
                 except MicroosError:
                     continue
@@ -125,7 +129,7 @@ class Epochs:
         """
         deadline = self._clock.now() + timeout
         group: Group | ClientGroup = await self._log.wait_joined(deadline)
-        if any(number in self._kernel.machines.members_only for number in numbers):
+        if any(number in self._parts.machines.members_only for number in numbers):
             group = await self._log.wait_member(deadline)
         if not stale:
             await group.barrier(deadline)
@@ -162,11 +166,11 @@ class Epochs:
         group = await self._log.wait_member(deadline)
         await group.barrier(deadline)
         machines = group.machines
-        voters = all_voters(machines.configuration)
-        if self._kernel.node not in voters:
-            names = names_of(self._kernel.members.all())
+        node_id, voters = self._parts.local.node_id, all_voters(machines.configuration)
+        if node_id not in voters:
+            names = names_of(self._parts.members.all())
             raise RejectedError(
-                f"node {names[self._kernel.node]!r} does not vote, and the others follow only a "
+                f"node {names[node_id]!r} does not vote, and the others follow only a "
                 "voter; use one of these nodes: "
                 + ", ".join(names.get(node, node) for node in voters)
             )
@@ -175,12 +179,12 @@ class Epochs:
         on_replaced()
 
         async def begin() -> OpenLog:
-            await self._kernel.machines.save_files()
+            await self._parts.machines.save_files()
             return await self._files.begin_epoch(max(machines.epoch, after) + 1, machines)
 
         self._end(begin)
         await self.ended.wait()
         try:
-            await self._kernel.readiness.wait_ready(deadline - self._clock.now())
+            await self._readiness.wait_ready(deadline - self._clock.now())
         except NoQuorumError as error:
             raise UncertainError(f"the state was replaced, but this node is {error}") from error

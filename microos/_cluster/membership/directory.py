@@ -7,7 +7,7 @@ from math import inf
 
 from microos._base import limits
 from microos._base.types import Address, NodeId
-from microos._cluster.admission.admission import Admission
+from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.driver import Membership
 from microos._cluster.membership.health import OwnHealth, health_of
@@ -26,10 +26,10 @@ THROTTLE_PER_MEMBER = 0.0002
 class MemberDirectory:
     """The member table. Reading it involves no I/O."""
 
-    def __init__(self, local: LocalNode, gossip: Membership, admission: Admission | None) -> None:
+    def __init__(self, local: LocalNode, gossip: Membership, keys: ClusterKeys | None) -> None:
         self._local = local
         self._clock = local.runtime.clock
-        self._admission = admission
+        self._keys = keys
         self._callbacks: list[Callable[[], None]] = []
         self._notified_at = -inf
         self._is_notification_due = False
@@ -89,7 +89,7 @@ class MemberDirectory:
 
     def may_announce(self, node_id: NodeId, service: str) -> bool:
         """Return whether a node's join token, if it has one, allows it to announce a service."""
-        return self._admission is None or self._admission.may_announce(node_id, service)
+        return self._keys is None or self._keys.may_announce(node_id, service)
 
     def announce(self, record: bytes) -> None:
         """Replace this node's record, which lists its services, on all members.
@@ -115,7 +115,7 @@ class MemberDirectory:
         self.gossip.ask(lambda gossip, now: gossip.forget(node_id, now))
 
     def _is_revoked(self, node_id: NodeId) -> bool:
-        member = self._admission.members.get(node_id) if self._admission is not None else None
+        member = self._keys.members.get(node_id) if self._keys is not None else None
         return member is not None and member.revoked > 0
 
     def _throttle(self) -> None:

@@ -20,7 +20,7 @@ import trio
 from microos._base.clock import Clock, next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId, Revision, SessionId, packed
-from microos._cluster.calls.driver import Later
+from microos._cluster.calls.peer import Later
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.raft.entry import Stamp
 from microos.raft.machine import Outcome, Refused, refused

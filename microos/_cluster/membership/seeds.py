@@ -11,17 +11,14 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Mapping
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import trio
 
 from microos._base.types import Address, parse_address
+from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.runtime import Runtime
 from microos.gossip.reconnect import Answer
 from microos.settings import Settings, is_loopback
-
-if TYPE_CHECKING:
-    from microos._cluster.membership.directory import MemberDirectory
 
 
 class Seeds:

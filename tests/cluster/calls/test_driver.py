@@ -14,7 +14,10 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import BootId, NodeId
-from microos._cluster.calls.driver import Calls, Incoming, Later, Outcome
+from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.outgoing import Outcome
+from microos._cluster.calls.peer import Later
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.rpc.messages import Answer
 

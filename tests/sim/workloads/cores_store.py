@@ -8,7 +8,9 @@ import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId, Version
-from microos._cluster.calls.driver import Calls, Later, Outcome
+from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.outgoing import Outcome
+from microos._cluster.calls.peer import Later
 from microos.errors import MicroosError
 from microos.ring.core import StoreCore
 from microos.ring.entry import is_tombstone, number_of, shown_version_of, value_of, version_of

@@ -97,7 +97,7 @@ class StreamChecker:
         left: Counter[str] = Counter()
         for node in nodes:
             calls = node._kernel.calls
-            left.update(calls.running_by_service())
+            left.update(calls.handlers.running_by_service())
             left.update(s._endpoint for peer in calls._ends() for s in peer.streams.values())
         # Each client follows one member for as long as it runs.
         if left != Counter({"microos": clients, FEED: clients}):

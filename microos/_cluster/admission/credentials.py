@@ -1,0 +1,196 @@
+"""Obtains a node's keys: from its data directory, from a member, or for a new cluster.
+
+A request for admission uses TLS with certificates from an authority that anyone can derive. They
+only prove possession of the keys in them: a new machine knows the member's key from its join token,
+and a returning member knows it from its file.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection
+
+import msgspec
+import trio
+
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import label_hash
+from microos._base.types import Address, NodeId, parse_address
+from microos._cluster.runtime import Runtime
+from microos._net.handshake import (
+    Admit,
+    Admitted,
+    Bye,
+    Connection,
+    LinkMessage,
+    Registered,
+    link_frame,
+)
+from microos._net.sealed import Sealer
+from microos._net.wire import FLAG_ADMISSION, pack_preface
+from microos._security.join_token import parse_token
+from microos._security.keyring import Keyring, key_id, parse_keys
+from microos._storage.files import read_small, write_small
+from microos.errors import RemoteProtocolError, StorageError, UnauthorizedError, UnavailableError
+from microos.settings import Settings
+
+FILE = "member"
+"""Small file with the keys of this node."""
+
+JOIN_TIMEOUT = 5.0
+"""Longest wait of a new machine for its admission [s]."""
+
+REFUSALS = {
+    "token_unknown": "this cluster does not know the join token, or has forgotten it",
+    "token_expired": "the join token has expired",
+    "token_used": "the join token was used before",
+    "revoked": "this node was excluded from the cluster; to admit the machine again, use an empty "
+    "data directory",
+    "identity": "another machine has the id of this node; use an empty data directory",
+    "full": "the cluster has too many members",
+    "unregistered": "this node is not a member of the cluster; use an empty data directory",
+}
+"""Why a machine is not admitted, by the reason that it receives."""
+
+
+class Credentials(msgspec.Struct, frozen=True, array_like=True):
+    """The keys of a member: the content of the file `member`."""
+
+    private: bytes
+    """Of its `MemberKey`."""
+    cluster: Admitted = Admitted((bytes(32),), 0, bytes(32), 0, ())
+    """The keys of the cluster. Number 0: the node was not admitted yet."""
+
+
+class Admitting(msgspec.Struct, frozen=True):
+    """This machine asks a node of the cluster for its admission."""
+
+    address: str
+
+
+_decode_credentials: Decoder[Credentials] = Decoder(Credentials)
+
+
+async def obtain(
+    runtime: Runtime,
+    settings: Settings,
+    node: NodeId,
+    name: str,
+    address: Address,
+    *,
+    is_member: bool = False,
+) -> Credentials | None:
+    """Return the keys of this node: from its file, for its join token, or for a new cluster.
+
+    Args:
+        is_member: Whether the data directory already belongs to a cluster.
+
+    Returns:
+        None if the cluster has no join tokens.
+
+    Raises:
+        StorageError: The data directory belongs to a cluster with the other admission mode.
+        UnauthorizedError: The join token was refused.
+        UnavailableError: The node that has created the token does not answer.
+    """
+    data = await read_small(runtime.disk, FILE)
+    saved = Credentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
+    if saved.cluster.number:
+        if settings.secret is not None and not settings.uses_tokens:
+            raise _mode_mismatch("with join tokens", "remove the secret")
+        return saved
+    if not settings.uses_tokens:
+        return None
+    if is_member:
+        raise _mode_mismatch("without join tokens", "remove bootstrap=tokens or the join token")
+    from microos._net.identity import MemberKey
+
+    # Before the request: without an answer, it is repeated with the same key.
+    await write_small(runtime.disk, FILE, encode(saved))
+    me = Registered(node, name, MemberKey(saved.private).public, address)
+    if settings.join_token is None:
+        secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
+        cluster = Admitted(secrets, 1, runtime.entropy(32), 0, (me,))
+    else:
+        token = parse_token(settings.join_token)
+        runtime.observe("node", Admitting(token.address))
+        cluster = await ask_for_admission(
+            runtime,
+            parse_address(token.address),
+            settings.cluster,
+            saved.private,
+            Admit(me, token.secret),
+            {token.key},
+            JOIN_TIMEOUT,
+        )
+    credentials = Credentials(saved.private, cluster)
+    await write_small(runtime.disk, FILE, encode(credentials))
+    return credentials
+
+
+def _mode_mismatch(mode: str, remedy: str) -> StorageError:
+    return StorageError(
+        f"the data directory belongs to a cluster {mode}, and a cluster can't change its admission "
+        f"mode; {remedy}, or restore a backup into a new cluster with empty data directories",
+        reason="foreign",
+    )
+
+
+async def ask_for_admission(
+    runtime: Runtime,
+    address: Address,
+    label: str,
+    private: bytes,
+    ask: Admit,
+    trusted: Collection[bytes],
+    timeout: float,
+) -> Admitted:
+    """Return the keys of the cluster from the node at an address.
+
+    Args:
+        trusted: The public keys of which the node must have one.
+        timeout: [s]
+
+    Raises:
+        UnauthorizedError: The node refuses, or has another key.
+        UnavailableError: It does not answer.
+    """
+    connection = None
+    answer: LinkMessage | None = None
+    try:
+        with runtime.clock.timeout_at(runtime.clock.now() + timeout):
+            connection = Connection(await runtime.network.dial(address))
+            await connection.stream.send_all(pack_preface(label_hash(label), FLAG_ADMISSION))
+            sealer = admission_tls(runtime, label, ask.member.node, private)
+            await connection.seal(sealer.dial(), runtime.clock)
+            if connection.certified_key not in trusted:
+                raise UnauthorizedError(
+                    f"the node at {address} is not the one that has created the join token; "
+                    "create a new token with `microos cluster token`",
+                    reason="unauthenticated",
+                )
+            await connection.stream.send_all(link_frame(ask))
+            answer = await connection.message()
+    except (OSError, trio.BrokenResourceError, RemoteProtocolError) as error:
+        raise UnavailableError(
+            f"the node at {address} does not admit this machine ({error}); check that it runs, and "
+            "that its cluster has join tokens"
+        ) from error
+    finally:
+        if connection is not None:
+            connection.stream.abort()
+    match answer:
+        case Admitted(secrets) if len(set(map(key_id, secrets))) == len(secrets):
+            return answer
+        case Bye(reason) if reason in REFUSALS:
+            raise UnauthorizedError(f"{address}: {REFUSALS[reason]}", reason=reason)
+    raise UnavailableError(f"the node at {address} cannot admit this machine now; try again")
+
+
+def admission_tls(runtime: Runtime, label: str, node: NodeId, private: bytes) -> Sealer:
+    """Return TLS whose certificates prove only the key of their sender."""
+    from microos._net.tls import Tls  # Loads OpenSSL.
+
+    known = hashlib.sha256(b"microos admission 1" + label.encode()).digest()
+    keyring = Keyring((known,), label)
+    return Tls(keyring, label=label, name="", node=node, entropy=runtime.entropy, private=private)

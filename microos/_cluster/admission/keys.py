@@ -1,0 +1,169 @@
+"""The keys of a cluster with join tokens, and the registered keys of its members.
+
+The transport authenticates every link and every gossip announcement against these keys.
+`admission.py` changes them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from microos._base.limits import KEY_SIZE, KEYS_MAX
+from microos._base.types import NodeId
+from microos._cluster.access_control import AccessControl
+from microos._cluster.admission.credentials import Credentials
+from microos._cluster.admission.registry import Registry
+from microos._cluster.local_node import LocalNode
+from microos._net.handshake import Admitted, Hello, Registered
+from microos._security.access import Refused as Denial
+from microos._security.keyring import Keyring, SealError, key_id
+
+SWITCH_AFTER = 0.5
+"""A node that learns a new traffic key begins to use it after this time [s]. Until then, the others
+learn it as well."""
+
+OLD_KEY_KEPT = 1.5
+"""It accepts the previous key for this time [s]."""
+
+
+def encrypt_secrets(secrets: Iterable[bytes], traffic: bytes, label: str, nonce: bytes) -> bytes:
+    """Return the secrets of stored values, sealed with the traffic key."""
+    return Keyring((traffic,), label).seal_value(b"".join(secrets), nonce)
+
+
+def _decrypt_secrets(sealed: bytes, traffic: bytes, label: str) -> tuple[bytes, ...]:
+    """Return the secrets of stored values.
+
+    Raises:
+        SealError: A faulty member has sealed something else.
+    """
+    data = Keyring((traffic,), label).open_value(sealed)
+    secrets = tuple(data[at : at + KEY_SIZE] for at in range(0, len(data), KEY_SIZE))
+    is_whole = 0 < len(data) == len(secrets) * KEY_SIZE <= KEYS_MAX * KEY_SIZE
+    if not is_whole or len(set(map(key_id, secrets))) != len(secrets):
+        raise SealError("expected some secrets of stored values, found other data")
+    return secrets
+
+
+class ClusterKeys:
+    """The keys as one node currently knows them."""
+
+    def __init__(
+        self, local: LocalNode, credentials: Credentials, access_control: AccessControl
+    ) -> None:
+        from microos._net.identity import MemberKey
+
+        self._runtime = local.runtime
+        self._clock = local.runtime.clock
+        self._label = label = local.settings.cluster
+        self._node = local.node_id
+        self._access_control = access_control
+        self.credentials = credentials
+        self.own_key = MemberKey(credentials.private)
+        self.registry = Registry()
+        self.traffic = Keyring((credentials.cluster.traffic,), label)
+        """Encrypts datagrams, and signs this node's certificate."""
+        self.secrets = Keyring(credentials.cluster.secrets, label)
+        """Encrypts stored values and backups."""
+        self.members: Mapping[NodeId, Registered]
+        """All members, including revoked ones."""
+        self._learn_members()
+        self.fault = ""
+        """Why the cluster no longer admits this node."""
+
+    def objection(self, hello: Hello, key: bytes) -> str:
+        """Return the reason to refuse a node, or an empty text.
+
+        Args:
+            key: The public key in its certificate.
+        """
+        member = self.members.get(hello.node)
+        if member is None:
+            return "unregistered"
+        if member.revoked:
+            return "revoked"
+        if member.key[:32] != key:
+            return "identity"
+        if member.services and hello.service not in ("", *member.services):
+            return "service"
+        return ""
+
+    def may_announce(self, node: NodeId, service: str) -> bool:
+        """Return whether the join token of a member allows it to announce a service."""
+        member = self.members.get(node)
+        if member is None:
+            return False
+        return not member.services or service in member.services
+
+    def sign(self, announcement: bytes) -> bytes:
+        """Return the proof that this node has made an announcement (`gossip/state.py`)."""
+        return self.own_key.sign(announcement)
+
+    def is_valid(self, node: NodeId, announcement: bytes, proof: bytes) -> bool:
+        """Return whether a member has made an announcement. Others are counted."""
+        from microos._net.identity import is_signed
+
+        member = self.members.get(node)
+        if member is None or member.revoked:
+            self._runtime.counters["admission.announced_by_others"] += 1
+            return False
+        if not is_signed(member.key, announcement, proof):
+            self._runtime.counters["admission.forged"] += 1
+            why = "another node has announced something in the name of this one"
+            denial = Denial("cluster.announce", "", member.name, why, True)
+            self._access_control.report_refusal(denial)
+            return False
+        return True
+
+    def apply_registry(self) -> None:
+        """Adopt the keys and the members that the replicated registry now has."""
+        registry, present = self.registry, self.credentials.cluster
+        if registry.key_number > present.number and self._node in registry.copies:
+            try:
+                key = self.own_key.open(registry.copies[self._node])
+                if len(key) != KEY_SIZE:
+                    raise SealError(f"expected a key of {KEY_SIZE} bytes, found {len(key)}")
+                secrets = _decrypt_secrets(registry.secrets, key, self._label)
+                self._replace_key(
+                    msgspec.structs.replace(
+                        present, number=registry.key_number, traffic=key, secrets=secrets
+                    )
+                )
+            except SealError:
+                self._runtime.counters["admission.unreadable_key"] += 1
+        self._learn_members()
+
+    def adopt(self, cluster: Admitted) -> None:
+        """Adopt the keys and the members that another member has sent."""
+        self._replace_key(cluster)
+        self._learn_members()
+
+    def _learn_members(self) -> None:
+        """Update `members` from the log, or from what another member has told if that is newer."""
+        told, changes = self.credentials.cluster, self.registry.changes
+        if changes and changes >= told.changes:
+            members = tuple(self.registry.members.values())
+            told = msgspec.structs.replace(told, changes=changes, members=members)
+            self.credentials = msgspec.structs.replace(self.credentials, cluster=told)
+        self.members = {member.node: member for member in told.members}
+
+    def _replace_key(self, cluster: Admitted) -> None:
+        """Use another traffic key soon, and forget the previous one a little later."""
+        old, new = self.credentials.cluster.traffic, cluster.traffic
+        if cluster.secrets != self.credentials.cluster.secrets:
+            self.secrets.replace(cluster.secrets)
+        self.credentials = msgspec.structs.replace(self.credentials, cluster=cluster)
+        if key_id(old) == key_id(new):  # They cannot be told apart, or are the same.
+            self.traffic.replace((new,))
+            return
+        self.traffic.replace((old, new))
+
+        def use(*keys: bytes) -> None:
+            if self.credentials.cluster.traffic == new:
+                self.traffic.replace(keys)
+
+        now = self._clock.now()
+        self._clock.call_at(now + SWITCH_AFTER, lambda: use(new, old))
+        self._clock.call_at(now + OLD_KEY_KEPT, lambda: use(new))

@@ -1,0 +1,138 @@
+"""Attaches the two ends of a stream (`streams.py`) to the call that carries it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from microos._base.clock import Clock
+from microos._base.codec import encode
+from microos._base.types import NodeId
+from microos._cluster.calls import streams as items
+from microos._cluster.calls.incoming import HandlerStreams
+from microos._cluster.calls.outgoing import CallerStreams, Outcome, Waiter
+from microos._cluster.calls.peer import CallPeer, Later
+from microos._cluster.calls.streams import ItemReceiver, ItemsWanted
+from microos.errors import MicroosError, RejectedError
+from microos.rpc.messages import INTERNAL, Answer
+
+
+class CallStreams:
+    """Transfers the items of streaming calls, each batch in a call of its own.
+
+    Args:
+        post: `Calls.post`.
+        pump: Carries out the pending effects of a peer's connection.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        post: Callable[..., Callable[[], None]],
+        pump: Callable[[CallPeer], None],
+    ) -> None:
+        self._clock = clock
+        self._post = post
+        self._pump = pump
+
+    async def attempt(
+        self,
+        endpoint: str,
+        streams: CallerStreams,
+        post: Callable[..., Callable[[], None]],
+    ) -> Answer:
+        """Make one attempt while its items travel.
+
+        Args:
+            post: `Calls.post` with its arguments, except `done` and `begun`.
+        """
+        waiter = Waiter()
+        disconnect: Callable[[], None] = _nothing
+        cancel: Callable[[], None] = _nothing
+
+        def begun(peer: CallPeer, id: int) -> None:
+            nonlocal disconnect
+
+            def end() -> None:
+                nonlocal disconnect
+                disconnect = _nothing
+                peer.on_sent.pop(id, None)
+                peer.streams.pop((True, id), None)
+                if streams.results is not None:
+                    streams.results.disconnect()
+
+            disconnect = end
+            if streams.arguments is not None:
+                peer.streams[True, id] = streams.arguments
+            if streams.results is not None:
+                source = (
+                    items.INTERNAL_ENDPOINT if endpoint.startswith(INTERNAL) else items.ENDPOINT
+                )
+                ask = partial(self._ask_items, source, peer, id, False)
+                peer.on_sent[id] = partial(streams.results.connect, ask, end_call)
+                if not peer.connection.is_queued(id):
+                    peer.on_sent.pop(id)()
+
+        def end_call(error: MicroosError) -> None:
+            if not waiter.is_settled:
+                cancel()
+                waiter.settle(error)
+
+        def done(outcome: Outcome) -> None:
+            # In this turn, before the stream notices that the callee no longer knows the call.
+            disconnect()
+            if not waiter.is_settled:
+                waiter.settle(outcome)
+
+        try:
+            cancel = post(done=done, begun=begun)
+            return await waiter.wait(cancel)
+        finally:
+            disconnect()
+
+    def of_handler(self, peer: CallPeer, id: int) -> HandlerStreams | None:
+        """Return the streams of an incoming call, if it has any."""
+        results = peer.streams.get((False, id))
+        if results is None:
+            return None
+
+        def end_call(error: MicroosError) -> None:
+            scope = peer.scopes.pop(id, None)
+            if scope is not None:
+                scope.cancel()
+                peer.connection.fail(id, error, None)
+                self._pump(peer)
+
+        def connect(receiver: ItemReceiver[Any]) -> None:
+            peer.readers[id] = receiver
+            receiver.connect(partial(self._ask_items, items.ENDPOINT, peer, id, True), end_call)
+
+        return HandlerStreams(results, connect)
+
+    def send_items(self, body: bytes, node: NodeId, later: Later) -> bytes | None:
+        """Answer a request for the next items of a stream that this node sends."""
+        wanted = items.decode_wanted(body)
+        sender = later.peer.streams.get((wanted.from_caller, wanted.call))
+        if sender is None:
+            raise RejectedError(f"call {wanted.call} has ended, or is no stream", reason="ended")
+        return sender.ask(wanted.position, later)
+
+    def _ask_items(
+        self,
+        endpoint: str,
+        peer: CallPeer,
+        call: int,
+        from_caller: bool,
+        position: int,
+        timeout: float,
+        done: Callable[[Outcome], None],
+    ) -> Callable[[], None]:
+        """Ask the other end of a call for the next items of a stream."""
+        body = encode(ItemsWanted(call, from_caller, position))
+        deadline = self._clock.now() + timeout
+        return self._post(peer.node, endpoint, body, deadline, done, peer=peer)
+
+
+def _nothing() -> None:
+    pass

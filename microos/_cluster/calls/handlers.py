@@ -1,0 +1,170 @@
+"""Runs the handlers of incoming calls in worker tasks, and counts those that are running."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+import trio
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.handle import call_depth
+from microos._cluster.calls.call_streams import CallStreams
+from microos._cluster.calls.incoming import NO_METADATA, Handler, Incoming
+from microos._cluster.calls.peer import CallPeer
+from microos._cluster.calls.streams import ItemSender
+from microos._cluster.calls.task_pool import Workers
+from microos.errors import MicroosError, RemoteError, UnavailableError
+from microos.rpc.effects import CallArrived
+from microos.rpc.messages import COMMAND, DEPTH_SHIFT, STREAMS, Load, Reply
+
+DRAINING = 1
+"""Flag of a `Load`: this node accepts no more calls of services."""
+
+
+class HandlerRunner:
+    """The running handlers of one node.
+
+    Args:
+        pump_soon: Sends the responses that a peer's connection has queued.
+        nobody: Stands in for the caller of a handler that belongs to no call.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        streams: CallStreams,
+        pump_soon: Callable[[CallPeer], None],
+        on_error: Callable[[str, Exception], None],
+        nobody: CallPeer,
+    ) -> None:
+        self._clock = clock
+        self._streams = streams
+        self._pump_soon = pump_soon
+        self._on_error = on_error
+        self._nobody = nobody
+        self._running: dict[str, int] = {}
+        """The number of running handlers of each service."""
+        self.workers: Workers | None = None
+        """None unless the node is running."""
+        self.undrained: dict[str, None] = {}
+        """The endpoints that a stopping node keeps serving."""
+        self.undrained_scopes: set[trio.CancelScope] = set()
+        """The scopes of their running handlers."""
+        self.draining = False
+        self.progressed = trio.Event()
+        """Set whenever draining may have finished."""
+        self.refused = 0
+
+    def accept(self, peer: CallPeer, call: CallArrived, handler: Handler) -> None:
+        """Start the handler of a call, or reject the call if the node is stopping."""
+        if (self.draining and call.endpoint not in self.undrained) or self.workers is None:
+            load = Load(self.running, 0, 1, DRAINING)
+            peer.connection.fail(call.id, self.rejection(call.endpoint), load)
+        else:
+            peer.scopes[call.id] = None
+            if call.flags & STREAMS:
+                # Before the handler starts, because the caller's first request follows at once.
+                peer.streams[False, call.id] = ItemSender(call.endpoint)
+            self.workers.start(self._handle, peer, call, handler)
+
+    def start(self, endpoint: str, handler: Handler) -> None:
+        """Run a handler that belongs to no call. Its result is dropped.
+
+        Raises:
+            UnavailableError: The node is leaving.
+        """
+        if self.draining or self.workers is None:
+            raise self.rejection(endpoint)
+        call = CallArrived(0, endpoint, b"", inf, 1, None)  # No call has the id 0.
+        self.workers.start(self._handle, self._nobody, call, handler)
+
+    @property
+    def running(self) -> int:
+        """Number of running handlers."""
+        return sum(self._running.values())
+
+    def running_by_service(self) -> dict[str, int]:
+        """Return the number of running handlers of each service that has some."""
+        return dict(self._running)
+
+    async def _handle(
+        self, scope: trio.CancelScope, peer: CallPeer, call: CallArrived, handler: Handler
+    ) -> None:
+        """Run one handler; send its result or its exception to the caller."""
+        begun = self._clock.now()
+        # After a stall of this process, this task can run before the alarm that expires the call.
+        if call.id in peer.scopes and begun < call.deadline:
+            if peer.connection.is_congested(call.id) and not call.flags & STREAMS:
+                del peer.scopes[call.id]
+                peer.deferred[call.id] = call
+                return
+            peer.scopes[call.id] = scope
+            call_depth.set(min((call.flags >> DEPTH_SHIFT) + 1, limits.RPC_DEPTHS - 1))
+        elif call.id:
+            peer.streams.pop((False, call.id), None)
+            return  # Cancelled or expired before it started.
+        service = call.endpoint.rpartition(".")[0]
+        self._running[service] = self._running.get(service, 0) + 1
+        if call.endpoint in self.undrained:
+            self.undrained_scopes.add(scope)
+        result: bytes | Reply | None = None
+        failure: MicroosError | None = None
+        try:
+            result = await handler(
+                Incoming(
+                    call.endpoint,
+                    call.body,
+                    peer.node,
+                    call.deadline,
+                    call.attempt,
+                    call.metadata or NO_METADATA,
+                    call.flags & (1 << DEPTH_SHIFT) - 1,
+                    call.span,
+                    self._streams.of_handler(peer, call.id) if call.flags & STREAMS else None,
+                    "" if call.flags & COMMAND else peer.service,
+                    call.token,
+                )
+            )
+        except MicroosError as error:
+            failure = error
+        except Exception as error:
+            failure = self.remote_error(call.endpoint, error)
+        finally:
+            left = self._running[service] - 1
+            if left:
+                self._running[service] = left
+            else:
+                del self._running[service]
+            self.undrained_scopes.discard(scope)
+            if self.draining:
+                self.progressed.set()
+            if call.flags:
+                peer.streams.pop((False, call.id), None)
+                peer.readers.pop(call.id, None)
+            is_awaited = peer.scopes.pop(call.id, None) is not None
+        if not is_awaited:
+            return  # Cancelled or expired.
+        took = int((self._clock.now() - begun) * 1e6)
+        load = Load(left, took, 1, DRAINING if self.draining else 0)
+        if failure is not None:
+            peer.connection.fail(call.id, failure, load)
+        elif type(result) is bytes:
+            peer.connection.answer(call.id, result, load)
+        elif isinstance(result, Reply):
+            peer.connection.answer(call.id, result.body, load, result.metadata)
+        self._pump_soon(peer)
+
+    def rejection(self, endpoint: str) -> UnavailableError:
+        """Count a call that a stopping node doesn't start, and return the error for it."""
+        self.refused += 1
+        return UnavailableError(
+            f"{endpoint} was not started: the node is leaving; call another instance",
+            reason="draining",
+        )
+
+    def remote_error(self, endpoint: str, error: Exception) -> MicroosError:
+        """Report an unexpected exception of a handler; return the error for its caller."""
+        self._on_error("calls", error)
+        return RemoteError(f"{endpoint}: the handler raised {type(error).__name__}")
