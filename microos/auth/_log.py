@@ -6,13 +6,11 @@ from math import inf
 
 import trio
 
-from microos._base.codec import encode
 from microos._cluster.kernel import Kernel
 from microos._security.access import About
-from microos.auth._machine import NUMBER, AuthMachine
-from microos.auth._messages import Command, Done, Granted, decode_answer
-from microos.errors import MicroosError, by_name, require_seconds
-from microos.raft.machine import Refused
+from microos.auth._machine import AuthMachine
+from microos.auth._messages import Command, Done, Granted
+from microos.errors import MicroosError, require_seconds
 
 TIMEOUT = 5.0
 """Seconds that a change waits for its commit by default."""
@@ -59,12 +57,7 @@ class AuthLog:
             NoQuorumError, UncertainError, OverloadedError: As for all changes.
         """
         require_seconds("timeout", timeout)
-        answer = decode_answer(
-            await self._kernel.log.submit(NUMBER, encode(command), timeout=timeout)
-        )
-        if isinstance(answer, Refused):
-            raise by_name(answer.error, answer.message, answer.reason)
-        return answer
+        return await self._kernel.log.execute(AuthMachine, command, timeout=timeout)
 
     async def catch_up(self) -> bool:
         """Apply what other nodes have committed before; return whether it succeeded.

@@ -23,7 +23,6 @@ from collections.abc import Iterable
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
 from microos._base.types import SessionId, packed
 from microos._security.access import LEEWAY, Mode, Rule
 from microos._security.audit import AuditSnapshot, AuditTrail
@@ -31,7 +30,6 @@ from microos.auth._messages import (
     Account,
     AddKey,
     AddRule,
-    Answer,
     Authorize,
     Changed,
     Code,
@@ -44,15 +42,20 @@ from microos.auth._messages import (
     Login,
     Refresh,
     RemoveRule,
+    Result,
     Revoke,
     SetMode,
     SigningKey,
     Update,
-    decode_command,
 )
-from microos.errors import RemoteProtocolError
+from microos.errors import (
+    ConflictError,
+    LimitError,
+    RejectedError,
+    UnauthorizedError,
+)
 from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, Refused, RefusedError
+from microos.raft.machine import TypedMachine
 
 NUMBER = 6
 
@@ -96,20 +99,16 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     login_audit: AuditSnapshot | None = None
 
 
-_decode_state: Decoder[_State] = Decoder(_State)
-
-
-class AuthMachine:
+class AuthMachine(TypedMachine[Command, Result, _State]):
     """Accounts, keys, logins and rules of the cluster."""
 
     number = NUMBER
     name = "accounts"
-    version = 1
 
     def __init__(self) -> None:
-        self._replace(_State())
+        self.load(_State())
 
-    def _replace(self, state: _State) -> None:
+    def load(self, state: _State) -> None:
         self.revision = state.revision
         """Position of the last command in the log."""
         self.mode = state.mode
@@ -127,34 +126,26 @@ class AuthMachine:
         self.audit = AuditTrail(limits.ACCOUNT_CHANGES, state.audit)
         self.login_audit = AuditTrail(limits.ACCOUNT_CHANGES, state.login_audit)
 
-    # The interface of a replicated state machine.
-
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def execute(
+        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> Result:
         """Apply one command. Cost: O(1), apart from rare ones that are O(accounts or logins)."""
         self._forget(stamp.time)
         self.revision = packed(stamp.epoch, stamp.index)
-        try:
-            answer = self._apply(decode_command(command), stamp.time)
-        except RefusedError as error:
-            answer = error.refused
-        except RemoteProtocolError:
-            answer = Refused(
-                "RejectedError",
-                "bad_request",
-                "auth: the command cannot be decoded; all nodes must run compatible versions",
-            )
-        # A new login does not change what is allowed.
-        return Outcome(encode(answer), () if isinstance(answer, Granted) else (Changed(),))
+        events.append(Changed())  # Even a rejected command can end a login.
+        result = self._apply(command, stamp.time)
+        if isinstance(result, Granted):
+            events.clear()  # A new login does not change what is allowed.
+        return result
 
-    def _apply(self, command: Command, now: int) -> Answer:
+    def _apply(self, command: Command, now: int) -> Result:
         match command:
             case Create(_, account):
                 self._expect_room("accounts", len(self.accounts), limits.ACCOUNTS_MAX)
                 if account.name in self.accounts:
-                    raise RefusedError(
-                        "ConflictError",
-                        "exists",
+                    raise ConflictError(
                         f"there is already an account {account.name!r}; choose another name",
+                        reason="exists",
                     )
                 self._put(account, version=1, ends_tokens=True)
                 self._log(command, "create account", account.name)
@@ -162,11 +153,9 @@ class AuthMachine:
             case Update(_, account, ends_tokens):
                 present = self._account(account.name)
                 if present.version != account.version:
-                    raise RefusedError(
-                        "ConflictError",
-                        "version",
+                    raise ConflictError(
                         f"account {account.name!r} has version {present.version}, and the change "
-                        f"expects version {account.version}; read it again",
+                        f"expects version {account.version}; read it again"
                     )
                 changes = _differences(present, account)
                 self._put(account, version=present.version + 1, ends_tokens=ends_tokens)
@@ -191,10 +180,8 @@ class AuthMachine:
                 return Done(number)
             case RemoveRule(_, number):
                 if number not in self.rules:
-                    raise RefusedError(
-                        "RejectedError",
-                        "bad_request",
-                        f"there is no rule {number}; `microos policy list` shows them",
+                    raise RejectedError(
+                        f"there is no rule {number}; `microos policy list` shows them"
                     )
                 self._log(command, "remove rule", str(number), str(self.rules.pop(number)))
                 return Done(number)
@@ -224,10 +211,6 @@ class AuthMachine:
                 self._log(command, "revoke token", account)
                 return Done()
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
-        """Do nothing: accounts do not belong to sessions."""
-        return ()
-
     # Accounts and keys.
 
     def _put(self, account: Account, *, version: int, ends_tokens: bool) -> None:
@@ -241,22 +224,19 @@ class AuthMachine:
     def _account(self, name: str) -> Account:
         account = self.accounts.get(name)
         if account is None:
-            raise RefusedError(
-                "ConflictError",
-                "absent",
-                f"there is no account {name!r}; `microos account list` shows them",
+            raise ConflictError(
+                f"there is no account {name!r}; `microos account list` shows them", reason="absent"
             )
         return account
 
-    def _add_key(self, command: AddKey, now: int) -> Answer:
+    def _add_key(self, command: AddKey, now: int) -> Result:
         newest = next(reversed(self.keys), "")
         if newest == command.after and command.key.id not in self.keys:
             if len(self.keys) >= limits.SIGNING_KEYS_MAX:
-                raise RefusedError(
-                    "LimitError",
-                    "count",
+                raise LimitError(
                     f"there are already {limits.SIGNING_KEYS_MAX} signing keys; the oldest ends "
                     "within an hour",
+                    reason="count",
                 )
             if newest:
                 self.keys[newest] = msgspec.structs.replace(self.keys[newest], replaced=max(1, now))
@@ -266,7 +246,7 @@ class AuthMachine:
 
     # Logins.
 
-    def _exchange(self, command: Exchange, now: int) -> Answer:
+    def _exchange(self, command: Exchange, now: int) -> Result:
         code = self.codes.get(command.digest)
         if code is None or code.client != command.client:
             raise _invalid("the code is unknown, expired, or belongs to another client")
@@ -305,7 +285,7 @@ class AuthMachine:
         # One user must not end the logins of all others.
         return next(id for id, login in self.logins.items() if login.account == account)
 
-    def _refresh(self, command: Refresh, now: int) -> Answer:
+    def _refresh(self, command: Refresh, now: int) -> Result:
         login = self.logins.get(command.login)
         if login is None or login.client != command.client:
             raise _invalid("the refresh token is unknown, expired, or belongs to another client")
@@ -373,9 +353,7 @@ class AuthMachine:
 
     def _expect_room(self, what: str, count: int, most: int) -> None:
         if count >= most:
-            raise RefusedError(
-                "LimitError", "count", f"there are already {most} {what}; remove some first"
-            )
+            raise LimitError(f"there are already {most} {what}; remove some first", reason="count")
 
     def _log(self, command: Command, action: str, target: str, details: str = "") -> None:
         trail = self.login_audit if action in LOGIN_ACTIONS else self.audit
@@ -383,30 +361,20 @@ class AuthMachine:
 
     # Snapshots and invariants.
 
-    def freeze(self) -> bytes:
-        return encode(
-            _State(
-                self.revision,
-                self.mode,
-                tuple(self.accounts.values()),
-                tuple(self.keys.values()),
-                tuple(self.rules.values()),
-                self._last_rule,
-                tuple(self.codes.values()),
-                tuple(self.logins.values()),
-                tuple(self.revoked.items()),
-                self.audit.snapshot(),
-                self.login_audit.snapshot(),
-            )
+    def dump(self) -> _State:
+        return _State(
+            self.revision,
+            self.mode,
+            tuple(self.accounts.values()),
+            tuple(self.keys.values()),
+            tuple(self.rules.values()),
+            self._last_rule,
+            tuple(self.codes.values()),
+            tuple(self.logins.values()),
+            tuple(self.revoked.items()),
+            self.audit.snapshot(),
+            self.login_audit.snapshot(),
         )
-
-    def restore(self, data: bytes) -> None:
-        """Replace the state.
-
-        Raises:
-            RemoteProtocolError: The data is not a state of this machine.
-        """
-        self._replace(_decode_state(data) if data else _State())
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(state)."""
@@ -431,9 +399,9 @@ def _unnumbered(rule: Rule) -> Rule:
     return msgspec.structs.replace(rule, number=0)
 
 
-def _invalid(why: str) -> RefusedError:
+def _invalid(why: str) -> UnauthorizedError:
     """Return the refusal that OAuth calls `invalid_grant`."""
-    return RefusedError("UnauthorizedError", "invalid_grant", f"{why}; log in again")
+    return UnauthorizedError(f"{why}; log in again", reason="invalid_grant")
 
 
 def _differences(old: Account, new: Account) -> str:

@@ -11,9 +11,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
 from microos._security.access import About, Mode, Number, Rule, Text
-from microos.raft.machine import Refused
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_TEXT)]
 Texts = Annotated[tuple[Text, ...], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
@@ -218,10 +216,7 @@ class Granted(msgspec.Struct, frozen=True, array_like=True, tag=2):
     login: Login
 
 
-Answer = Refused | Done | Granted
-
-decode_command: Decoder[Command] = Decoder(Command)
-decode_answer: Decoder[Answer] = Decoder(Answer)
+Result = Done | Granted
 
 
 class Changed(msgspec.Struct, frozen=True):

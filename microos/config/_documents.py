@@ -7,12 +7,13 @@ from being replaced by plaintext. `_machine.py` applies the change on every node
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import encode, encode_in_order
+from microos._base.codec import encode_in_order
 from microos._base.hlc import HybridClock
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
@@ -24,7 +25,7 @@ from microos.config._layers import (
     merge,
 )
 from microos.config._machine import ConfigMachine
-from microos.config._messages import Delete, Patch, Put, decode_answer
+from microos.config._messages import Delete, Patch, Put
 from microos.config._paths import DEFAULT, parse_path
 from microos.config._secrets import (
     Secrets,
@@ -37,8 +38,7 @@ from microos.config._secrets import (
     seal,
     sealed_again,
 )
-from microos.errors import RejectedError, by_name, require_seconds, require_text
-from microos.raft.machine import Refused
+from microos.errors import ConflictError, RejectedError, require_seconds, require_text
 
 TIMEOUT = 5.0
 """Seconds that a change waits for its commit by default."""
@@ -126,13 +126,7 @@ class ClusterDocuments:
         else:
             command = Put(namespace, name, data, *about)
         with self._kernel.telemetry.recorder.span("config", f"change {name}"):
-            data = await self._kernel.log.submit(
-                self.machine.number, encode(command), timeout=timeout
-            )
-        answer = decode_answer(data)
-        if isinstance(answer, Refused):
-            raise by_name(answer.error, answer.message, answer.reason)
-        return answer.version
+            return (await self._kernel.log.execute(ConfigMachine, command, timeout=timeout)).version
 
     def earlier_value(self, path: str, version: int, namespace: str) -> bytes | None:
         """Return the encoded value that `path` had in a version, or None if it had none.
@@ -205,8 +199,8 @@ class ClusterDocuments:
                 stamp = self._hlc.tick(self._clock.wall())
                 about = item.version, self._author(), stamp, "seal with the new secret"
                 command = Put(namespace, name, encode_in_order(new), *about)
-                # A document that has changed meanwhile is refused, and sealed with the new secret.
-                await self._kernel.log.submit(self.machine.number, encode(command), timeout=TIMEOUT)
+                with suppress(ConflictError):  # The concurrent change has used the new secret.
+                    await self._kernel.log.execute(ConfigMachine, command, timeout=TIMEOUT)
 
     def _author(self) -> str:
         """Return this node's name, prefixed with the account of a running admin operation."""

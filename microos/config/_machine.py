@@ -24,7 +24,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode, encode_in_order
+from microos._base.codec import Decoder, encode_in_order
 from microos._base.hlc import seconds
 from microos._base.types import Revision, SessionId, Version, packed
 from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
@@ -36,13 +36,11 @@ from microos.config._messages import (
     Document,
     Patch,
     Put,
-    Result,
     Written,
-    decode_command,
 )
-from microos.errors import RemoteProtocolError
+from microos.errors import ConflictError, LimitError, RejectedError, RemoteProtocolError
 from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, RefusedError
+from microos.raft.machine import TypedMachine
 
 NUMBER = 2
 
@@ -66,22 +64,18 @@ class _FrozenDocument(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _State(msgspec.Struct, frozen=True, array_like=True):
-    documents: tuple[_FrozenDocument, ...]
+    documents: tuple[_FrozenDocument, ...] = ()
     """Sorted by revision."""
-    audit: AuditSnapshot | None
-    earlier: tuple[_FrozenDocument, ...]
+    audit: AuditSnapshot | None = None
+    earlier: tuple[_FrozenDocument, ...] = ()
     """Earlier versions, in the order in which they were replaced."""
 
 
-_decode_state: Decoder[_State] = Decoder(_State)
-
-
-class ConfigMachine:
+class ConfigMachine(TypedMachine[Command, Written, _State]):
     """All documents of the cluster."""
 
     number = NUMBER
     name = "config"
-    version = 1
 
     def __init__(self) -> None:
         self._clear()
@@ -98,17 +92,11 @@ class ConfigMachine:
         self._earlier_bytes = 0
         self.audit = AuditTrail(limits.AUDIT_RECORDS_MAX)
 
-    # The interface of a replicated state machine.
-
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def execute(
+        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> Written:
         """Apply one command. Cost: O(document)."""
-        try:
-            result, events = self._apply(_command(command), stamp)
-        except RefusedError as error:
-            return Outcome(encode(error.refused))
-        return Outcome(encode(result), events)
-
-    def _apply(self, command: Command, stamp: Stamp) -> tuple[Result, tuple[object, ...]]:
+        _validate(command)
         key = (command.namespace, command.name)
         present = self.get(*key)
         before = self._known(key)
@@ -116,7 +104,7 @@ class ConfigMachine:
         _expect(command, present, version)
         document = _wanted(command, present)
         if isinstance(command, Delete) and document == (present and present.document):
-            return Written(version, revision), ()  # Nothing to delete.
+            return Written(version, revision)  # Nothing to delete.
         self._expect_room(key, present, document)
         version = Version(version + 1)
         revision = Revision(packed(stamp.epoch, stamp.index))
@@ -133,11 +121,8 @@ class ConfigMachine:
                 seconds(hlc), account, node, action, key[1], reason, revision, key[0], version
             )
         )
-        return Written(version, revision), (Changed(*key, version, revision, document, author),)
-
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
-        """Do nothing: documents do not belong to sessions."""
-        return ()
+        events.append(Changed(*key, version, revision, document, author))
+        return Written(version, revision)
 
     # Changes of the tables. Only `_forget` and `_remember` update them.
 
@@ -186,26 +171,22 @@ class ConfigMachine:
         if document is None:
             return
         if len(document) > limits.DOCUMENT_MAX:
-            raise RefusedError(
-                "LimitError",
-                "size",
+            raise LimitError(
                 f"config document {key[1]!r} would have {len(document)} bytes, and at most "
-                f"{limits.DOCUMENT_MAX} are allowed; split it",
+                f"{limits.DOCUMENT_MAX} are allowed; split it"
             )
         if present is None and len(self._documents) >= limits.DOCUMENTS_MAX:
-            raise RefusedError(
-                "LimitError",
-                "count",
+            raise LimitError(
                 f"config document {key[1]!r} cannot be created: there are already "
                 f"{limits.DOCUMENTS_MAX}; delete some first",
+                reason="count",
             )
         grown = len(document) - (0 if present is None else len(present.document))
         if grown > 0 and self._bytes + grown > limits.DOCUMENTS_BYTES_MAX:
-            raise RefusedError(
-                "LimitError",
-                "quota",
+            raise LimitError(
                 f"config document {key[1]!r} cannot grow: all documents together may have "
                 f"{limits.DOCUMENTS_BYTES_MAX} bytes; delete some first",
+                reason="quota",
             )
 
     # Local reads of the state that this member has applied.
@@ -244,22 +225,15 @@ class ConfigMachine:
 
     # Snapshots and invariants.
 
-    def freeze(self) -> bytes:
+    def dump(self) -> _State:
         documents = [_frozen(*known) for known in self._documents.items()]
         documents += [_frozen(*known) for known in self._deleted.items()]
         # A log entry changes at most one document, so revisions are unique.
         documents.sort(key=lambda item: item.revision)
         earlier = tuple(_frozen(*known) for known in self._earlier.values())
-        return encode(_State(tuple(documents), self.audit.snapshot(), earlier))
+        return _State(tuple(documents), self.audit.snapshot(), earlier)
 
-    def restore(self, data: bytes) -> None:
-        """Replace the state.
-
-        Raises:
-            RemoteProtocolError: The data is not a state of this machine, or its audit chain is
-                broken.
-        """
-        state = _decode_state(data) if data else _State((), None, ())
+    def load(self, state: _State) -> None:
         audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
         self._clear()
         self.audit = audit
@@ -304,41 +278,24 @@ def _thawed(item: _FrozenDocument) -> Document:
     return Document(item.document or b"", item.version, item.revision, *about)
 
 
-def _command(data: bytes) -> Command:
-    """Decode a command and check everything that does not depend on the state."""
-    try:
-        command = decode_command(data)
-    except RemoteProtocolError:
-        raise RefusedError(
-            "RejectedError",
-            "bad_request",
-            "config: the command cannot be decoded; all nodes must run compatible versions",
-        ) from None
+def _validate(command: Command) -> None:
+    """Reject a command that is invalid regardless of the state."""
     path = () if isinstance(command, Put) else command.path
     if not command.name or not all(path) or (isinstance(command, Patch) and not path):
-        raise RefusedError(
-            "RejectedError", "bad_request", "config: a path needs a name and no empty part"
-        )
+        raise RejectedError("config: a path needs a name and no empty part")
     if sum(len(part) + 1 for part in (command.name, *path)) - 1 > limits.CONFIG_PATH_TEXT:
-        raise RefusedError(
-            "LimitError",
-            "size",
-            f"config: a path has at most {limits.CONFIG_PATH_TEXT} characters; shorten it",
+        raise LimitError(
+            f"config: a path has at most {limits.CONFIG_PATH_TEXT} characters; shorten it"
         )
     if len(command.namespace) > limits.NAME_TEXT or len(command.author) > limits.LABEL_TEXT:
-        raise RefusedError(
-            "LimitError",
-            "size",
+        raise LimitError(
             f"config: a namespace has at most {limits.NAME_TEXT} characters "
-            f"and an author at most {limits.LABEL_TEXT}",
+            f"and an author at most {limits.LABEL_TEXT}"
         )
     if len(command.reason) > limits.CONFIG_REASON_TEXT:
-        raise RefusedError(
-            "LimitError",
-            "size",
-            f"config: a reason has at most {limits.CONFIG_REASON_TEXT} characters; shorten it",
+        raise LimitError(
+            f"config: a reason has at most {limits.CONFIG_REASON_TEXT} characters; shorten it"
         )
-    return command
 
 
 def _expect(command: Command, present: Document | None, version: Version) -> None:
@@ -347,11 +304,9 @@ def _expect(command: Command, present: Document | None, version: Version) -> Non
     if wanted is None or wanted == version or (wanted == 0 and present is None):
         return
     state = "" if present is not None or not version else " (deleted)"
-    raise RefusedError(
-        "ConflictError",
-        "version",
+    raise ConflictError(
         f"config document {command.name!r} is at version {version}{state}, not {wanted}; "
-        "read it again and repeat the change",
+        "read it again and repeat the change"
     )
 
 
@@ -380,11 +335,9 @@ def _with(present: Document | None, path: tuple[str, ...], value: Any) -> bytes:
     for depth, field in enumerate(path[1:], 1):
         if not isinstance(parent, dict) or is_tag(parent):
             upper = ".".join(path[:depth])
-            raise RefusedError(
-                "RejectedError",
-                "bad_request",
+            raise RejectedError(
                 f"config {upper!r} is {_kind(parent)}, so {'.'.join(path)!r} cannot be set; "
-                f"set {upper!r} to a map first",
+                f"set {upper!r} to a map first"
             )
         mark_as_set(parent, field)
         if depth == len(path) - 1:
@@ -444,11 +397,9 @@ def _value(data: bytes) -> Any:
     else:
         plain = is_plain(value)
     if not plain:
-        raise RefusedError(
-            "RejectedError",
-            "bad_request",
+        raise RejectedError(
             "config: a value may contain only maps with text keys, lists, texts, byte strings, "
-            f"numbers, booleans and null, nested at most {limits.DOCUMENT_DEPTH_MAX} deep",
+            f"numbers, booleans and null, nested at most {limits.DOCUMENT_DEPTH_MAX} deep"
         )
     return value
 

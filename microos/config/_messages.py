@@ -7,9 +7,7 @@ with string keys.
 
 import msgspec
 
-from microos._base.codec import Decoder
 from microos._base.types import Revision, Version
-from microos.raft.machine import Refused
 
 # Commands. `if_version` is the required version: 0 if the document must not exist, None for any.
 
@@ -54,7 +52,6 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 Command = Put | Patch | Delete
-decode_command: Decoder[Command] = Decoder(Command)
 
 # Results.
 
@@ -66,9 +63,6 @@ class Written(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """New version of the document. Unchanged if there was nothing to delete."""
     revision: Revision
 
-
-Result = Refused | Written
-decode_answer: Decoder[Result] = Decoder(Result)
 
 # Events.
 

@@ -29,14 +29,13 @@ from microos.errors import (
     RejectedError,
     UnavailableError,
     UncertainError,
-    by_name,
     require_count,
     require_seconds,
     require_text,
 )
 from microos.event._chunk import Selection
 from microos.event._consumer import DeadLetter
-from microos.event._group_machine import Forget, Group, GroupMachine, decode_answer
+from microos.event._group_machine import Forget, Group, GroupMachine
 from microos.event._log import EventLog
 from microos.event._machine import Keep, Retention
 from microos.event._messages import MessageFailed, Messages
@@ -61,7 +60,6 @@ from microos.event._topic import (
     check_topic,
     require_read,
 )
-from microos.raft.machine import Refused
 
 T = TypeVar("T")
 
@@ -428,12 +426,7 @@ class Events(Handle):
         """
         if all(each.name != group for each in await self.groups()):
             raise RejectedError(f"there is no group {group!r}; `microos event groups` lists them")
-        data = await self._kernel.log.submit(
-            GroupMachine.number, encode(Forget(group)), timeout=timeout
-        )
-        answer = decode_answer(data)
-        if isinstance(answer, Refused):
-            raise by_name(answer.error, answer.message, answer.reason)
+        await self._kernel.log.execute(GroupMachine, Forget(group), timeout=timeout)
 
     async def keep(
         self,

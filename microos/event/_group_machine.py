@@ -23,13 +23,12 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
 from microos._base.types import SessionId
-from microos.errors import RemoteProtocolError
+from microos.errors import ConflictError, LimitError
 from microos.event._chunk import ALL_PARTITIONS, Chunk, Selection
 from microos.event._record import PARTITIONS
 from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, Refused
+from microos.raft.machine import TypedMachine
 
 NUMBER = 4
 
@@ -112,9 +111,6 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 Command = Join | Leave | Report | Forget
-Answer = Refused | Done
-_decode_command: Decoder[Command] = Decoder(Command)
-decode_answer: Decoder[Answer] = Decoder(Answer)
 
 Member = tuple[SessionId, int]
 """(session, member number)."""
@@ -202,82 +198,64 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     groups: dict[str, Group] = {}
 
 
-_decode_state: Decoder[_State] = Decoder(_State)
-
-
-class GroupMachine:
+class GroupMachine(TypedMachine[Command, Done, _State]):
     """All groups of the cluster."""
 
     number = NUMBER
     name = "groups of subscribers"
-    version = 1
 
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
 
-    # The interface of a replicated state machine.
-
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def execute(
+        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> Done:
         """Apply one command of an open session. Cost: O(members of the group)."""
-        try:
-            body = _decode_command(command)
-        except RemoteProtocolError:
-            refused = Refused(
-                "RejectedError",
-                "bad_request",
-                "group: the command cannot be decoded; all nodes must run compatible versions",
-            )
-            return Outcome(encode(refused))
-        events: list[object] = []
-        match body:
+        match command:
             case Join():
-                result = self._join((session, body.member), body, events)
+                self._join((session, command.member), command, events)
             case Leave(name, member):
-                result = self._remove(name, ((session, member),), events)
+                self._remove(name, ((session, member),), events)
             case Report():
-                result = self._report((session, body.member), body, events)
+                self._report((session, command.member), command, events)
             case Forget(name):
-                result = self._forget(name)
-        return Outcome(encode(result), tuple(events))
+                self._forget(name)
+        return Done()
 
-    def _join(self, member: Member, body: Join, events: list[object]) -> Answer:
+    def _join(self, member: Member, body: Join, events: list[object]) -> None:
         group = self.groups.get(body.group)
         if group is None:
             if len(self.groups) >= limits.EVENT_GROUPS_MAX:
-                return Refused(
-                    "LimitError",
-                    "count",
+                raise LimitError(
                     f"group {body.group!r} cannot be created: there are already "
                     f"{limits.EVENT_GROUPS_MAX}; delete some with `microos event forget`",
+                    reason="count",
                 )
             partitions = [Partition(Progress(n, body.position)) for n in range(PARTITIONS)]
             group = Group(body.patterns, [], partitions, body.platform_after)
             self.groups[body.group] = group
         if group.members and set(group.patterns) != set(body.patterns):
             # Each event goes to one member, and one with other topics would leave it out.
-            return Refused(
-                "ConflictError",
-                "exists",
+            raise ConflictError(
                 f"group {body.group!r} has members with other topics: {', '.join(group.patterns)}; "
                 "use another group, or stop those members",
+                reason="exists",
             )
         if len(group.members) >= limits.EVENT_MEMBERS_MAX:
-            return Refused(
-                "LimitError",
-                "count",
+            raise LimitError(
                 f"group {body.group!r} already has {limits.EVENT_MEMBERS_MAX} members",
+                reason="count",
             )
         if group.member(member) is None:
             group.members.append((member, _Member(body.node)))
         group.patterns = body.patterns
         self._rebalance(body.group, events)
-        return Done()
 
-    def _report(self, member: Member, body: Report, events: list[object]) -> Answer:
+    def _report(self, member: Member, body: Report, events: list[object]) -> None:
         group = self.groups.get(body.group)
         found = None if group is None else group.member(member)
         if group is None or found is None or body.number <= found.report:
-            return Done()  # Its partitions have other owners by now.
+            return  # Its partitions have other owners by now.
         found.report = body.number
         has_given = False
         for progress in body.progress:
@@ -295,18 +273,15 @@ class GroupMachine:
                     partition.owner = None
         if has_given:
             self._rebalance(body.group, events)
-        return Done()
 
-    def _forget(self, name: str) -> Answer:
+    def _forget(self, name: str) -> None:
         group = self.groups.get(name)
         if group is not None and group.members:
-            return Refused(
-                "ConflictError",
-                "exists",
+            raise ConflictError(
                 f"group {name!r} has {len(group.members)} members; stop them before you delete it",
+                reason="exists",
             )
         self.groups.pop(name, None)
-        return Done()
 
     def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
         """Give the partitions of ended sessions to other members. Cost: O(groups and members)."""
@@ -320,10 +295,10 @@ class GroupMachine:
 
     def _remove(
         self, name: str, gone: tuple[Member, ...], events: list[object], *, crashed: bool = False
-    ) -> Answer:
+    ) -> None:
         group = self.groups.get(name)
         if group is None or not any(member in gone for member, _ in group.members):
-            return Done()
+            return
         staying = group.staying()
         group.members = [each for each in group.members if each[0] not in gone]
         for partition in group.partitions:
@@ -335,7 +310,6 @@ class GroupMachine:
                     )
                 partition.owner = None
         self._rebalance(name, events)
-        return Done()
 
     def _rebalance(self, name: str, events: list[object]) -> None:
         """Give each member the same number of partitions, and move as few as possible."""
@@ -375,11 +349,11 @@ class GroupMachine:
 
     # Snapshots and invariants.
 
-    def freeze(self) -> bytes:
-        return encode(_State(self.groups))
+    def dump(self) -> _State:
+        return _State(self.groups)
 
-    def restore(self, data: bytes) -> None:
-        self.groups = dict((_decode_state(data) if data else _State()).groups)
+    def load(self, state: _State) -> None:
+        self.groups = dict(state.groups)
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(groups and members)."""

@@ -21,15 +21,14 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
 from microos._base.types import SessionId, packed
-from microos.errors import RemoteProtocolError
+from microos.errors import LimitError, OverloadedError
 from microos.event._chunk import Chunk, decode_chunk
 from microos.event._ids import Ids, IdWindow
 from microos.event._record import Found, Record, decode_record, key_hash
 from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, Refused
+from microos.raft.machine import TypedMachine
 
 NUMBER = 3
 
@@ -104,9 +103,7 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 Command = Publish | Keep | Pause
-Answer = Refused | Published | Kept
-_decode_command: Decoder[Command] = Decoder(Command)
-decode_answer: Decoder[Answer] = Decoder(Answer)
+Result = Published | Kept
 
 
 class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
@@ -162,15 +159,11 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     is_paused: bool = False
 
 
-_decode_state: Decoder[_State] = Decoder(_State)
-
-
-class EventMachine:
+class EventMachine(TypedMachine[Command, Result, _State]):
     """The events of the cluster."""
 
     number = NUMBER
     name = "events"
-    version = 1
 
     def __init__(self) -> None:
         self.keeps_files = False
@@ -200,41 +193,27 @@ class EventMachine:
         self.is_paused = state.is_paused
         """Whether new events are refused, because the leader's disk is nearly full."""
 
-    # The interface of a replicated state machine.
-
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def execute(
+        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> Result:
         """Apply one command. Cost: O(events in it), and sometimes O(chunk)."""
-        events: list[object] = []
         try:
-            body = _decode_command(command)
-            if isinstance(body, Keep):
-                self.keep = self.keep.changed(body)
-                result: Answer = Kept(self.keep)
-            elif isinstance(body, Pause):
-                if body.is_paused != self.is_paused:
-                    events.append(EventsRefused() if body.is_paused else EventsAccepted())
-                self.is_paused = body.is_paused
-                result = Kept(self.keep)
-            else:
-                result = self._publish(body, stamp, events)
-        except RemoteProtocolError:
-            result = Refused(
-                "RejectedError",
-                "bad_request",
-                "event: the command cannot be decoded; all nodes must run compatible versions",
-            )
-        self._remove_old(stamp, events)
-        return Outcome(encode(result), tuple(events))
+            match command:
+                case Publish():
+                    return self._publish(command, stamp, events)
+                case Keep():
+                    self.keep = self.keep.changed(command)
+                case Pause(is_paused) if is_paused != self.is_paused:
+                    events.append(EventsRefused() if is_paused else EventsAccepted())
+                    self.is_paused = is_paused
+            return Kept(self.keep)
+        finally:
+            self._remove_old(stamp, events)  # Retention applies even to a rejected command.
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
-        return ()
-
-    def _publish(self, body: Publish, stamp: Stamp, events: list[object]) -> Answer:
+    def _publish(self, body: Publish, stamp: Stamp, events: list[object]) -> Result:
         decoded = [decode_record(record) for record in body.records]
         self._ids.forget(stamp.time)
-        refusal = self._refusal(decoded, body.records)
-        if refusal is not None:
-            return refusal
+        self._require_room(decoded, body.records)
         positions: list[int] = []
         repeated: list[int] = []
         for record, event in zip(body.records, decoded, strict=True):
@@ -251,27 +230,24 @@ class EventMachine:
         events.append(Appended())
         return Published(tuple(positions), tuple(repeated))
 
-    def _refusal(self, decoded: list[Record], records: tuple[bytes, ...]) -> Refused | None:
-        """Return why these events are not accepted."""
+    def _require_room(self, decoded: list[Record], records: tuple[bytes, ...]) -> None:
+        """Reject the events if they would exceed a limit or quota."""
         new = [
             (event, len(record))
             for event, record in zip(decoded, records, strict=True)
             if not event.id or self._ids.find(event.topic, event.id) is None
         ]
         if new and self.is_paused:
-            return Refused(
-                "LimitError",
-                "quota",
+            raise LimitError(
                 "new events are refused, because the leader's disk is nearly full, and config and "
                 "locks need the rest; free disk space, or keep fewer events with `microos event "
                 "keep --size`",
+                reason="quota",
             )
         if len(self._ids) + sum(bool(event.id) for event, _ in new) > limits.EVENT_IDS_MAX:
-            return Refused(
-                "OverloadedError",
-                "queue_full",
+            raise OverloadedError(
                 f"more than {limits.EVENT_IDS_MAX} events with an id of their own were published "
-                "in ten minutes; publish events without `id=`, or more slowly",
+                "in ten minutes; publish events without `id=`, or more slowly"
             )
         added: dict[str, int] = {}
         for event, size in new:
@@ -281,13 +257,11 @@ class EventMachine:
             quota = self.keep.quotas[topic]
             used = self._topics.get(topic, 0) + sum(c.topics.get(topic, 0) for c in self.closed)
             if used + size > quota:
-                return Refused(
-                    "LimitError",
-                    "quota",
+                raise LimitError(
                     f"topic {topic!r} has {used} bytes of events, and its quota is {quota}; raise "
                     "it with `microos event keep`, or wait until old events are removed",
+                    reason="quota",
                 )
-        return None
 
     def _append(self, event: Record, found: Found, stamp: Stamp) -> None:
         chunk = self.open
@@ -379,23 +353,21 @@ class EventMachine:
 
     # Snapshots and invariants.
 
-    def freeze(self) -> bytes:
-        return encode(
-            _State(
-                self.last,
-                self.keep,
-                tuple(self.closed),
-                self.open.encode() if len(self.open) else b"",
-                self._began,
-                self._times,
-                self._topics,
-                self._ids.freeze(),
-                self.is_paused,
-            )
+    def dump(self) -> _State:
+        return _State(
+            self.last,
+            self.keep,
+            tuple(self.closed),
+            self.open.encode() if len(self.open) else b"",
+            self._began,
+            self._times,
+            self._topics,
+            self._ids.freeze(),
+            self.is_paused,
         )
 
-    def restore(self, data: bytes) -> None:
-        self._replace(_decode_state(data) if data else _State())
+    def load(self, state: _State) -> None:
+        self._replace(state)
         files = {closed.file for closed in self.closed}
         for file in [file for file in self.recent if file not in files]:
             self.forget(file)

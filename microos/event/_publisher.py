@@ -10,12 +10,10 @@ from copy import copy
 
 import msgspec
 
-from microos._base.codec import encode
 from microos._cluster.combiner import Combiner
 from microos._cluster.kernel import Kernel
-from microos.errors import MicroosError, RejectedError, UncertainError, by_name
+from microos.errors import MicroosError, RejectedError, UncertainError
 from microos.event._machine import (
-    Answer,
     EventMachine,
     Keep,
     Kept,
@@ -23,10 +21,8 @@ from microos.event._machine import (
     Publish,
     Published,
     Retention,
-    decode_answer,
 )
 from microos.event._store import in_parts
-from microos.raft.machine import Refused
 
 INTERVAL = 0.01
 """Shortest time between two entries with the events of several callers [s]. Otherwise 1000 calls
@@ -89,13 +85,13 @@ class Publisher:
 
     async def keep(self, command: Keep, *, timeout: float) -> Retention:
         """See `EventStore`."""
-        answer = await self._submit(command, timeout)
+        answer = await self._kernel.log.execute(EventMachine, command, timeout=timeout)
         assert isinstance(answer, Kept)
         return answer.retention
 
     async def pause(self, is_paused: bool) -> None:
         """Refuse new events on all nodes, or accept them again."""
-        await self._submit(Pause(is_paused), TIMEOUT)
+        await self._kernel.log.execute(EventMachine, Pause(is_paused), timeout=TIMEOUT)
 
     # The target of the combiner.
 
@@ -126,22 +122,10 @@ class Publisher:
     async def _commit(self, requests: Sequence[_Request], deadline: float) -> None:
         records = tuple(record for request in requests for record in request.records)
         timeout = deadline - self._clock.now()
-        answer = await self._submit(Publish(records), timeout)
+        answer = await self._kernel.log.execute(EventMachine, Publish(records), timeout=timeout)
         assert isinstance(answer, Published)
         end = 0
         for request in requests:
             begin, end = end, end + len(request.records)
             repeated = tuple(i - begin for i in answer.repeated if begin <= i < end)
             request.result = Published(answer.positions[begin:end], repeated)
-
-    async def _submit(self, command: Publish | Keep | Pause, timeout: float) -> Published | Kept:
-        """Commit a command of the event machine.
-
-        Raises:
-            MicroosError: As `kernel.log.submit`, or the machine has refused the command.
-        """
-        data = await self._kernel.log.submit(EventMachine.number, encode(command), timeout=timeout)
-        answer: Answer = decode_answer(data)
-        if isinstance(answer, Refused):
-            raise by_name(answer.error, answer.message, answer.reason)
-        return answer

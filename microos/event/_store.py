@@ -58,7 +58,7 @@ class EventStore(Protocol):
         """Append encoded `Record`s, all or none.
 
         Raises:
-            MicroosError: As `kernel.log.submit`; `LimitError`: a topic has reached its quota.
+            MicroosError: As `kernel.log.execute`; `LimitError`: a topic has reached its quota.
         """
 
     async def keep(self, command: Keep, *, timeout: float) -> Retention:

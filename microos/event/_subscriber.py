@@ -43,19 +43,16 @@ from microos.errors import (
     RejectedError,
     UnauthorizedError,
     UnavailableError,
-    by_name,
 )
 from microos.event._chunk import Chunk, Selection
 from microos.event._consumer import Consumer, DeadLetter, Delivery
 from microos.event._group_machine import (
-    Answer,
     Command,
     GroupChanged,
     GroupMachine,
     Join,
     Leave,
     Report,
-    decode_answer,
 )
 from microos.event._messages import MessageFailed, Subscriber
 from microos.event._record import (
@@ -71,7 +68,6 @@ from microos.event._record import (
 from microos.event._store import READ_WAIT, EventStore
 from microos.event._topic import DEAD_LETTERS, OWN, DurableSubscription, require_read
 from microos.raft.composite import Restored
-from microos.raft.machine import Refused
 from microos.rpc.messages import JSON
 
 REPORT_INTERVAL = 0.1
@@ -398,9 +394,7 @@ class GroupMember:
         end = await self._store.end()
         after, platform_after = end if start == "latest" else 0, 0 if start else end
         join = Join(name, self._number, after, self._node, patterns, platform_after)
-        answer = await self._submit(session, join)
-        if isinstance(answer, Refused):
-            raise by_name(answer.error, answer.message, answer.reason)
+        await self._submit(session, join)
         group = self._machine.groups.get(name)
         member = session.id, self._number
         if group is None or group.member(member) is None:
@@ -459,20 +453,21 @@ class GroupMember:
             return True
         return self._leases.stopping.is_reached or self._has_stalled
 
-    async def _submit(self, session: Session, command: Command) -> Answer:
-        """Commit a command, and repeat it until its outcome is known."""
+    async def _submit(self, session: Session, command: Command) -> None:
+        """Commit a command, retrying until its outcome is known. Only a rejection is raised."""
         while True:
             try:
-                data = await self._kernel.log.submit_in(
-                    session,
-                    self._machine.number,
+                data = await self._kernel.log.submit(
+                    GroupMachine.number,
                     encode(command),
                     timeout=TIMEOUT,
+                    session=session,
                     at_leader=not self._can_read,
                 )
-                return decode_answer(data)
+                break
             except MicroosError:
                 await self._clock.sleep_until(self._clock.now() + PAUSE)
+        GroupMachine.unwrap(data)
 
     async def _assign(self, core: Consumer, session: Session) -> None:
         """Compare the partitions of the core with those in the replicated state."""
@@ -539,7 +534,9 @@ class GroupMember:
             progress = core.report(self._queued.copy())
             keeps = tuple(sorted(core.partitions)) if core.is_leaving else None
             report = Report(self.declared.group, self._number, number, progress, keeps)
-            if isinstance(await self._submit(session, report), Refused):
+            try:
+                await self._submit(session, report)
+            except MicroosError:
                 session.end("revoked")  # This cancels the membership.
             core.reported()
             self.notify()

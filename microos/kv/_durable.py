@@ -22,17 +22,15 @@ import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
-from microos._base.codec import Decoder, encode
+from microos._base.codec import Decoder
 from microos._base.hashing import xxh3
 from microos._base.types import unpacked
 from microos._cluster.consensus.queries import Query
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import Backlog
 from microos._telemetry.metric_registry import Family, Sample
-from microos.errors import MicroosError, RejectedError, UnavailableError, by_name
+from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.kv._durable_machine import (
-    KEYS,
-    NAMES,
     Conflict,
     Declare,
     DurableMachine,
@@ -42,9 +40,7 @@ from microos.kv._durable_machine import (
     Tick,
     Write,
     Written,
-    decode_result,
 )
-from microos.raft.machine import Refused
 from microos.raft.notes import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.entry import HEAD, end_of, pack, value_of, version_of
@@ -204,16 +200,17 @@ class DurableStore:
             deadline = self._clock.now() + UPDATE_HOLD
             await self._reads.ask(EndTurn(name), deadline, prefer=self._kernel.log.leader)
 
-    async def submit(self, command: Write | Tick | Declare, deadline: float) -> Written | Conflict:
-        """Commit a command. Raises the errors of `kernel.log.submit` and those of the machines."""
-        machine = NAMES if isinstance(command, Declare) else KEYS
-        timeout = deadline - self._clock.now()
-        result = decode_result(
-            await self._kernel.log.submit(machine, encode(command), timeout=timeout)
+    async def submit(self, command: Write | Tick, deadline: float) -> Written | Conflict:
+        """Commit a command, with the errors of `kernel.log.execute`."""
+        return await self._kernel.log.execute(
+            DurableMachine, command, timeout=deadline - self._clock.now()
         )
-        if isinstance(result, Refused):
-            raise by_name(result.error, result.message, result.reason)
-        return result
+
+    async def declare(self, bucket: str, deadline: float) -> None:
+        """Reserve a bucket name for durable use, with the same errors as `submit`."""
+        await self._kernel.log.execute(
+            DurableNames, Declare(bucket), timeout=deadline - self._clock.now()
+        )
 
     async def require_data_dir(self, bucket: str, deadline: float) -> None:
         """Return once a majority of the voters has a data directory.

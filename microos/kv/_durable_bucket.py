@@ -20,7 +20,7 @@ from microos.errors import (
 from microos.kv._bucket import Bucket, Level, Run, batches
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
-from microos.kv._durable_machine import Conflict, Declare, Write
+from microos.kv._durable_machine import Conflict, Write
 from microos.ring.conditional_write import conflict
 from microos.ring.core import StoreCore
 from microos.ring.entry import VERSION, end_of, number_of, value_of, version_bytes, version_of
@@ -73,7 +73,7 @@ class DurableBucket(Bucket[T]):
             await self._reject_keys_in_memory(deadline)
             if writes:
                 try:
-                    await store.submit(Declare(self.name), deadline)
+                    await store.declare(self.name, deadline)
                 except UncertainError as error:
                     raise NoQuorumError(f"nothing was written: {error}") from error
         return deadline

@@ -22,11 +22,10 @@ import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
 from microos._base.types import SessionId, packed, unpacked
-from microos.errors import RemoteProtocolError
+from microos.errors import LimitError
 from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, Refused, refused
+from microos.raft.machine import TypedMachine
 from microos.ring.entry import (
     EXPIRY_MAX,
     HEAD,
@@ -85,9 +84,7 @@ class Conflict(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 Command = Write | Tick
-Result = Refused | Written | Conflict
-_decode_command: Decoder[Command] = Decoder(Command)
-decode_result: Decoder[Result] = Decoder(Result)
+Result = Written | Conflict
 
 
 class KeysTouched(msgspec.Struct, frozen=True):
@@ -105,21 +102,16 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     entries: list[_Entry] = []
 
 
-_decode_state: Decoder[_State] = Decoder(_State)
-
-
-class DurableMachine:
+class DurableMachine(TypedMachine[Command, Result, _State]):
     """The keys of all durable buckets, as entries in the format of `ring/entry.py`."""
 
     number = KEYS
     name = "durable buckets"
-    version = 1
 
     def __init__(self) -> None:
-        self.restore(b"")
+        self.load(_State())
 
-    def restore(self, data: bytes) -> None:
-        state = _decode_state(data) if data else _State()
+    def load(self, state: _State) -> None:
         self.revision = state.revision
         """The revision of the last command."""
         self._log_time = state.log_time
@@ -135,17 +127,13 @@ class DurableMachine:
         self.size = sum(map(cost_of, entries, entries.values()))
         """Bytes that count against the quota."""
 
-    def freeze(self) -> bytes:
+    def dump(self) -> _State:
         names, entries = list(self._entries), list(self._entries.values())
-        return encode(_State(self.revision, self._log_time, self.clock, self.quota, names, entries))
+        return _State(self.revision, self._log_time, self.clock, self.quota, names, entries)
 
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
-        try:
-            body = _decode_command(command)
-        except RemoteProtocolError:
-            return Outcome(
-                refused("RejectedError", "bad_request", "expected a command of durable buckets")
-            )
+    def execute(
+        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> Result:
         log_time = stamp.time // 1000
         if unpacked(self.revision)[0] == stamp.epoch:
             self.clock += max(0, log_time - self._log_time)
@@ -154,16 +142,12 @@ class DurableMachine:
         while self._expiries and self._expiries[0][0] <= self.clock and len(touched) < EXPIRED_MAX:
             touched.append(self._expiries[0][1])
             self._replace(touched[-1], None)
-        if isinstance(body, Tick):
-            self.quota = body.quota
-            result: Result = Written(self.revision)
-        else:
-            touched += [name for name, _ in body.items]
-            result = self._write(body)
-        return Outcome(encode(result), (KeysTouched(tuple(touched)),))
-
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
-        return ()
+        if isinstance(command, Tick):
+            events.append(KeysTouched(tuple(touched)))
+            self.quota = command.quota
+            return Written(self.revision)
+        events.append(KeysTouched((*touched, *[name for name, _ in command.items])))
+        return self._write(command)
 
     def _write(self, write: Write) -> Result:
         changes: dict[bytes, bytes | None] = {}
@@ -181,12 +165,11 @@ class DurableMachine:
             changes[name] = pack(version, end=end, flags=0, value=value)
         growth = sum(_cost(n, new) - _cost(n, self._entries.get(n)) for n, new in changes.items())
         if growth > 0 and self.size + growth > self.quota:
-            return Refused(
-                "LimitError",
-                "quota",
+            raise LimitError(
                 f"the durable buckets are full: they use {self.size} bytes of their quota of "
                 f"{self.quota}, and the write needs {growth} more; delete keys, or raise "
                 "`kv.durable_quota` on the voters",
+                reason="quota",
             )
         for name, entry in changes.items():
             self._replace(name, entry)
@@ -253,43 +236,33 @@ class Declare(msgspec.Struct, frozen=True, array_like=True, tag=1):
     bucket: _Bucket
 
 
-_decode_declare: Decoder[Declare] = Decoder(Declare)
-_decode_names: Decoder[list[str]] = Decoder(list[str])
-
-
-class DurableNames:
+class DurableNames(TypedMachine[Declare, Written, list[str]]):
     """The names of the durable buckets."""
 
     number = NAMES
     name = "names of durable buckets"
-    version = 1
 
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
         """Replaced as a whole, so that any thread can read it."""
 
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
-        try:
-            bucket = _decode_declare(command).bucket
-        except RemoteProtocolError:
-            return Outcome(refused("RejectedError", "bad_request", "expected a bucket name"))
-        if bucket not in self.names and len(self.names) >= limits.KV_DURABLE_BUCKETS_MAX:
-            message = (
+    def execute(
+        self, command: Declare, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> Written:
+        if command.bucket not in self.names and len(self.names) >= limits.KV_DURABLE_BUCKETS_MAX:
+            raise LimitError(
                 f"the cluster has {limits.KV_DURABLE_BUCKETS_MAX} durable buckets, which is the "
-                "limit; use key prefixes within one of them"
+                "limit; use key prefixes within one of them",
+                reason="count",
             )
-            return Outcome(refused("LimitError", "count", message))
-        self.names |= {bucket}
-        return Outcome(encode(Written(packed(stamp.epoch, stamp.index))))
+        self.names |= {command.bucket}
+        return Written(packed(stamp.epoch, stamp.index))
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
-        return ()
+    def dump(self) -> list[str]:
+        return sorted(self.names)
 
-    def freeze(self) -> bytes:
-        return encode(sorted(self.names))
-
-    def restore(self, data: bytes) -> None:
-        self.names = frozenset(_decode_names(data) if data else ())
+    def load(self, state: list[str]) -> None:
+        self.names = frozenset(state)
 
     def check(self) -> None:
         assert len(self.names) <= limits.KV_DURABLE_BUCKETS_MAX

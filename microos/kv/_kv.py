@@ -6,12 +6,10 @@ from typing import Any, TypeVar, cast, overload
 
 import msgspec
 
-from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
-from microos._cluster.membership.ring_ownership import NUMBER as RING
-from microos._cluster.membership.ring_ownership import decode_answer
-from microos.errors import RejectedError, by_name, require_seconds
+from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos.errors import RejectedError, require_seconds
 from microos.gossip.members import State
 from microos.kv._bucket import Bucket, Level
 from microos.kv._cache import Cache
@@ -20,7 +18,6 @@ from microos.kv._durable import DurableStore, DurableUsage
 from microos.kv._durable_bucket import DurableBucket
 from microos.kv._losses import DataLoss, LossMachine
 from microos.kv._ring_bucket import RingBucket
-from microos.raft.machine import Refused
 from microos.ring.core import StoreCore
 from microos.ring.epochs import Gone
 from microos.ring.find import Page
@@ -282,12 +279,7 @@ class Kv(Handle):
                 "`microos ring show` lists the owners"
             )
         wait = self._timeout if timeout is None else timeout
-        answer = decode_answer(
-            await self._kernel.log.submit(RING, encode(Gone(owners)), timeout=wait)
-        )
-        if isinstance(answer, Refused):
-            raise by_name(answer.error, answer.message, answer.reason)
-        return answer.count
+        return (await self._kernel.log.execute(OwnershipMachine, Gone(owners), timeout=wait)).count
 
     def statistics(self) -> KvStatistics:
         """Return the figures of this node's store. Cost: O(slots).

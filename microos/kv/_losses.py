@@ -15,13 +15,12 @@ import msgspec
 
 from microos._base import limits
 from microos._base.clock import next_second
-from microos._base.codec import Decoder, encode
 from microos._base.types import SessionId
 from microos._cluster.kernel import Kernel
-from microos.errors import MicroosError, RemoteProtocolError
+from microos.errors import MicroosError
 from microos.kv._driver import StoreDriver
 from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, refused
+from microos.raft.machine import TypedMachine
 from microos.ring.notes import CopiesLost
 from microos.ring.ring import SLOTS, Owner
 
@@ -66,44 +65,38 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
 
 
 Command = DataLoss | Holding
-_decode_command: Decoder[Command] = Decoder(Command)
-_decode_state: Decoder[_State] = Decoder(_State)
 
 
-class LossMachine:
+class LossMachine(TypedMachine[Command, None, _State]):
     """The owners that hold application data, and the last loss of such data."""
 
     number = NUMBER
     name = "losses of in-memory data"
-    version = 1
 
     def __init__(self) -> None:
-        self.restore(b"")
+        self.load(_State())
 
-    def restore(self, data: bytes) -> None:
-        state = _decode_state(data) if data else _State()
+    def load(self, state: _State) -> None:
         self.holders, self.last = state.holders, state.last
 
-    def freeze(self) -> bytes:
-        return encode(_State(self.holders, self.last))
+    def dump(self) -> _State:
+        return _State(self.holders, self.last)
 
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
-        try:
-            body = _decode_command(command)
-        except RemoteProtocolError:
-            return Outcome(refused("RejectedError", "bad_request", "expected a report of data"))
+    def execute(
+        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> None:
         last = self.last
-        if isinstance(body, Holding):
-            self.holders = tuple(sorted({*self.holders, *body.add} - {*body.remove}))[:HOLDERS_MAX]
-        elif last is None or body.revision > last.revision:
-            if last is not None and last.ring_epoch == body.ring_epoch:  # Slots settle in batches.
-                slots = min(SLOTS, last.slots + body.slots)
-                body = msgspec.structs.replace(body, time=last.time, slots=slots)
-            self.last = body
-        return Outcome(encode(None))
-
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
-        return ()
+        if isinstance(command, Holding):
+            self.holders = tuple(sorted({*self.holders, *command.add} - {*command.remove}))[
+                :HOLDERS_MAX
+            ]
+        elif last is None or command.revision > last.revision:
+            if (
+                last is not None and last.ring_epoch == command.ring_epoch
+            ):  # Slots settle in batches.
+                slots = min(SLOTS, last.slots + command.slots)
+                command = msgspec.structs.replace(command, time=last.time, slots=slots)
+            self.last = command
 
     def check(self) -> None:
         assert len(self.holders) <= HOLDERS_MAX
@@ -177,4 +170,4 @@ class LossReporter:
 
     async def _submit(self, command: Command) -> None:
         with suppress(MicroosError):  # The next round finds that the state still differs.
-            await self._kernel.log.submit(NUMBER, encode(command), timeout=TIMEOUT)
+            await self._kernel.log.execute(LossMachine, command, timeout=TIMEOUT)

@@ -6,13 +6,19 @@ invalid command returns `Refused`. An exception stops the node, because a stoppe
 replica is better than a divergent one.
 """
 
-from typing import Protocol
+from abc import ABC, abstractmethod
+from typing import Generic, Protocol, TypeVar, get_args
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId, SessionId
+from microos.errors import MicroosError, RemoteProtocolError, by_name, name_of
 from microos.raft.entry import Stamp
+
+C = TypeVar("C")
+R = TypeVar("R")
+S = TypeVar("S")
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=0):
@@ -23,17 +29,14 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=0):
     reason: str
     message: str
 
+    def to_error(self) -> MicroosError:
+        """Return the exception that the submitter of the command raises."""
+        return by_name(self.error, self.message, self.reason)
+
 
 def refused(error: str, reason: str, message: str) -> bytes:
     """Return an encoded `Refused`."""
     return encode(Refused(error, reason, message))
-
-
-class RefusedError(Exception):
-    """Aborts a command that is refused. A machine catches it in `apply`."""
-
-    def __init__(self, error: str, reason: str, message: str) -> None:
-        self.refused = Refused(error, reason, message)
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -76,3 +79,94 @@ class Machine(Protocol):
 
     def check(self) -> None:
         """Assert all invariants."""
+
+
+class TypedMachine(ABC, Generic[C, R, S]):
+    """The base of all built-in machines, which converts between their types and the log's bytes.
+
+        class Counter(TypedMachine[Add | Reset, Total, CounterState]): ...
+
+        total = await kernel.log.execute(Counter, Add(1), timeout=5.0)
+
+    The type arguments are the machine's commands, results and snapshot; the snapshot type must
+    yield the empty state when called without arguments. `execute` rejects a command by raising a
+    `MicroosError`, and the node that submitted the command raises an equal one.
+    """
+
+    number: int
+    name: str
+    version = 1
+
+    _decode_command: Decoder[C]
+    _decode_result: Decoder[R | Refused]
+    _decode_state: Decoder[S]
+    _empty_state: type[S]
+
+    def __init_subclass__(cls) -> None:
+        for base in vars(cls).get("__orig_bases__", ()):
+            command, result, cls._empty_state = get_args(base)
+            cls._decode_command = Decoder(command)
+            cls._decode_result = Decoder(result | Refused)
+            cls._decode_state = Decoder(cls._empty_state)
+
+    @abstractmethod
+    def execute(self, command: C, session: SessionId, stamp: Stamp, events: list[object]) -> R:
+        """Apply a command and return its result.
+
+        Args:
+            events: Collects events for this node's listeners, even if the command is rejected.
+        """
+
+    @abstractmethod
+    def dump(self) -> S:
+        """Return the current state."""
+
+    @abstractmethod
+    def load(self, state: S) -> None:
+        """Replace the state. Raise a RemoteProtocolError if it is inconsistent."""
+
+    @abstractmethod
+    def check(self) -> None:
+        """Assert all invariants."""
+
+    # The `Machine` protocol.
+
+    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        events: list[object] = []
+        try:
+            result = encode(self.execute(self._decode_command(command), session, stamp, events))
+        except RemoteProtocolError:
+            # Results are replicated state, so they must not quote msgspec's error message.
+            result = refused(
+                "RejectedError",
+                "bad_request",
+                f"{self.name}: the command cannot be decoded; all nodes must run compatible "
+                "versions",
+            )
+        except MicroosError as error:
+            result = refused(name_of(error), error.reason, str(error))
+        return Outcome(result, tuple(events))
+
+    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+        return ()  # Most state doesn't belong to a session.
+
+    def freeze(self) -> bytes:
+        return encode(self.dump())
+
+    def restore(self, data: bytes) -> None:
+        self.load(self._decode_state(data) if data else self._empty_state())
+
+    # For the node that submitted a command.
+
+    @classmethod
+    def decode_result(cls, data: bytes) -> R | Refused:
+        """Return the result of a command, or its rejection."""
+        return cls._decode_result(data)
+
+    @classmethod
+    def unwrap(cls, data: bytes) -> R:
+        """Return the result of a command, or raise the error with which it was rejected."""
+        result = cls._decode_result(data)
+        if isinstance(result, Refused):
+            raise result.to_error()
+        return result

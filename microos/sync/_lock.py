@@ -31,7 +31,6 @@ import trio
 
 from microos._base import forks, limits
 from microos._base.backoff import Backoff
-from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread
 from microos._base.types import FencingToken, SessionId
 from microos._base.watch import Watch, Watches
@@ -47,12 +46,10 @@ from microos.errors import (
     NoQuorumError,
     UnavailableError,
     UncertainError,
-    by_name,
     require_seconds,
     require_text,
 )
 from microos.raft.composite import Restored
-from microos.raft.machine import Refused
 from microos.settings import SyncSettings
 from microos.sync._machine import LockMachine
 from microos.sync._messages import (
@@ -66,7 +63,6 @@ from microos.sync._messages import (
     Queued,
     Release,
     Taken,
-    decode_answer,
 )
 
 LEADERS = "microos.leader"
@@ -449,9 +445,7 @@ class Lock(Handle):
             self._forget(session)
             if self._asked:
                 # Leave the queue, or release the lock if it was granted in the meantime.
-                self._start_release(
-                    session, encode(Cancel(self._namespace, self._name, self._owner))
-                )
+                self._start_release(session, Cancel(self._namespace, self._name, self._owner))
             raise
         finally:
             stop_watching()
@@ -461,21 +455,16 @@ class Lock(Handle):
         """Request the lock; return once it is granted or this owner is in the queue."""
         time = int(self._clock.wall() * 1e6)
         waits, node = self._wait > 0, self._sync._node
-        body = encode(
-            Acquire(self._namespace, self._name, self._owner, waits, self._limit, node, time)
-        )
+        command = Acquire(self._namespace, self._name, self._owner, waits, self._limit, node, time)
         self._asked = True
         try:
-            data = await self._kernel.log.submit_in(
-                session, self._sync._machine.number, body, timeout=deadline - self._clock.now()
+            answer = await self._kernel.log.execute(
+                LockMachine, command, timeout=deadline - self._clock.now(), session=session
             )
-            answer = decode_answer(data)
-            if isinstance(answer, Refused):
-                raise by_name(answer.error, answer.message, answer.reason)
         except UncertainError as error:
             # Not uncertain for the caller: `Cancel` undoes the request if it was committed.
             raise NoQuorumError(f"{self._title} was not acquired: {error}") from error
-        except MicroosError:
+        except Exception:  # It was rejected or never sent, so there is nothing to cancel.
             self._asked = False
             raise
         match answer:
@@ -536,24 +525,24 @@ class Lock(Handle):
     def _release(self, lease: Lease) -> trio.Event:
         """Start to release the lock; return an event that is set once this is committed."""
         lease._released = True
-        body = encode(Release(self._namespace, self._name, self._owner, lease.token))
-        return self._start_release(lease._session, body)
+        command = Release(self._namespace, self._name, self._owner, lease.token)
+        return self._start_release(lease._session, command)
 
-    def _start_release(self, session: Session, body: bytes) -> trio.Event:
+    def _start_release(self, session: Session, command: Release | Cancel) -> trio.Event:
         done = trio.Event()
         self._kernel.shutdown.leases.expect_release(done)
 
         async def release() -> None:
             # A failing node cancels the blocks that it holds for other threads, which run on.
             await trio.lowlevel.checkpoint_if_cancelled()
-            await self._submit_release(session, body)
+            await self._submit_release(session, command)
             self._kernel.shutdown.leases.settle(done)
             done.set()
 
         self._kernel.tasks.spawn(release)
         return done
 
-    async def _submit_release(self, session: Session, body: bytes) -> None:
+    async def _submit_release(self, session: Session, command: Release | Cancel) -> None:
         """Submit a command until it is committed or the session has ended, which frees its locks.
 
         A node whose disk is full or hangs does not see that an entry is committed. So the leader
@@ -563,15 +552,14 @@ class Lock(Handle):
         retries = 0
         while not session.lost:
             with suppress(MicroosError):
-                answer = await self._kernel.log.submit_in(
-                    session,
-                    self._sync._machine.number,
-                    body,
+                await self._kernel.log.execute(
+                    LockMachine,
+                    command,
                     timeout=RELEASE_TIMEOUT,
+                    session=session,
                     at_leader=retries > 0 or not self._kernel.log.has_leader,
                 )
-                if not isinstance(decode_answer(answer), Refused):
-                    return
+                return
             await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
             retries += 1
 

@@ -34,15 +34,15 @@ from collections import OrderedDict
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
 from microos._base.types import FencingToken, SessionId, packed
-from microos.errors import RemoteProtocolError
+from microos.errors import LimitError, OverloadedError, RejectedError
 from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, Refused
+from microos.raft.machine import TypedMachine
 from microos.sync._messages import (
     Acquire,
     Cancel,
     Cancelled,
+    Command,
     Freed,
     Grant,
     Granted,
@@ -53,7 +53,6 @@ from microos.sync._messages import (
     Released,
     Result,
     Taken,
-    decode_command,
 )
 
 NUMBER = 1
@@ -102,15 +101,11 @@ class _Frozen(msgspec.Struct, frozen=True, array_like=True):
     locks: tuple[_FrozenLock, ...] = ()
 
 
-_decode_state: Decoder[_Frozen] = Decoder(_Frozen)
-
-
-class LockMachine:
+class LockMachine(TypedMachine[Command, Result, _Frozen]):
     """All locks of the cluster."""
 
     number = NUMBER
     name = "locks"
-    version = 1
 
     def __init__(self) -> None:
         self._locks: dict[_Key, _Lock] = {}
@@ -118,45 +113,25 @@ class LockMachine:
         self._last_token = FencingToken(0)
         """Token of the latest grant of any lock."""
 
-    # The interface of a replicated state machine.
-
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
-        """Apply one command of an open session.
-
-        Cost: O(owners of the lock), for a repeated `Acquire` O(waiters).
-        """
-        events: list[object] = []
-        result = self._apply(session, command, stamp, events)
-        return Outcome(encode(result), tuple(events))
-
-    def _apply(
-        self, session: SessionId, command: bytes, stamp: Stamp, events: list[object]
+    def execute(
+        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
     ) -> Result:
-        try:
-            body = decode_command(command)
-        except RemoteProtocolError:
-            return Refused(
-                "RejectedError",
-                "bad_request",
-                "lock: the command cannot be decoded; all nodes must run compatible versions",
-            )
-        for text in (body.namespace, body.name):
+        """Apply one command. Cost: O(owners of the lock), or O(waiters) to repeat `Acquire`."""
+        for text in (command.namespace, command.name):
             if len(text) > limits.LOCK_NAME_TEXT:
-                return Refused(
-                    "LimitError",
-                    "size",
+                raise LimitError(
                     f"a lock name and its namespace have at most {limits.LOCK_NAME_TEXT} "
-                    f"characters each, found {len(text)}",
+                    f"characters each, found {len(text)}"
                 )
-        if not body.name:
-            return Refused("RejectedError", "bad_request", "a lock name must not be empty")
-        match body:
+        if not command.name:
+            raise RejectedError("a lock name must not be empty")
+        match command:
             case Acquire():
-                return self._acquire(session, body, stamp, events)
+                return self._acquire(session, command, stamp, events)
             case Release():
-                return self._release(session, body, stamp, events)
+                return self._release(session, command, stamp, events)
             case Cancel():
-                return self._cancel(session, body, stamp, events)
+                return self._cancel(session, command, stamp, events)
 
     def _acquire(
         self, session: SessionId, body: Acquire, stamp: Stamp, events: list[object]
@@ -168,22 +143,18 @@ class LockMachine:
         if me in lock.waiters:
             return Queued(1 + list(lock.waiters).index(me))
         if not lock.owners and len(self._locks) >= limits.LOCKS_MAX:
-            return Refused(
-                "LimitError",
-                "count",
+            raise LimitError(
                 f"lock {body.name!r} cannot be acquired: {limits.LOCKS_MAX} locks are in use; "
                 "release some first",
+                reason="count",
             )
         limit = min(body.limit, limits.LOCK_OWNERS_MAX)
         has_room = not lock.waiters and len(lock.owners) < min(limit, _limit(lock))
         if not has_room and not body.wait:
             return Taken(*next(iter(lock.owners)))
         if len(lock.waiters) >= limits.LOCK_WAITERS_MAX:
-            return Refused(
-                "OverloadedError",
-                "queue_full",
-                f"lock {body.name!r} already has {limits.LOCK_WAITERS_MAX} waiters; "
-                "try again later",
+            raise OverloadedError(
+                f"lock {body.name!r} already has {limits.LOCK_WAITERS_MAX} waiters; try again later"
             )
         clock = body.time - stamp.time
         lock.waiters[me] = _Claim(*me, stamp.index, limit, body.node, clock)
@@ -314,15 +285,14 @@ class LockMachine:
 
     # Snapshots and invariants.
 
-    def freeze(self) -> bytes:
+    def dump(self) -> _Frozen:
         locks = (
             _FrozenLock(*key, tuple(lock.owners.values()), tuple(lock.waiters.values()))
             for key, lock in self._locks.items()
         )
-        return encode(_Frozen(self._last_token, tuple(locks)))
+        return _Frozen(self._last_token, tuple(locks))
 
-    def restore(self, data: bytes) -> None:
-        state = _decode_state(data) if data else _Frozen()
+    def load(self, state: _Frozen) -> None:
         self._locks, self._of_session = {}, {}
         self._last_token = state.last_token
         for frozen in state.locks:

@@ -11,9 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.codec import Decoder
 from microos._base.types import FencingToken, SessionId
-from microos.raft.machine import Refused
 
 # Commands.
 
@@ -52,7 +50,6 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 Command = Acquire | Release | Cancel
-decode_command: Decoder[Command] = Decoder(Command)
 
 # Results.
 
@@ -85,8 +82,7 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """True: the lock had been granted already and was released."""
 
 
-Result = Refused | Granted | Queued | Taken | Released | Cancelled
-decode_answer: Decoder[Result] = Decoder(Result)
+Result = Granted | Queued | Taken | Released | Cancelled
 
 # Events.
 

@@ -27,7 +27,6 @@ from microos.auth._messages import (
     Account,
     AddKey,
     AddRule,
-    Answer,
     Authorize,
     Code,
     Command,
@@ -38,11 +37,11 @@ from microos.auth._messages import (
     Granted,
     Refresh,
     RemoveRule,
+    Result,
     Revoke,
     SetMode,
     SigningKey,
     Update,
-    decode_answer,
 )
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
@@ -66,7 +65,7 @@ class Log:
         self.index = 0
         self.now = 0
 
-    def do(self, command: Command | bytes) -> Answer:
+    def do(self, command: Command | bytes) -> Result | Refused:
         body = command if isinstance(command, bytes) else encode(command)
         self.index += 1
         stamp = Stamp(1, Index(self.index), Term(1), self.now * SECOND)
@@ -78,9 +77,9 @@ class Log:
             self.machine.restore(frozen)
             self.machine.check()
             assert self.machine.freeze() == frozen
-        return decode_answer(outcome.result)
+        return AuthMachine.decode_result(outcome.result)
 
-    def authorize(self, number: int, client: str, user: str, *, age: int = 0) -> Answer:
+    def authorize(self, number: int, client: str, user: str, *, age: int = 0) -> Result | Refused:
         """Issue a code for a user, as a node does that has missed `age` changes."""
         valid_from = self.machine.accounts.get(user, Account(user)).valid_from - age
         code = Code(secret(number), client, user, ("read",), "https://x", "challenge")

@@ -19,9 +19,7 @@ from microos.config._messages import (
     Delete,
     Patch,
     Put,
-    Result,
     Written,
-    decode_answer,
 )
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import Stamp
@@ -36,23 +34,23 @@ class Log:
         self.index = 0
         self.events: list[object] = []
 
-    def do(self, command: Command) -> Result:
+    def do(self, command: Command) -> Written | Refused:
         return self.raw(encode(command))
 
-    def raw(self, command: bytes) -> Result:
+    def raw(self, command: bytes) -> Written | Refused:
         self.index += 1
         stamp = Stamp(1, Index(self.index), Term(1), 0)
         outcome = self.machine.apply(SessionId(1), command, stamp)
         self.events += outcome.events
-        return decode_answer(outcome.result)
+        return ConfigMachine.decode_result(outcome.result)
 
-    def put(self, value: Any, if_version: int | None = None, name: str = "d") -> Result:
+    def put(self, value: Any, if_version: int | None = None, name: str = "d") -> Written | Refused:
         return self.do(Put("", name, encode(value), if_version, "ann", self.index))
 
-    def patch(self, path: str, value: Any, if_version: int | None = None) -> Result:
+    def patch(self, path: str, value: Any, if_version: int | None = None) -> Written | Refused:
         return self.do(Patch("", "d", tuple(path.split(".")), encode(value), if_version))
 
-    def delete(self, path: str = "", if_version: int | None = None) -> Result:
+    def delete(self, path: str = "", if_version: int | None = None) -> Written | Refused:
         return self.do(Delete("", "d", tuple(path.split(".")) if path else (), if_version))
 
     def value(self) -> Any:
@@ -64,7 +62,7 @@ def written(log: Log, version: int) -> Written:
     return Written(Version(version), Revision(packed(1, log.index)))
 
 
-def reason(answer: Result) -> str:
+def reason(answer: Written | Refused) -> str:
     assert isinstance(answer, Refused)
     return answer.reason
 

@@ -15,6 +15,7 @@ import trio
 
 from microos._base.clock import SystemClock
 from microos._base.types import Index, SessionId, Term
+from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.kernel import Kernel
 from microos._security.access import Access
 from microos._security.keyring import Keyring
@@ -66,7 +67,11 @@ class OneNode:
     def serve(self, endpoint: str, handler: Any) -> None: ...
     async def barrier(self, *, timeout: float) -> None: ...
 
-    async def submit(self, machine: int, command: bytes, *, timeout: float) -> bytes:
+    execute = ReplicatedLog.execute
+
+    async def submit(
+        self, machine: int, command: bytes, *, timeout: float, **options: Any
+    ) -> bytes:
         self._index += 1
         stamp = Stamp(1, Index(self._index), Term(1), 0)
         return self._machine.apply(SessionId(1), command, stamp).result

@@ -17,7 +17,6 @@ from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.event._consumer import Consumer, DeadLetter, Delivery
 from microos.event._group_machine import (
-    Answer,
     Command,
     Done,
     GroupMachine,
@@ -25,7 +24,6 @@ from microos.event._group_machine import (
     Leave,
     Progress,
     Report,
-    decode_answer,
 )
 from microos.event._record import PARTITIONS, Found, key_hash
 from microos.raft.entry import Stamp
@@ -326,9 +324,9 @@ def test_partition_without_room_misses_no_events_while_others_are_read() -> None
 def test_member_with_other_topics_joins_only_an_empty_group() -> None:
     machine = GroupMachine()
 
-    def join(session: int, *patterns: str) -> Answer:
+    def join(session: int, *patterns: str) -> Done | Refused:
         command = encode(Join(GROUP, 1, 0, patterns=patterns))
-        return decode_answer(machine.apply(SessionId(session), command, STAMP).result)
+        return GroupMachine.decode_result(machine.apply(SessionId(session), command, STAMP).result)
 
     assert join(1, "order.placed", "order.paid") == Done()
     assert join(2, "order.paid", "order.placed") == Done()

@@ -11,7 +11,7 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index, SessionId, Term, packed
 from microos.event._ids import BLOCK_TIME, WINDOW, Ids, IdWindow
-from microos.event._machine import Answer, EventMachine, Keep, Publish, Published, decode_answer
+from microos.event._machine import EventMachine, Keep, Publish, Published, Result
 from microos.event._record import Record
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
@@ -31,14 +31,14 @@ class Log:
         """Log time [µs]."""
         self._index = 0
 
-    def apply(self, command: Publish | Keep) -> Answer:
+    def apply(self, command: Publish | Keep) -> Result | Refused:
         self._index += 1
         stamp = Stamp(1, Index(self._index), Term(1), self.time)
         outcome = self.machine.apply(SessionId(1), encode(command), stamp)
         self.machine.check()
-        return decode_answer(outcome.result)
+        return EventMachine.decode_result(outcome.result)
 
-    def publish(self, **fields: object) -> Answer:
+    def publish(self, **fields: object) -> Result | Refused:
         return self.apply(Publish((encode(msgspec.structs.replace(RECORD, **fields)),)))
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from microos._base.codec import encode
 from microos._base.types import Address, BootId, Incarnation, NodeId, Revision
+from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.membership.ring_ownership import NUMBER
 from microos.errors import ConflictError, RejectedError
 from microos.gossip.members import Member as GossipMember
@@ -58,7 +59,11 @@ class FakeKernel:
     def current(self) -> tuple[Ring, RingState]:
         return self.state.ring(), self.state
 
-    async def submit(self, machine: int, command: bytes, *, timeout: float) -> bytes:
+    execute = ReplicatedLog.execute
+
+    async def submit(
+        self, machine: int, command: bytes, *, timeout: float, **options: Any
+    ) -> bytes:
         self.submitted.append((machine, decode_command(command), timeout))
         return encode(self.answer)
 

@@ -23,6 +23,7 @@ from microos._cluster.membership.ring_ownership import NUMBER, REPORT, Proposer
 from microos._telemetry.metric_registry import Registry
 from microos.kv._driver import StoreDriver
 from microos.ring.core import StoreCore
+from microos.ring.epochs import Command, Done
 from microos.ring.messages import AnyAnswer, Code, Request
 from microos.ring.planner import MemberTable, Planner, Report, View
 from microos.ring.ring import Owner
@@ -188,12 +189,15 @@ class HeapProposer(Proposer):
             state=lambda: machine.state,
             seen=self._members,
             leads=lambda: agent.term_led() is not None,
-            submit=lambda body: agent.submit(NUMBER, body),
+            submit=self._execute,
             observe=lambda note: agent.host.note("ring", note),
         )
         self._agent = agent
         self._views = views
         agent.member.nursery.start_soon(self.run)
+
+    async def _execute(self, command: Command) -> Done:
+        return SharingMachine.unwrap(await self._agent.submit(NUMBER, encode(command)))
 
     def _members(self) -> MemberTable:
         inside = self._agent.member.machines.configuration.members()

@@ -26,7 +26,6 @@ from microos.sync._messages import (
     Released,
     Result,
     Taken,
-    decode_answer,
 )
 
 A, B, C, D = (SessionId(n) for n in (101, 102, 103, 104))
@@ -45,15 +44,15 @@ class Log:
         self.index += 1
         return Stamp(1, Index(self.index), Term(1), 0)
 
-    def do(self, session: SessionId, command: Command) -> Result:
+    def do(self, session: SessionId, command: Command) -> Result | Refused:
         outcome = self.machine.apply(session, encode(command), self.step())
         self.events += outcome.events
         self.machine.check()
-        return decode_answer(outcome.result)
+        return LockMachine.decode_result(outcome.result)
 
     def acquire(
         self, session: SessionId, *, owner: int = 1, wait: bool = True, limit: int = 1
-    ) -> Result:
+    ) -> Result | Refused:
         return self.do(session, Acquire("", "x", owner, wait, limit))
 
     def token(self, session: SessionId) -> FencingToken:
@@ -184,7 +183,7 @@ def test_invalid_and_excessive_requests_are_refused(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(limits, "LOCKS_MAX", 1)
     monkeypatch.setattr(limits, "LOCK_WAITERS_MAX", 1)
     long = "x" * (limits.LOCK_NAME_TEXT + 1)
-    undecodable = decode_answer(log.machine.apply(A, b"\xc1", log.step()).result)
+    undecodable = LockMachine.decode_result(log.machine.apply(A, b"\xc1", log.step()).result)
 
     log.acquire(A)
     log.acquire(B)

@@ -31,15 +31,13 @@ from microos._base.limits import KEY_SIZE, KEYS_MAX
 from microos._base.types import Address, NodeId, parse_address
 from microos._cluster.admission.credentials import FILE, REFUSALS, admission_tls, ask_for_admission
 from microos._cluster.admission.keys import ClusterKeys, encrypt_secrets
-from microos._cluster.admission.registry import NUMBER as MEMBERS
 from microos._cluster.admission.registry import (
-    Command,
     Forget,
     Found,
     Join,
     Offer,
+    Registry,
     Rotate,
-    decode_answer,
 )
 from microos._cluster.consensus.group import Group
 from microos._cluster.consensus.log import ReplicatedLog
@@ -67,10 +65,8 @@ from microos.errors import (
     StorageError,
     UnauthorizedError,
     UnavailableError,
-    by_name,
 )
 from microos.gossip.members import State
-from microos.raft.machine import Refused
 
 KEY_LIFETIME = 24 * 3600.0
 """The traffic key is replaced after this time [s]."""
@@ -173,7 +169,7 @@ class Admission:
         offer = Offer(
             self._about(), digest, tuple(sorted(set(services))), int(lifetime * 1_000_000), uses
         )
-        await self._submit(offer, timeout)
+        await self._log.execute(Registry, offer, timeout=timeout)
         return str(
             JoinToken(self._label, str(self._me.address), self.keys.own_key.public[:32], secret)
         )
@@ -231,7 +227,7 @@ class Admission:
             joined = encrypt_secrets(secrets, key, self._label, self._runtime.entropy(12))
             command = Rotate(self._about(), number, copies, joined, excluded)
             try:
-                await self._submit(command, deadline - self._clock.now())
+                await self._log.execute(Registry, command, timeout=deadline - self._clock.now())
                 return
             except ConflictError as error:
                 if error.reason != "version" or self._clock.now() >= deadline:
@@ -249,11 +245,6 @@ class Admission:
     def _about(self) -> About:
         """Return who sends a command now, for the audit."""
         return About(int(self._clock.wall() * 1000), self._access.actor(), self._me.name)
-
-    async def _submit(self, command: Command, timeout: float) -> None:
-        answer = decode_answer(await self._log.submit(MEMBERS, encode(command), timeout=timeout))
-        if isinstance(answer, Refused):
-            raise by_name(answer.error, answer.message, answer.reason)
 
     # Admission of others.
 
@@ -286,7 +277,9 @@ class Admission:
                 if not former or any(each.revoked for each in former):
                     return Bye("revoked" if former else "unregistered")
             try:
-                await self._submit(Join(self._about(), ask.token, member), COMMIT_TIMEOUT)
+                await self._log.execute(
+                    Registry, Join(self._about(), ask.token, member), timeout=COMMIT_TIMEOUT
+                )
             except UnauthorizedError as error:
                 return Bye(error.reason)
             except MicroosError:
@@ -315,7 +308,9 @@ class Admission:
                 elif self._log.leads() and (
                     gone := self.registry.remaining().keys() & self._gone()
                 ):
-                    await self._submit(Forget(tuple(sorted(gone))), COMMIT_TIMEOUT)
+                    await self._log.execute(
+                        Registry, Forget(tuple(sorted(gone))), timeout=COMMIT_TIMEOUT
+                    )
                 elif not (had_leader or self._hears_leader()):
                     await self._ask_members()
             except (MicroosError, OSError):
@@ -382,7 +377,7 @@ class Admission:
 
         me, key = self._me, self.keys.credentials.cluster.traffic
         copy = sealed_for(me.key, key, self._runtime.entropy(32))
-        await self._submit(Found(self._about(), me, copy), COMMIT_TIMEOUT)
+        await self._log.execute(Registry, Found(self._about(), me, copy), timeout=COMMIT_TIMEOUT)
 
     async def _ask_members(self) -> None:
         """Get the present traffic key, because this node may have missed its replacement."""

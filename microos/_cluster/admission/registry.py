@@ -19,14 +19,14 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.codec import encode
 from microos._base.types import NodeId, SessionId, packed
 from microos._net.handshake import Registered, is_sound
 from microos._security.access import About
 from microos._security.audit import AuditSnapshot, AuditTrail
-from microos.errors import RemoteProtocolError
+from microos.errors import ConflictError, RejectedError, UnauthorizedError
 from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, Refused, RefusedError
+from microos.raft.machine import Outcome, TypedMachine
 
 NUMBER = 7
 
@@ -117,32 +117,22 @@ class Changed(msgspec.Struct, frozen=True):
     """Members or the traffic key have changed."""
 
 
-Answer = Refused | Done
-
-_decode_command: Decoder[Command] = Decoder(Command)
-decode_answer: Decoder[Answer] = Decoder(Answer)
-
-
 class _State(msgspec.Struct, frozen=True, array_like=True):
-    members: tuple[Registered, ...]
-    tokens: tuple[Token, ...]
-    number: int
-    time: int
-    copies: dict[NodeId, bytes]
-    secrets: bytes
-    changes: int
-    audit: AuditSnapshot | None
+    members: tuple[Registered, ...] = ()
+    tokens: tuple[Token, ...] = ()
+    number: int = 0
+    time: int = 0
+    copies: dict[NodeId, bytes] = {}
+    secrets: bytes = b""
+    changes: int = 0
+    audit: AuditSnapshot | None = None
 
 
-_decode_state: Decoder[_State] = Decoder(_State)
-
-
-class Registry:
+class Registry(TypedMachine[Command, Done, _State]):
     """The members, the tokens and the sealed copies of the traffic key."""
 
     number = NUMBER
     name = "members"
-    version = 1
 
     def __init__(self) -> None:
         self.members: dict[NodeId, Registered] = {}
@@ -170,23 +160,23 @@ class Registry:
         key = excluded.key if excluded is not None else b""
         return {n: m for n, m in self.members.items() if not m.revoked and m.key != key}
 
-    # The interface of a replicated state machine.
-
     def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        outcome = super().apply(session, command, stamp)
+        if not outcome.events:
+            return outcome
+        # End the sessions of revoked members, whose pending commands could still create tokens.
+        excluded = tuple(node for node, member in self.members.items() if member.revoked)
+        return msgspec.structs.replace(outcome, excluded=excluded)
+
+    def execute(
+        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> Done:
         """Apply one command. Cost: O(members) for `Rotate`."""
         self.time, self._revision = stamp.time, packed(stamp.epoch, stamp.index)
-        try:
-            self._apply(_decode_command(command), stamp.time)
-            self.changes += 1
-        except RefusedError as error:
-            return Outcome(encode(error.refused))
-        except RemoteProtocolError:
-            return Outcome(
-                encode(Refused("RejectedError", "bad_request", "expected a command of the members"))
-            )
-        # Otherwise commands that an excluded member has sent before could still create tokens.
-        excluded = tuple(node for node, member in self.members.items() if member.revoked)
-        return Outcome(encode(Done()), (Changed(),), excluded)
+        self._apply(command, stamp.time)
+        self.changes += 1
+        events.append(Changed())
+        return Done()
 
     def _apply(self, command: Command, now: int) -> None:
         match command:
@@ -197,7 +187,7 @@ class Registry:
                 self.key_number, self.key_time = 1, _seconds(about)
                 self.copies[member.node] = sealed
             case Offer() if not self.members:
-                raise RefusedError("RejectedError", "bad_request", "the cluster has no members yet")
+                raise RejectedError("the cluster has no members yet")
             case Offer(about, digest, services, lifetime, uses):
                 if len(self.tokens) >= limits.JOIN_TOKENS_MAX:
                     ended = (d for d, token in self.tokens.items() if not token.is_valid(now))
@@ -242,7 +232,7 @@ class Registry:
         if member.node in self.members:
             raise _refused("identity", f"node {member.node} is registered with another key")
         if not is_sound(member.address):
-            raise RefusedError("RejectedError", "bad_request", "expected a valid address")
+            raise RejectedError("expected a valid address")
         member = msgspec.structs.replace(member, since=_seconds(about), revoked=0)
         present = [*self.members.values(), member]
         while len(present) > limits.REGISTERED_MAX or len(encode(present)) > limits.REGISTERED_SIZE:
@@ -255,11 +245,11 @@ class Registry:
     def _rotate(self, command: Rotate) -> None:
         remaining = self.remaining(without=command.excluded)
         if command.excluded not in ("", *self.members):
-            raise RefusedError("ConflictError", "absent", f"{command.excluded} is not a member")
+            raise ConflictError(f"{command.excluded} is not a member", reason="absent")
         if not remaining:
-            raise RefusedError("RejectedError", "bad_request", "the last member must remain")
+            raise RejectedError("the last member must remain")
         if command.number != self.key_number + 1 or command.copies.keys() != remaining.keys():
-            raise RefusedError("ConflictError", "version", "the members have changed; try again")
+            raise ConflictError("the members have changed; try again")
         about = command.about
         if command.excluded:
             self.tokens.clear()  # The member may have created some for itself.
@@ -276,23 +266,14 @@ class Registry:
     def _log(self, about: About, action: str, target: str = "", details: str = "") -> None:
         self.audit.append(about.record(self._revision, action, target, details))
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
-        return ()  # Members do not belong to sessions.
-
     # Snapshots and invariants.
 
-    def freeze(self) -> bytes:
+    def dump(self) -> _State:
         members, tokens = tuple(self.members.values()), tuple(self.tokens.values())
         key = self.key_number, self.key_time, self.copies, self.secrets
-        return encode(_State(members, tokens, *key, self.changes, self.audit.snapshot()))
+        return _State(members, tokens, *key, self.changes, self.audit.snapshot())
 
-    def restore(self, data: bytes) -> None:
-        """Replace the state.
-
-        Raises:
-            RemoteProtocolError: The data is not a state of this machine.
-        """
-        state = _decode_state(data) if data else _State((), (), 0, 0, {}, b"", 0, None)
+    def load(self, state: _State) -> None:
         self.members = {member.node: member for member in state.members}
         self.tokens = {token.digest: token for token in state.tokens}
         self.key_number, self.key_time = state.number, state.time
@@ -310,8 +291,8 @@ class Registry:
         assert all(token.uses >= 0 for token in self.tokens.values())
 
 
-def _refused(reason: str, message: str) -> RefusedError:
-    return RefusedError("UnauthorizedError", reason, message)
+def _refused(reason: str, message: str) -> UnauthorizedError:
+    return UnauthorizedError(message, reason=reason)
 
 
 def _seconds(about: About) -> int:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from typing import Any, TypeVar
 
 import trio
 
+from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.consensus.group import Group
 from microos._cluster.consensus.observer import ClientGroup
@@ -22,7 +24,11 @@ from microos._cluster.telemetry import NodeTelemetry
 from microos._telemetry.durations import Durations
 from microos.errors import NoQuorumError, UnavailableError
 from microos.raft.entry import Configuration
+from microos.raft.machine import TypedMachine
 from microos.raft.quorum import tolerated
+
+C = TypeVar("C")
+R = TypeVar("R")
 
 
 class ReplicatedLog:
@@ -60,8 +66,38 @@ class ReplicatedLog:
 
     # Commands and reads.
 
-    async def submit(self, machine: int, command: bytes, *, timeout: float) -> bytes:
-        """Commit a command exactly once, and return the machine's result.
+    async def execute(
+        self,
+        machine: type[TypedMachine[C, R, Any]],
+        command: C,
+        *,
+        timeout: float,
+        session: Session | None = None,
+        at_leader: bool = False,
+    ) -> R:
+        """Commit a command exactly once and return its result, or raise the machine's rejection.
+
+        The other arguments and errors are those of `submit`.
+        """
+        data = await self.submit(
+            machine.number, encode(command), timeout=timeout, session=session, at_leader=at_leader
+        )
+        return machine.unwrap(data)
+
+    async def submit(
+        self,
+        machine: int,
+        command: bytes,
+        *,
+        timeout: float,
+        session: Session | None = None,
+        at_leader: bool = False,
+    ) -> bytes:
+        """Commit an encoded command exactly once, and return its encoded result or rejection.
+
+        Args:
+            session: The session that owns the command; this node's shared one by default.
+            at_leader: Let the leader return the result, which works while this node's disk is full.
 
         Raises:
             NoQuorumError: If it wasn't submitted, because no leader was known by the deadline.
@@ -72,26 +108,8 @@ class ReplicatedLog:
         deadline = self._clock.now() + timeout
         with self._recorder.span("commit", "commit", durations=self._commits):
             sessions = (await self.wait_joined(deadline)).sessions
-            session = await sessions.get(self._local.settings.sync.command_ttl, deadline)
-            return await sessions.submit(machine, command, session, deadline)
-
-    async def submit_in(
-        self,
-        session: Session,
-        machine: int,
-        command: bytes,
-        *,
-        timeout: float,
-        at_leader: bool = False,
-    ) -> bytes:
-        """Like `submit`, but under the given session.
-
-        Args:
-            at_leader: Let the leader return the result, which works while this node's disk is full.
-        """
-        deadline = self._clock.now() + timeout
-        with self._recorder.span("commit", "commit", durations=self._commits):
-            sessions = (await self.wait_joined(deadline)).sessions
+            if session is None:
+                session = await sessions.get(self._local.settings.sync.command_ttl, deadline)
             # Without a log, no local disk is involved, and the leader may be out of reach.
             at_leader = at_leader and self.is_local
             return await sessions.submit(machine, command, session, deadline, at_leader=at_leader)

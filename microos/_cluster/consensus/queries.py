@@ -5,9 +5,9 @@
                                  └─ error or silence ─▶ the next member
 
 A state machine that is registered with `members_only=True` stays out of the snapshots and commands
-that clients and observers receive. They change it with `kernel.log.submit`, like any other machine,
-and read it through a `Query`. A member that can't confirm its own state, for example because its
-disk is full, falls back to the others in the same way.
+that clients and observers receive. They change it with `kernel.log.execute`, like any other
+machine, and read it through a `Query`. A member that can't confirm its own state, for example
+because its disk is full, falls back to the others in the same way.
 """
 
 from __future__ import annotations

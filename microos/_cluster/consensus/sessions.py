@@ -46,7 +46,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, Index, NodeId, SessionId, Term
 from microos._cluster.runtime import Runtime
 from microos._net.wire import Channel
-from microos.errors import NoQuorumError, OverloadedError, UnavailableError, UncertainError, by_name
+from microos.errors import NoQuorumError, OverloadedError, UnavailableError, UncertainError
 from microos.raft.composite import Machines
 from microos.raft.entry import Command
 from microos.raft.machine import Refused
@@ -354,8 +354,8 @@ class Sessions:
         match decode_system_result(answer):
             case Opened(session):
                 return Session(session, ttl, self._until(sent, ttl), self._clock.now)
-            case Refused(kind, reason, message):
-                raise by_name(kind, message, reason)
+            case Refused() as refusal:
+                raise refusal.to_error()
             case other:
                 raise AssertionError(f"expected an answer to open, found {other!r}")
 

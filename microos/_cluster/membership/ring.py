@@ -11,7 +11,6 @@ from microos._cluster.calls.driver import Calls
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.membership.ring_ownership import NUMBER as RING
 from microos._cluster.membership.ring_ownership import REPORT, OwnershipMachine, Proposer
 from microos._cluster.telemetry import NodeTelemetry
 from microos.raft.composite import Restored
@@ -52,7 +51,7 @@ class RingOwnership:
             state=lambda: self.machine.state,
             seen=members.adverts.table,
             leads=log.leads,
-            submit=lambda command: log.submit(RING, command, timeout=TIMEOUT),
+            submit=lambda command: log.execute(OwnershipMachine, command, timeout=TIMEOUT),
             observe=self.report_event,
         )
         calls.serve_inline(REPORT, self.proposer.reported)

@@ -15,15 +15,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+import msgspec
 import trio
 
 from microos._base.clock import Clock, next_second
-from microos._base.codec import Decoder, encode
+from microos._base.codec import Decoder
 from microos._base.types import NodeId, Revision, SessionId, packed
 from microos._cluster.calls.peer import Later
-from microos.errors import MicroosError, RemoteProtocolError
+from microos.errors import MicroosError, by_name
 from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, Refused, refused
+from microos.raft.machine import TypedMachine
 from microos.ring.epochs import (
     Applied,
     Command,
@@ -31,7 +32,6 @@ from microos.ring.epochs import (
     Done,
     RingState,
     apply,
-    decode_command,
     decode_state,
     encode_state,
 )
@@ -46,17 +46,14 @@ NUMBER = 5
 REPORT = "microos.ring.report"
 """Endpoint on the leader that receives the reports of owners."""
 
-Result = Refused | Done
-decode_answer: Decoder[Result] = Decoder(Result)
 decode_report: Decoder[Report] = Decoder(Report)
 
 
-class OwnershipMachine:
+class OwnershipMachine(TypedMachine[Command, Done, msgspec.Raw]):
     """The owners of each slot, replicated on every member of the Raft group."""
 
     number = NUMBER
     name = "ring"
-    version = 1
 
     def __init__(self, on_change: Callable[[Ring], None] = lambda ring: None) -> None:
         """Create an empty ring.
@@ -70,31 +67,20 @@ class OwnershipMachine:
         self._ring = Ring()
         self._frozen = b""
 
-    # The machine.
-
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def execute(
+        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> Done:
         """Apply one command. Cost: 5 to 20 ms for `Propose`, 2 ms for others."""
-        try:
-            body = decode_command(command)
-        except RemoteProtocolError:
-            return Outcome(
-                refused("RejectedError", "bad_request", "expected a command of the ring machine")
-            )
-        revision = Revision(packed(stamp.epoch, stamp.index))
-        applied = self._apply(self._state, body, revision)
+        applied = self._apply(self._state, command, Revision(packed(stamp.epoch, stamp.index)))
         if applied.state is not self._state:
             self._become(applied.state)
-        match applied.result:
-            case Denied(error, reason, message):
-                return Outcome(refused(error, reason, message))
-            case Done() as done:
-                return Outcome(encode(done), applied.notes)
+        if isinstance(applied.result, Denied):
+            raise by_name(applied.result.error, applied.result.message, applied.result.reason)
+        events += applied.notes
+        return applied.result
 
     def _apply(self, state: RingState, command: Command, revision: Revision) -> Applied:
         return apply(state, command, revision, self._scores)
-
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
-        return ()  # The ring holds nothing that belongs to a session.
 
     # Local reads.
 
@@ -109,11 +95,11 @@ class OwnershipMachine:
 
     # Snapshots and invariants.
 
-    def freeze(self) -> bytes:
-        return self._frozen
+    def dump(self) -> msgspec.Raw:
+        return msgspec.Raw(self._frozen)  # The ring's core encodes and validates its own state.
 
-    def restore(self, data: bytes) -> None:
-        self._become(decode_state(data) if data else RingState())
+    def load(self, state: msgspec.Raw) -> None:
+        self._become(decode_state(bytes(state)) if state else RingState())
 
     def _become(self, state: RingState) -> None:
         self._state = state
@@ -140,8 +126,8 @@ class Proposer:
         state: Returns the machine's state, as applied here.
         seen: Returns the members and this node's own health score.
         leads: Whether this node leads the Raft group.
-        submit: Commits one command of the machine and returns its answer; raises the errors of
-            `kernel.log.submit`.
+        submit: Commits one command of the machine and returns its result, or raises the errors of
+            `kernel.log.execute`.
         observe: Called with each note of the planner.
     """
 
@@ -153,7 +139,7 @@ class Proposer:
         state: Callable[[], RingState],
         seen: Callable[[], MemberTable],
         leads: Callable[[], bool],
-        submit: Callable[[bytes], Awaitable[bytes]],
+        submit: Callable[[Command], Awaitable[Done]],
         observe: Callable[[PlannerNote], None],
     ) -> None:
         self._clock = clock
@@ -224,7 +210,7 @@ class Proposer:
 
     async def _is_accepted(self, command: Command) -> bool:
         try:
-            answer = decode_answer(await self._submit(encode(command)))
+            await self._submit(command)
         except MicroosError:
             return False  # If the command did commit, the planner sees it in the state.
-        return isinstance(answer, Done)
+        return True

@@ -20,10 +20,9 @@ from math import inf
 
 import trio
 
-from microos._base.codec import encode
 from microos._base.types import Address, NodeId, parse_address
 from microos._cluster.kernel import Kernel
-from microos._cluster.membership.ring_ownership import NUMBER as RING
+from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._cluster.notes import DirectoryTakenOver, TakeoverFailed
 from microos._cluster.workers.siblings import (
     REPLACEMENT_STARTUP,
@@ -223,5 +222,5 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
     owners = tuple(each for each in ring.owners() if each.node == node_id and each not in ring.gone)
     if owners and state is None:  # After a full stop, gossip has never heard of the worker.
         with suppress(MicroosError):
-            await member.log.submit(RING, encode(Gone(owners)), timeout=RETRY_DELAY)
+            await member.log.execute(OwnershipMachine, Gone(owners), timeout=RETRY_DELAY)
     return not owners

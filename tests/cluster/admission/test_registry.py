@@ -14,7 +14,6 @@ from microos._cluster.admission.registry import (
     Offer,
     Registry,
     Rotate,
-    decode_answer,
 )
 from microos._net.handshake import Registered
 from microos._security.access import About
@@ -39,7 +38,9 @@ class Log:
     def do(self, command: Command) -> str:
         self.time += 1_000_000
         stamp = Stamp(1, Index(self.time), Term(1), self.time)
-        answer = decode_answer(self.registry.apply(SessionId(1), encode(command), stamp).result)
+        answer = Registry.decode_result(
+            self.registry.apply(SessionId(1), encode(command), stamp).result
+        )
         self.registry.check()
         return answer.reason if isinstance(answer, Refused) else ""
 

@@ -15,8 +15,6 @@ from microos._base.types import BootId, Incarnation, Index, NodeId, SessionId, T
 from microos._cluster.membership.ring_ownership import (
     OwnershipMachine,
     Proposer,
-    Result,
-    decode_answer,
 )
 from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, UncertainError
 from microos.raft.entry import Stamp
@@ -50,8 +48,8 @@ class Log:
         self.events += outcomes[0].events
         return outcomes[0].result
 
-    def do(self, command: Command) -> Result:
-        return decode_answer(self.apply(encode(command)))
+    def do(self, command: Command) -> Done | Refused:
+        return OwnershipMachine.decode_result(self.apply(encode(command)))
 
 
 # The machine.
@@ -86,7 +84,7 @@ def test_each_change_publishes_one_new_snapshot() -> None:
 def test_every_member_refuses_a_malformed_command_in_the_same_way(command: bytes) -> None:
     log = Log(OwnershipMachine(), OwnershipMachine())
 
-    refused = decode_answer(log.apply(command))
+    refused = OwnershipMachine.decode_result(log.apply(command))
 
     assert isinstance(refused, Refused) and refused.reason == "bad_request"
     assert log.machines[0].freeze() == b""
@@ -201,12 +199,12 @@ class Group:
         self.looks += 1
         return MemberTable(tuple(self.views.values()), 0)
 
-    async def submit(self, command: bytes) -> bytes:
-        self.submitted.append(command)
+    async def submit(self, command: Command) -> Done:
+        self.submitted.append(encode(command))
         await trio.sleep(0.05)
         if self.failures:
             raise self.failures.pop(0)
-        return self.log.apply(command)
+        return OwnershipMachine.unwrap(self.log.apply(encode(command)))
 
     def members(self) -> str:
         return "".join(member.node for member in self.machine.state.members)

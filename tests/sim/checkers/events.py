@@ -109,7 +109,7 @@ class EventChecker:
             return  # It was refused, or belongs to the system.
         if command.machine == machine.NUMBER:
             body = _decode_event_command(command.body)
-            answer = machine.decode_answer(done.result)
+            answer = machine.EventMachine.decode_result(done.result)
             if isinstance(body, Publish) and isinstance(answer, Published):
                 for record, position in zip(body.records, answer.positions, strict=True):
                     self._published(record, position)

@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.codec import Decoder, encode
 from microos._base.types import Index, Revision, Version
 from microos.config import _messages as config
 from microos.config._machine import NUMBER as CONFIG
@@ -27,11 +27,14 @@ from microos.raft.entry import Command, Entry, Kind, decode_command
 from microos.raft.machine import Refused
 from microos.raft.sessions import SessionEnded, SessionOpened
 from microos.sync._machine import NUMBER as SYNC
-from microos.sync._messages import Freed, Grant, Lost, Queued, decode_answer
+from microos.sync._machine import LockMachine
+from microos.sync._messages import Freed, Grant, Lost, Queued
 from microos.testing._sim.world import World
 from tests.sim.checkers.linearizability import Placed, disorder
 from tests.sim.workloads.cores_config import Agent, Operation
 from tests.sim.workloads.cores_config import Kind as OperationKind
+
+_decode_change: Decoder[config.Command] = Decoder(config.Command)
 
 
 class Witness:
@@ -111,7 +114,7 @@ class Witness:
 
     def _change(self, index: Index, body: bytes) -> bytes:
         """Apply a config change to the model: a document is a version counter and a flag."""
-        change = config.decode_command(body)
+        change = _decode_change(body)
         count = self._counts.get(change.name, 0)
         present = self._present.get(change.name, False)
         wanted = change.if_version
@@ -135,7 +138,7 @@ class Witness:
         name, owner = body[2], body[3]
         queue = self._queues.setdefault(name, [])
         waiter = (command.session, owner)
-        if isinstance(decode_answer(result), Queued):
+        if isinstance(LockMachine.decode_result(result), Queued):
             if waiter not in queue:
                 queue.append(waiter)
         elif waiter in queue:

@@ -29,7 +29,8 @@ from microos.raft.election import Role
 from microos.raft.entry import Command
 from microos.raft.sessions import Expire, Open, Opened, decode_system_result
 from microos.sync import _machine as sync
-from microos.sync._messages import Acquire, Cancel, Grant, Granted, Queued, Release, decode_answer
+from microos.sync._machine import LockMachine
+from microos.sync._messages import Acquire, Cancel, Grant, Granted, Queued, Release
 from microos.testing._sim.world import SECOND, exponential
 from tests.sim.heap_coroutine import Parked
 from tests.sim.host import Host
@@ -205,7 +206,7 @@ class Agent:
         self.host.clock.call_at(self._now() + self._timeout, granted.resume)
         acquire = encode(Acquire(NAMESPACE, name, owner, waits))
         result = await self._do(Kind.ACQUIRE, client, name, sync.NUMBER, acquire)
-        answer = None if result is None else decode_answer(result)
+        answer = None if result is None else LockMachine.decode_result(result)
         if isinstance(answer, Granted):
             granted.resume(answer.token)
         is_open = answer is None or isinstance(answer, Granted | Queued)

@@ -86,7 +86,7 @@ class EventUsers:
     async def publish(self, record: Record) -> None:
         """Publish an event until the outcome is known."""
         data = await self.submit(machine.NUMBER, encode(Publish((encode(record),))))
-        answer = machine.decode_answer(data)
+        answer = machine.EventMachine.decode_result(data)
         if isinstance(answer, Published):
             self.checker.acknowledged(record.topic, record.id, answer.positions[0])
 
@@ -199,12 +199,12 @@ class GroupMember:
         self._core.reported()
         self._is_reporting, self._report_at = False, self._now() + REPORT_INTERVAL
 
-    async def _submit(self, command: Command) -> group_machine.Answer | None:
+    async def _submit(self, command: Command) -> group_machine.Done | Refused | None:
         """Commit a command in the session; return None if the session is lost."""
         while not self._session.lost:
             try:
                 data = await self._users.agent.submit(group_machine.NUMBER, encode(command))
-                return group_machine.decode_answer(data)
+                return group_machine.GroupMachine.decode_result(data)
             except UncertainError:
                 await self._host.wait(PAUSE)
         return None

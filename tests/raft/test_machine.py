@@ -1,0 +1,100 @@
+"""`TypedMachine`: the one conversion between typed commands and the bytes of the log."""
+
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import microos
+from microos._base.codec import encode
+from microos._base.types import Index, SessionId, Term
+from microos.errors import LimitError, RejectedError, RemoteProtocolError
+from microos.raft.entry import Stamp
+from microos.raft.machine import Outcome, TypedMachine
+
+PACKAGE = Path(microos.__file__).parent
+
+
+class Add(msgspec.Struct, array_like=True, tag=1):
+    amount: int
+
+
+class Total(msgspec.Struct, array_like=True, tag=1):
+    value: int = 0
+
+
+class Counter(TypedMachine[Add, Total, Total]):
+    number = 99
+    name = "counter"
+    total = 0
+
+    def execute(
+        self, command: Add, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> Total:
+        events.append("attempted")
+        if self.total + command.amount > 10:
+            raise LimitError("the counter is full", reason="count")
+        self.total += command.amount
+        return Total(self.total)
+
+    def dump(self) -> Total:
+        return Total(self.total)
+
+    def load(self, state: Total) -> None:
+        self.total = state.value
+
+    def check(self) -> None: ...
+
+
+def apply(machine: Counter, command: bytes) -> Outcome:
+    return machine.apply(SessionId(1), command, Stamp(1, Index(1), Term(1), 0))
+
+
+def files_matching(pattern: str) -> set[str]:
+    paths = (path for path in PACKAGE.rglob("*.py") if re.search(pattern, path.read_text()))
+    return {path.relative_to(PACKAGE).as_posix() for path in paths}
+
+
+def test_the_submitter_receives_the_result() -> None:
+    assert Counter.unwrap(apply(Counter(), encode(Add(3))).result) == Total(3)
+
+
+def test_the_submitter_raises_the_error_with_which_the_machine_rejects_a_command() -> None:
+    outcome = apply(Counter(), encode(Add(11)))
+
+    with pytest.raises(LimitError, match=r"^the counter is full$") as caught:
+        Counter.unwrap(outcome.result)
+    assert caught.value.reason == "count"
+    assert outcome.events == ("attempted",)
+
+
+@pytest.mark.parametrize("command", [b"", b"\xc1", encode([1, "three"]), encode([2, 3])])
+def test_a_malformed_command_is_rejected_without_being_executed(command: bytes) -> None:
+    outcome = apply(Counter(), command)
+
+    with pytest.raises(RejectedError, match="counter: the command cannot be decoded"):
+        Counter.unwrap(outcome.result)
+    assert outcome.events == ()
+
+
+def test_a_snapshot_restores_the_state_and_an_empty_one_resets_it() -> None:
+    original, restored = Counter(), Counter()
+    apply(original, encode(Add(3)))
+
+    restored.restore(original.freeze())
+    assert restored.total == 3
+    with pytest.raises(RemoteProtocolError):
+        restored.restore(b"\xc1")
+    restored.restore(b"")
+    assert restored.total == 0
+
+
+def test_no_feature_converts_commands_or_rejections_itself() -> None:
+    # Machine 0, which holds the sessions, is part of the log itself.
+    assert files_matching(r"from microos\.raft\.machine import .*\b[Rr]efused\b") <= {
+        "raft/composite.py",
+        "raft/sessions.py",
+        "_cluster/consensus/sessions.py",
+    }
+    assert files_matching(r"\bOutcome\((result|encode|refused)") == {"raft/machine.py"}
