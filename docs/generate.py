@@ -58,7 +58,7 @@ with the values that apply in the current environment. The output is a valid `mi
 COMMANDS = """\
 # Command line
 
-Generated from `microos/cli` by `make docs`. Do not edit.
+Generated from `microos/_admin/operations` and `microos/_cli` by `make docs`. Do not edit.
 
 `microos-node` runs a node. `microos` queries and controls a running node; install it with
 `pip install '.[cli]'` in a checkout of the repository.

@@ -95,9 +95,9 @@ def test_import_microos_loads_few_modules() -> None:
 RARE = {
     *(
         "microos._admin.doctor",
-        "microos._admin.messages",
+        "microos._admin.operations",
         "microos._admin.server",
-        "microos._admin.verbs",
+        "microos._admin.registry",
     ),
     *("microos.db._service", "microos.event._redis", "microos.event._remote"),
     *("microos._portal.blocked_loop", "microos.trace._export"),

@@ -6,7 +6,7 @@
             for state in states: ...
 
 A client sends one request at a time. Every wait has a deadline. While a stream runs, the node
-sends a `Beat` regularly, and the client gives up if none arrives. An error that the node raises
+sends heartbeats, and the client gives up if none arrives. An error that the node raises
 is raised here as well. With a secret the connection uses TLS, and the node must prove that it
 knows the secret.
 """
@@ -19,48 +19,43 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib import import_module
+from math import ceil
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self
 
 import msgspec
 
-from microos._admin.messages import (
-    CHANGING,
+from microos._admin.frames import (
+    CONNECTION_ID,
     SILENCE,
-    Answer,
-    Beat,
-    Cancel,
-    End,
-    Failure,
-    Item,
-    Request,
-    decode_reply,
+    ControlMessage,
+    MessageAssembler,
+    decode_value,
+    encode_body,
+    pack_message,
 )
+from microos._admin.registry import operations
 from microos._base import limits
-from microos._base.codec import encode_in_order
 from microos._base.hashing import label_hash
 from microos._base.types import parse_address
 from microos._net import wire
 from microos._net.local import NAME, sockets
 from microos._net.wire import Channel, FrameReader
 from microos.errors import (
-    LimitError,
     MicroosError,
     RejectedError,
-    RemoteProtocolError,
     SettingsError,
     UnauthorizedError,
     UnavailableError,
     UncertainError,
-    by_name,
 )
+from microos.rpc.failure import error_of
+from microos.rpc.messages import FOREVER_MS, Answer, Call, Cancel, CancelReason, Failure
 from microos.settings import DEFAULT_NODE
 
 GRACE = 1.0
 """Extra time that the client waits, so that the more precise error of the node arrives [s]."""
-
-Reply = Answer | Failure | Item | End | Beat
 
 
 class Socket(Protocol):
@@ -105,8 +100,9 @@ class Client:
         self.timeout = timeout
         self._token = token
         self._last_id = 0
-        self._replies: deque[Reply] = deque()
+        self._replies: deque[ControlMessage] = deque()
         self._reader = FrameReader()
+        self._assembler = MessageAssembler()
         self._head: bytes | None = b""
         plain = _connected(address, cluster, timeout, has_secret=secret is not None)
         self._socket: Socket = plain
@@ -129,63 +125,31 @@ class Client:
         """Close the connection. The node releases the locks held through it."""
         self._socket.close()
 
-    def call(self, verb: str, **arguments: Any) -> Any:
-        """Return the node's answer to `verb`.
+    def call(self, operation: str, /, **arguments: Any) -> Any:
+        """Return the result of an admin operation, or the first item of a stream.
 
         Raises:
-            UnavailableError, UncertainError: The node did not answer within the timeout.
+            UnavailableError, UncertainError: If the node doesn't respond within the timeout.
             MicroosError: The error that the node raised.
         """
-        request = self._ask(verb, self.timeout, arguments)
-        try:
-            deadline = time.monotonic() + self.timeout + GRACE
-            while isinstance(reply := self._reply(request, deadline), Beat):
-                pass
-        except UnavailableError as error:
-            _raise_if_uncertain(verb, error)
-            raise
-        if isinstance(reply, Failure):
-            raise _error_of(reply)
-        if not isinstance(reply, Answer):
-            raise RemoteProtocolError(
-                f"the node at {self.address} sent {type(reply).__name__} instead of an answer; "
-                "it may run another version of microos"
-            )
-        return reply.result
+        request = self._start(operation, arguments)
+        deadline = time.monotonic() + self.timeout + GRACE
+        while (response := self._response(operation, request, deadline)).metadata:
+            if response.body:
+                break
+        return decode_value(response.body)
 
-    def stream(
-        self, verb: str, *, first_item_timeout: float | None = None, **arguments: Any
-    ) -> Stream:
-        """Start a stream.
+    def stream(self, operation: str, /, **arguments: Any) -> Stream:
+        """Start an admin operation that streams its results."""
+        return Stream(self, operation, self._start(operation, arguments))
 
-        Args:
-            first_item_timeout: Longest wait of the node for the first item [s]. Default: the
-                timeout of the client.
-        """
-        request = self._ask(verb, first_item_timeout or self.timeout, arguments)
-        return Stream(self, verb, request)
-
-    # Also used by `Stream`.
-
-    def _ask(self, verb: str, timeout: float, arguments: dict[str, Any]) -> int:
+    def _start(self, operation: str, arguments: dict[str, Any]) -> int:
         self._last_id += 1
-        self._send_message(Request(self._last_id, verb, timeout, arguments, self._token))
-        return self._last_id
-
-    def _send_message(self, message: Request | Cancel) -> None:
-        try:
-            body = encode_in_order(message)
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
-            raise RejectedError(
-                f"the request cannot be encoded as MessagePack ({error}); "
-                "use numbers of at most 64 bits and text in UTF-8"
-            ) from error
-        if len(body) > limits.CONTROL_FRAME_MAX:
-            raise LimitError(
-                f"the request has {len(body)} bytes, and at most {limits.CONTROL_FRAME_MAX} are "
-                "allowed; send a smaller value"
-            )
-        self._send(wire.pack_frame(Channel.CONTROL, body))
+        budget_ms = ceil(min(1000 * self.timeout, FOREVER_MS))
+        body = encode_body(arguments, "request")
+        call = Call(self._last_id, operation, budget_ms, 1, None, 0, body, token=self._token)
+        self._send(pack_message(call))
+        return call.id
 
     def _send(self, data: bytes) -> None:
         try:
@@ -195,23 +159,29 @@ class Client:
             # The node may have sent a reason before it closed the connection.
             raise self._pending_error() or self._closed(error) from error
 
-    def _reply(self, request: int, deadline: float) -> Reply:
-        """Return the next reply to `request`, a `Failure` of the connection, or a `Beat`.
+    def _response(self, operation: str, request: int, deadline: float) -> Answer:
+        """Return the next response to a request, or raise the error that the node has sent.
 
         Raises:
-            UnavailableError: No reply arrived before the deadline, or the connection was closed.
+            UnavailableError: If none arrives before the deadline, or the connection is closed.
+            UncertainError: In place of that, if the operation may have changed something.
         """
         while True:
-            reply = self._next_reply(deadline)
-            match reply:
-                case Failure(id=id) if id in (0, request):
-                    return reply
-                case Beat():
-                    return reply
-                case Answer(id=id) | Item(id=id) | End(id=id) if id == request:
-                    return reply
+            try:
+                reply = self._next_reply(deadline)
+            except UnavailableError as error:
+                if operation in operations() and operations()[operation].is_mutation:
+                    raise UncertainError(
+                        f"{error}; the change may have happened, so check before repeating it",
+                        reason=error.reason,
+                    ) from error
+                raise
+            if isinstance(reply, Failure) and reply.id in (CONNECTION_ID, request):
+                raise error_of(reply)
+            if isinstance(reply, Answer) and reply.id == request:
+                return reply
 
-    def _next_reply(self, deadline: float) -> Reply:
+    def _next_reply(self, deadline: float) -> ControlMessage:
         while not self._replies:
             left = deadline - time.monotonic()
             if left <= 0:
@@ -242,14 +212,14 @@ class Client:
             if channel is Channel.LINK:
                 raise _refused(self.address, body)
             if channel is Channel.CONTROL:
-                self._replies.append(decode_reply(body))
+                self._replies.extend(self._assembler.feed(body))
 
     def _pending_error(self) -> MicroosError | None:
         try:
             reply = self._next_reply(time.monotonic() + GRACE)
         except MicroosError as error:
             return error
-        return _error_of(reply) if isinstance(reply, Failure) else None
+        return error_of(reply) if isinstance(reply, Failure) else None
 
     def _timed_out(self) -> UnavailableError:
         return UnavailableError(
@@ -267,9 +237,9 @@ class Client:
 class Stream:
     """The values of a running request: a context manager and an iterator."""
 
-    def __init__(self, client: Client, verb: str, request: int) -> None:
+    def __init__(self, client: Client, operation: str, request: int) -> None:
         self._client = client
-        self._verb = verb
+        self._operation = operation
         self._request = request
         self._over = False
         self.silence_max = SILENCE
@@ -294,36 +264,28 @@ class Stream:
         return self
 
     def __next__(self) -> Any:
-        """Return the next value. A single answer is the only one.
+        """Return the next value.
 
         Raises:
             UnavailableError: The connection was closed, or nothing arrived for `silence_max`.
             MicroosError: The error that ended the stream, such as `LeaseLostError`.
         """
         while not self._over:
+            deadline = time.monotonic() + self.silence_max
             try:
-                reply = self._client._reply(self._request, time.monotonic() + self.silence_max)
-            except MicroosError as error:
+                response = self._client._response(self._operation, self._request, deadline)
+            except MicroosError:
                 self._over = True
-                _raise_if_uncertain(self._verb, error)
                 raise
-            match reply:
-                case Item(value=value):
-                    return value
-                case End():
-                    self._over = True
-                case Failure():
-                    self._over = True
-                    raise _error_of(reply)
-                case Answer(result=value):
-                    self._over = True
-                    return value
+            self._over = not response.metadata
+            if response.body:
+                return decode_value(response.body)
         raise StopIteration
 
     def cancel(self) -> None:
         """Ask the node to end the stream. Iteration then stops. Callable from any thread."""
         if not self._over:
-            self._client._send_message(Cancel(self._request))
+            self._client._send(pack_message(Cancel(self._request, CancelReason.CALLER)))
 
     def close(self) -> None:
         """End the stream and wait until the node has released its locks.
@@ -334,23 +296,6 @@ class Stream:
         self.cancel()
         for _ in self:
             pass
-
-
-def _raise_if_uncertain(verb: str, error: MicroosError) -> None:
-    """Raise an UncertainError if a request has no answer, but may have changed something."""
-    if verb in CHANGING and isinstance(error, UnavailableError):
-        raise UncertainError(
-            f"{error}; the change may have happened, so check before repeating it",
-            reason=error.reason,
-        ) from error
-
-
-def _error_of(failure: Failure) -> MicroosError:
-    """Return the error that the node raised."""
-    error = by_name(failure.error, failure.message, failure.reason)
-    if failure.cause is not None:
-        error.__cause__ = by_name(*failure.cause)
-    return error
 
 
 def _connected(address: str, cluster: str, timeout: float, *, has_secret: bool) -> socket.socket:

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from microos._admin.view import NodeView
+from typing import TYPE_CHECKING
+
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._cluster.statistics import QueueStatistics
 from microos._net import network
 from microos._security.access import Access
+from microos.errors import OverloadedError
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
 
 
 class ControlConnections:
     """All control connections of one node.
 
     Args:
-        access: Decides who may run which verb.
+        access: Decides who may run which admin operation.
     """
 
-    def __init__(self, node: NodeView, clock: Clock, access: Access) -> None:
+    def __init__(self, node: Node, clock: Clock, access: Access) -> None:
         self._node = node
         self._clock = clock
         self._access = access
@@ -30,15 +35,17 @@ class ControlConnections:
         Raises:
             trio.BrokenResourceError: The connection broke.
         """
-        # Most nodes never get one. The verbs take a tenth of the time to import a node.
-        from microos._admin.server import Connection
+        # Most nodes never get a connection, so they shouldn't pay for importing the registry.
+        from microos._admin.server import ControlConnection
 
-        connection = Connection(stream, self._node, self._clock, self._access)
+        connection = ControlConnection(stream, self._node, self._clock, self._access)
         if self._clients >= limits.CONTROL_CLIENTS:
             self._refused += 1
-            await connection.refuse(
-                f"node {self._node.name!r} already has {limits.CONTROL_CLIENTS} control "
-                "connections; try another node"
+            await connection.reject(
+                OverloadedError(
+                    f"node {self._node.name!r} already has {limits.CONTROL_CLIENTS} control "
+                    "connections; try another node"
+                )
             )
             return
         self._clients += 1

@@ -10,11 +10,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from microos._admin.view import NodeView
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import NodeId, region_of
@@ -31,6 +30,9 @@ from microos.log._recent import Line
 from microos.monitor._monitor import ServiceHealth, Usage
 from microos.raft.sessions import LEVEL
 from microos.ring.ring import SLOTS
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
 
 BEHIND = 1000
 """A group of subscribers with more events to handle is too slow."""
@@ -126,7 +128,7 @@ class Picture(msgspec.Struct, frozen=True):
         return f"`microos-node --join {self.own.address} --data-dir DIR`"
 
 
-async def look(node: NodeView, clock: Clock, timeout: float) -> Picture:
+async def look(node: Node, clock: Clock, timeout: float) -> Picture:
     """Ask all nodes for their figures.
 
     Args:

@@ -23,7 +23,8 @@ from msgspec import Meta
 
 from microos._admin.http_answers import Detail
 from microos._admin.http_api import schemas_of
-from microos._admin.verbs import decide, plain
+from microos._admin.operations.policy import decide
+from microos._admin.output import plain
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS
 from microos._security.access import check_resource, user

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any
 
 from microos._admin.http_view import View, service_health
-from microos._admin.verbs import plain
+from microos._admin.output import plain
 from microos._base.limits import EVENTS_TOGETHER, RING_SLOTS
 from microos.errors import RejectedError
 from microos.event._chunk import Selection

@@ -5,11 +5,13 @@ statistics = microos.remote("microos.statistics", returns=dict[str, Any])
 await node.call(statistics, node="shop-2")
 """
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from microos._admin.view import NodeView
 from microos._cluster.statistics import NodeStatistics
 from microos.service._service import Service
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
 
 
 class NodeService(Service):
@@ -19,7 +21,7 @@ class NodeService(Service):
     _passes_errors_through = True
 
 
-def node_service(node: NodeView) -> Service:
+def node_service(node: "Node") -> Service:
     """Return the service of a node."""
     # Its endpoints are internal, because their schemas would make the record of every node longer
     # than `limits.BRIEF_MAX`. All nodes would then have to ask each other for their records.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from microos._admin.client import Client
-from microos._cli.verb import Target, click, completion_script
+from microos._cli.target import Target, click, completion_script
 from microos.errors import MicroosError
 
 TIMEOUT = 0.3
@@ -96,7 +96,7 @@ def databases(client: Client, _: dict[str, Any]) -> Iterable[str]:
 
 @_completer
 def tables(client: Client, given: dict[str, Any]) -> Iterable[str]:
-    return [found["table"] for found in client.call("db", database=given["database"])]
+    return [found["table"] for found in client.call("db.tables", database=given["database"])]
 
 
 @_completer

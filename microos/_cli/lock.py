@@ -12,14 +12,18 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from types import FrameType
 from typing import Any, Self
 
 from microos._admin.client import Client, Stream
-from microos._admin.messages import BEAT, SILENCE
-from microos._cli.verb import newer
+from microos._admin.frames import HEARTBEAT_INTERVAL, SILENCE
+from microos._admin.output import json_text, local_time
+from microos._cli import completion
+from microos._cli.derived import custom, nonempty, word_type
+from microos._cli.target import Seconds, Target, click, without_defaults
+from microos._telemetry.log_record import shown
 from microos.errors import LeaseLostError, MicroosError
 
 TERMINATE_TIMEOUT = 5.0
@@ -30,37 +34,72 @@ NOT_FOUND = 127
 NOT_EXECUTABLE = 126
 
 
+command_argument = click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
+
+
+@custom("lock")
+@command_argument
+def lock(target: Target, **arguments: Any) -> int:
+    with target.client() as client:
+        return hold(client, as_json=target.as_json, **arguments)
+
+
+@custom("leader")
+@click.argument("name", type=word_type(nonempty), shell_complete=completion.leaders)
+@command_argument
+@click.option(
+    "--ttl",
+    metavar="SECONDS",
+    type=Seconds(min=0.0, max=1e9, min_open=True),
+    help="How long the leadership lasts if its owner stops responding. Default: the node's "
+    "setting sync.ttl.",
+)
+def leader(target: Target, name: str, **arguments: Any) -> int:
+    """Run COMMAND while leading the election NAME; exit with the exit code of COMMAND.
+
+    The command waits until it leads, without a time limit, and prints why. Everything else is as
+    with `microos lock`. A lock of the same name is independent.
+
+    Example:
+        microos leader scheduler -- ./scheduler.sh
+    """
+    with target.client() as client:
+        if not target.as_json:
+            _show_wait(client, name)
+        return hold(client, name, as_json=target.as_json, elect=True, **arguments)
+
+
+def _show_wait(client: Client, name: str) -> None:
+    """Print why the node cannot lead an election at once, if there is a reason."""
+    if reason := client.call("status")["reason"]:
+        click.echo(f"waiting for the cluster: {reason}", err=True)
+    for owner in client.call("locks", name=name):
+        if owner["namespace"] == completion.LEADERS:
+            since = local_time(owner["since"])
+            others = f"; {owner['waiters']} others wait" if owner["waiters"] else ""
+            click.echo(f"waiting: {shown(owner['node'])} has led since {since}{others}", err=True)
+
+
 def hold(
-    client: Client,
-    name: str,
-    command: Sequence[str],
-    *,
-    ttl: float | None,
-    wait: float | None,
-    elect: bool = False,
-    limit: int = 1,
-    shared: bool = False,
-    granted: Callable[[Any], None],
+    client: Client, name: str, command: Sequence[str], *, as_json: bool = False, **options: Any
 ) -> int:
-    """Acquire the lock, run the command, release the lock; return the command's exit code.
+    """Acquire a lock, run the command, release the lock, and return the command's exit code.
 
     Args:
-        elect: Hold the leadership of that name instead.
-        limit: How many owners may hold the lock at once.
-        shared: Hold it together with all others that share it.
-        granted: Called with the grant, `{"name", "token"}`, before the command starts.
+        as_json: Print the grant to standard error before the command starts.
+        options: Further arguments of the admin operation `lock`.
 
     Raises:
-        UnavailableError: The lock was not free within `wait`.
-        LeaseLostError, UnavailableError: The lock was lost and the command terminated.
+        UnavailableError: If the lock doesn't become free in time.
+        LeaseLostError, UnavailableError: If the lock was lost and the command terminated.
     """
-    options = newer(elect=elect, shared=shared, **({"limit": limit} if limit > 1 else {}))
-    with client.stream("lock", name=name, ttl=ttl, wait=wait, **options) as stream:
+    with client.stream("lock", name=name, **without_defaults("lock", options)) as stream:
         for grant in stream:
-            if ttl is not None:
+            if ttl := options.get("ttl"):
                 # A suspended node cannot say that the lock is lost.
-                stream.silence_max = min(SILENCE, max(2 * BEAT, ttl / 2))
-            granted(grant)
+                stream.silence_max = min(SILENCE, max(2 * HEARTBEAT_INTERVAL, ttl / 2))
+            if as_json:
+                click.echo(json_text(grant), err=True)
             return _run(command, {"MICROOS_FENCING_TOKEN": str(grant["token"])}, stream)
     raise MicroosError(f"lock {name!r} was not granted: the node ended the request; try again")
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from microos._cli.derived import custom
 from microos._cli.exits import UNAVAILABLE
-from microos._cli.verb import Target, click, node_options, print_data
+from microos._cli.target import Target, click, print_data
 from microos._telemetry.log_record import shown
 from microos.errors import UnauthorizedError, UnavailableError
 
@@ -20,8 +21,7 @@ microos top       watch calls and nodes
 microos --help    list all commands"""
 
 
-@click.command()
-@node_options
+@custom("overview")
 def overview(target: Target) -> int:
     """Show the state of the cluster, its most urgent problems, and what to do next.
 

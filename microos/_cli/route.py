@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from microos._admin.parameters import parse_endpoint
 from microos._cli import completion
-from microos._cli.verb import Target, click, endpoint_type, node_options
+from microos._cli.derived import custom, word_type
+from microos._cli.target import Target, click
 
 
 def share_type(text: str) -> tuple[str, float]:
@@ -20,11 +22,10 @@ def share_type(text: str) -> tuple[str, float]:
     return rule, percent / 100
 
 
-@click.command()
+@custom("route")
 @click.argument("service", required=False, shell_complete=completion.services)
 @click.argument("shares", nargs=-1)
 @click.option("--clear", is_flag=True, help="End the split of SERVICE.")
-@node_options
 def route(target: Target, service: str | None, shares: Sequence[str], clear: bool) -> None:
     """Send a share of the calls of SERVICE to a version, and the rest to the other versions.
 
@@ -38,7 +39,6 @@ def route(target: Target, service: str | None, shares: Sequence[str], clear: boo
     `microos route explain SERVICE.FUNCTION` lists the instances as the node ranks them, the best
     one first, with the reasons.
 
-    \b
     Examples:
       microos route orders 1.9=10%
       microos route orders region=eu=0%
@@ -49,10 +49,7 @@ def route(target: Target, service: str | None, shares: Sequence[str], clear: boo
     if service == "explain" and shares and not clear:
         if len(shares) > 1:
             raise click.UsageError("explain takes one SERVICE.FUNCTION")
-        found = target.ask("explain", endpoint=endpoint_type(shares[0]))
-        if not found:
-            click.echo(f"no instance of {shares[0].rpartition('.')[0]} is known", err=True)
-        target.show_table(found, ("node", "version", "zone", "score", "reasons"))
+        target.run("explain", endpoint=word_type(parse_endpoint)(shares[0]))
         return
     if service is None and clear:
         raise click.UsageError("--clear needs the name of a SERVICE")
@@ -70,6 +67,4 @@ def route(target: Target, service: str | None, shares: Sequence[str], clear: boo
             kind, known = ("with label", labels) if "=" in rule else ("of version", versions)
             found = f"; it has {', '.join(sorted(known))}" if known else ""
             click.echo(f"{name} has no instance {kind} {rule} yet{found}", err=True)
-    found = target.ask("routes")
-    rows = [row for row in found if name in ("", row["service"].partition("@")[0])]
-    target.show_table(rows, ("service", "version", "share"))
+    target.run("routes", service=name)

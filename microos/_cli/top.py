@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from microos._cli.tables import LiveScreen
-from microos._cli.verb import Target
+from microos._cli.target import Target
 from microos._telemetry.log_record import shown
 from microos.discovery._record import is_internal
 from microos.metrics._traffic import PERIODS, Reports, Traffic, figures_of, service_of

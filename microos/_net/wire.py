@@ -97,7 +97,7 @@ BODY_MAX = {
     Channel.BOOTSTRAP: 64 * limits.KIB,
     Channel.SESSION: 1 * limits.MIB,
     Channel.SNAPSHOT: 128 * limits.KIB,
-    Channel.CONTROL: limits.CONTROL_FRAME_MAX,
+    Channel.CONTROL: limits.RPC_FRAME_MAX,
     Channel.RPC: limits.RPC_FRAME_MAX,
 }
 

@@ -39,7 +39,7 @@ from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, CloudEvent
 
 from microos._admin.http_view import Source
-from microos._admin.verbs import plain
+from microos._admin.output import plain
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order
 from microos._telemetry.trace_context import header_of

@@ -29,7 +29,7 @@ from hmac import compare_digest
 from typing import Any
 
 from microos._admin.http_actions import ACTIONS
-from microos._admin.messages import SCOPES
+from microos._admin.registry import operations
 from microos._base.types import parse_address
 from microos._security.access import Actor
 from microos.errors import UnauthorizedError
@@ -80,7 +80,7 @@ def actor_of(scope: Mapping[str, Any], find: Callable[[], Any]) -> Actor:
     kind, token = _credentials_of(scope)
     path = scope["path"].removeprefix(scope["root_path"])
     command = command_of(scope.get("method", ""), path)
-    needed = SCOPES[command]
+    needed = operations()[command].scope
     if kind == "bearer" and b"." in token:
         fault = _fault_of_page(scope)
         if fault:

@@ -18,7 +18,6 @@ import msgspec
 from microos._admin.http_actions import ACTIONS
 from microos._admin.http_answers import KINDS, STATUSES, Error, Meta
 from microos._admin.http_api import schemas_of
-from microos._admin.messages import SCOPES
 from microos._base.fields import docstrings
 from microos.http._events import BATCH, EVENT, JSON
 from microos.http._guard import command_of
@@ -98,7 +97,7 @@ def document(node: Any, url: str, paths: Collection[str], streams: Iterable[str]
                 schemas[kind.__name__]["properties"][name]["description"] = text
     _add_endpoints(schemas, node.discovery)
 
-    operations: dict[str, dict[str, Any]] = {}
+    paths: dict[str, dict[str, Any]] = {}
 
     def add(method: str, path: str, success: Schema, summary: str = "", body: Any = None) -> None:
         names = re.findall(r"{(\w+)", path)
@@ -106,10 +105,10 @@ def document(node: Any, url: str, paths: Collection[str], streams: Iterable[str]
         query = QUERIES.get(path, SPAN) if method == "GET" else {}
         has_versions = path in paths and ("PUT", path) in ACTIONS
         conditions = CONDITIONS[method == "GET"] if has_versions else {}
-        operations.setdefault(re.sub(r":\w+}", "}", path), {})[method.lower()] = {
+        paths.setdefault(re.sub(r":\w+}", "}", path), {})[method.lower()] = {
             "summary": summary or f"The same as `microos {command.replace('.', ' ')}`.",
             "operationId": f"{method.lower()}{re.sub(r'[^a-z]+', '_', path).rstrip('_')}",
-            "security": [{"token": [SCOPES[command]]}],
+            "security": [{"token": [operations()[command].scope]}],
             "parameters": [
                 *({"name": n, "in": "path", "required": True, "schema": TEXT} for n in names),
                 *({"name": n, "in": "query", "schema": schema} for n, schema in query.items()),
@@ -146,7 +145,7 @@ def document(node: Any, url: str, paths: Collection[str], streams: Iterable[str]
         "openapi": "3.1.0",
         "info": {"title": f"microos: {node.cluster}", "version": version("microos")},
         "servers": [{"url": url}],
-        "paths": operations,
+        "paths": paths,
         "components": {
             "schemas": schemas,
             "responses": {

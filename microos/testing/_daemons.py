@@ -174,10 +174,10 @@ class Process:
         """Return a control connection, which is a context manager."""
         return Client(self.address, cluster=self._cluster, timeout=timeout)
 
-    def ask(self, verb: str, *, timeout: float = 5.0, **arguments: Any) -> Any:
+    def ask(self, operation: str, /, *, timeout: float = 5.0, **arguments: Any) -> Any:
         """Send one request over a new connection and return the answer."""
         with self.client(timeout) as client:
-            return client.call(verb, **arguments)
+            return client.call(operation, **arguments)
 
     def status(self) -> dict[str, Any]:
         found: dict[str, Any] = self.ask("status")

@@ -9,17 +9,15 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from microos._admin.messages import Request
 from microos._base import limits
-from microos._base.codec import encode
 from microos._base.hashing import label_hash
 from microos._base.types import parse_address
 from microos._net import wire
-from microos._net.wire import Channel
 from microos.errors import LeaseLostError
 from microos.gossip.notes import Died, Suspected
 from microos.raft.notes import BecameLeader
 from microos.settings import Settings
+from tests.admin.messages import Request
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -142,10 +140,7 @@ def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
         stream = await cluster.outside_host().dial(parse_address(cluster[1].address))
         ask = Request(1, "config.watch", HOUR, {"path": "limits"})
         label = label_hash(cluster.settings.cluster)
-        await stream.send_all(
-            wire.pack_preface(label, wire.FLAG_CONTROL)
-            + wire.pack_frame(Channel.CONTROL, encode(ask))
-        )
+        await stream.send_all(wire.pack_preface(label, wire.FLAG_CONTROL) + bytes(ask))
         await cluster.sleep(HOUR)
 
     async def scenario(cluster: Cluster) -> None:

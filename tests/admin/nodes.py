@@ -13,7 +13,6 @@ import msgspec
 import trio
 
 from microos._admin.connections import ControlConnections
-from microos._admin.view import NodeView
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
@@ -322,7 +321,7 @@ class FakeLogs:
 
 
 class FakeNode:
-    """A node with the attributes of `NodeView`."""
+    """A node with the attributes that admin operations use."""
 
     name = "a"
     _http_address = ""
@@ -341,7 +340,7 @@ class FakeNode:
         self.calls: list[tuple[str, bool, tuple[Any, ...], float, Selection | None]] = []
         self.published: list[tuple[str, Any]] = []
         self.access = Access("", lambda refused: None)
-        self.server = ControlConnections(cast(NodeView, self), SystemClock(), self.access)
+        self.server = ControlConnections(cast(Any, self), SystemClock(), self.access)
         self.life: list[str] = []
         self.state: dict[str, object] = {}
         """Fields of `statistics()` that differ from the usual ones."""

@@ -14,7 +14,6 @@ import trio
 
 from microos._admin import client as client_module
 from microos._admin.client import Client
-from microos._admin.messages import Answer
 from microos._base import limits
 from microos._base.codec import encode
 from microos._net import wire
@@ -31,6 +30,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.rpc.messages import Answer
 from tests.admin.nodes import FakeNode, serving
 
 T = TypeVar("T")
@@ -84,6 +84,16 @@ async def test_values_are_returned_unchanged() -> None:
     def user(client: Client) -> object:
         client.call("config.set", path="x", value=value)
         return client.call("config.get", path="x", latest=True)["value"]
+
+    assert await against(FakeNode(), user) == value
+
+
+async def test_long_values_are_sent_in_chunks() -> None:
+    value = bytes(range(256)) * (limits.RPC_CHUNK // 100)
+
+    def user(client: Client) -> object:
+        client.call("config.set", path="x", value=value)
+        return client.call("config.get", path="x")["value"]
 
     assert await against(FakeNode(), user) == value
 
@@ -149,7 +159,7 @@ async def test_a_node_of_another_cluster_is_reported() -> None:
 
 async def test_a_request_that_is_too_large_is_not_sent() -> None:
     def user(client: Client) -> None:
-        client.call("config.set", path="x", value="x" * limits.CONTROL_FRAME_MAX)
+        client.call("config.set", path="x", value="x" * limits.CONTROL_BODY_MAX)
 
     with pytest.raises(LimitError, match=r"the request has \d+ bytes, and at most"):
         await against(FakeNode(), user)
@@ -192,7 +202,7 @@ def test_a_missing_answer_is_uncertain_only_for_changes(
         wire.HTTP_ANSWER,
         b"\x00" * 100,
         wire.pack_frame(Channel.CONTROL, b"\xc1"),
-        wire.pack_frame(Channel.CONTROL, encode(Answer(1, 2)))[:-1] + b"\xff",
+        wire.pack_frame(Channel.CONTROL, encode(Answer(1, None, 0, b"\x02")))[:-1] + b"\xff",
     ],
 )
 def test_foreign_bytes_are_a_protocol_error(answer: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Every verb of control connections has a scope."""
+"""The scopes that admin operations need."""
 
 from __future__ import annotations
 
@@ -7,19 +7,25 @@ from typing import Any, cast
 import pytest
 import trio
 
-from microos._admin.messages import SCOPES, Request
-from microos._admin.server import Connection
+from microos._admin.registry import Caller, operations
 from microos._base.clock import SystemClock
 from microos._security.access import ADMIN, Access, Identity, command_scope
 from microos.errors import NoQuorumError, UnauthorizedError
+from microos.router._routes import NAMESPACE
 from tests.admin.nodes import FakeNode
 
 
-def test_every_verb_has_a_scope() -> None:
-    node = cast(Any, FakeNode())
-    connection = Connection(cast(Any, None), node, SystemClock(), node.access)
+def authorize(access: Access, operation: str, token: str = "", **arguments: Any) -> None:
+    caller = Caller(cast(Any, FakeNode()), SystemClock(), access, 1.0, token)
+    trio.run(caller.authorize, operations()[operation], arguments)
 
-    assert {*connection._verbs, *connection._streams} == {*SCOPES}
+
+def test_only_these_operations_need_no_scope() -> None:
+    unscoped = {name for name, each in operations().items() if not each.scope}
+    anonymous = {name for name, each in operations().items() if each.anonymous}
+
+    assert unscoped == {"token.issue", "token.show", "token.revoke", "account.recover"}
+    assert anonymous == {"members", "status", "doctor"}
 
 
 def test_general_scopes_include_those_of_commands() -> None:
@@ -36,14 +42,13 @@ def test_the_state_of_a_node_needs_no_token_even_without_a_quorum() -> None:
     access = Access("shop", lambda refused: None)
     access.replace([], "enforce")
     access.is_known, access.learn = False, learn
-    connection = Connection(cast(Any, None), cast(Any, FakeNode()), SystemClock(), access)
 
-    trio.run(connection._authorize, Request(1, "status", 1.0))
-    trio.run(connection._authorize, Request(1, "members", 1.0))
-    trio.run(connection._authorize, Request(1, "backup", 1.0, {"stale": True}))
-    for verb in ("kv.get", "backup"):
+    authorize(access, "status")
+    authorize(access, "members")
+    authorize(access, "backup", stale=True)
+    for operation in ("kv.get", "backup"):
         with pytest.raises(NoQuorumError):
-            trio.run(connection._authorize, Request(1, verb, 1.0))
+            authorize(access, operation)
 
 
 def test_documents_of_other_commands_need_more_than_the_scope_of_config() -> None:
@@ -53,14 +58,7 @@ def test_documents_of_other_commands_need_more_than_the_scope_of_config() -> Non
     access = Access("shop", lambda refused: None)
     access.replace([], "enforce")
     access.verify = verify
-    node = cast(Any, FakeNode())
-    connection = Connection(cast(Any, None), node, SystemClock(), access)
 
-    def authorize(namespace: str) -> None:
-        arguments = {"path": "routes", "to": 1, "namespace": namespace}
-        request = Request(1, "config.rollback", 1.0, arguments, "token")
-        trio.run(connection._authorize, request)
-
-    authorize("default")
+    authorize(access, "config.rollback", "token", namespace="default")
     with pytest.raises(UnauthorizedError):
-        authorize("microos")
+        authorize(access, "config.rollback", "token", namespace=NAMESPACE)

@@ -12,29 +12,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from microos._admin.messages import (
-    SILENCE,
-    Answer,
-    Beat,
-    Cancel,
-    End,
-    Failure,
-    Item,
-    Request,
-    decode_reply,
-)
+from microos._admin.frames import CONNECTION_ID, SILENCE, MessageAssembler, pack_message
 from microos._admin.server import IDLE, REQUESTS_MAX
 from microos._base import limits
 from microos._base.clock import SystemClock
-from microos._base.codec import encode
 from microos._base.hashing import label_hash
 from microos._net import wire
 from microos._net.network import Stream
-from microos._net.wire import Channel, FrameReader
+from microos._net.wire import FrameReader
 from microos._security.access import Identity
 from microos.config._config import ConfigItem
 from microos.errors import ShutdownError
+from microos.rpc import messages as rpc
 from microos.testing._sim.memory_network import MemoryNetwork
+from tests.admin.messages import Answer, Beat, Cancel, End, Failure, Item, Request, decoded
 from tests.admin.nodes import FakeNode, serving
 from tests.net.rules import PlainRules
 
@@ -45,10 +36,11 @@ class RawClient:
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self._reader = FrameReader()
+        self._assembler = MessageAssembler()
         self._received: list[Any] = []
 
     async def send(self, *messages: Request | Cancel) -> None:
-        data = b"".join(wire.pack_frame(Channel.CONTROL, encode(message)) for message in messages)
+        data = b"".join(map(bytes, messages))
         await self.stream.send_all(data)
 
     async def receive(self, *, beats: bool = False) -> Any:
@@ -59,7 +51,8 @@ class RawClient:
                     data = await self.stream.receive_some(64 * limits.KIB)
                     if not data:
                         return None
-                    self._received += [decode_reply(body) for _, body in self._reader.feed(data)]
+                    for _, frame in self._reader.feed(data):
+                        self._received += map(decoded, self._assembler.feed(frame))
                 message = self._received.pop(0)
                 if beats or not isinstance(message, Beat):
                     return message
@@ -232,7 +225,7 @@ async def test_a_node_that_the_cluster_needs_refuses_to_leave(
         ("config.get", {"path": "a" * 300}, "RejectedError", "length <= 256"),
         ("lock", {"name": "a", "ttl": -1.0}, "RejectedError", "> 0"),
         ("lock", {"name": "a", "ttl": 13.0}, "RejectedError", "ttl must not be 13"),
-        ("fly", {}, "RejectedError", "node 'a' does not know 'fly', only members, status,"),
+        ("fly", {}, "RejectedError", "node 'a' does not know 'fly', only account.create, "),
     ],
 )
 async def test_a_failure_contains_the_class_and_message_of_the_error(
@@ -358,7 +351,7 @@ async def test_connections_are_limited_and_refusals_counted(
 
         (refused,) = [answer for answer in answers if isinstance(answer, Failure)]
 
-        assert (refused.id, refused.error) == (0, "OverloadedError")
+        assert (refused.id, refused.error) == (CONNECTION_ID, "OverloadedError")
         assert (queue.size, queue.bound, queue.drops) == (len(clients) - 1, queue.bound, 1)
 
 
@@ -409,6 +402,26 @@ async def test_an_answer_that_is_too_large_becomes_a_failure(
     )
     async with setup.clients() as [client]:
         assert (await client.ask("config.list")).error == "LimitError"
+
+
+@pytest.mark.parametrize(
+    "frames",
+    [
+        [rpc.Call(1, "status", 1000, 1, None, limits.CONTROL_BODY_MAX + 1, b"x")],
+        [rpc.Call(1, "status", 1000, 1, None, 9, b"x"), rpc.Chunk(1, True, 2, b"x")],
+        [rpc.Chunk(1, True, 0, b"x")],
+        [rpc.Answer(1, None, 0, b"")],
+    ],
+)
+async def test_oversized_or_unexpected_frames_end_the_connection(
+    autojump_clock: MockClock, setup: NodeSetup, frames: list[Any]
+) -> None:
+    async with setup.clients() as [client]:
+        await client.stream.send_all(b"".join(map(pack_message, frames)))
+        failure = await client.receive()
+
+        assert (failure.id, failure.error) == (CONNECTION_ID, "RemoteProtocolError")
+        assert await client.receive() is None
 
 
 @given(

@@ -5,14 +5,13 @@ from __future__ import annotations
 import pytest
 import trio
 
-from microos._admin.messages import TokenIssue
-from microos._admin.verbs import Verbs
 from microos._security.keyring import key_text
 from microos.auth import _passwords as passwords
 from microos.auth import _secrets as secrets
 from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE, GuessLimiter, network_of
 from microos.errors import MicroosError, OverloadedError
 from microos.settings import Settings
+from tests.admin.messages import invoke
 from tests.sim.scenario import Cluster, run_cluster
 
 
@@ -31,12 +30,11 @@ def test_secrets_cannot_be_guessed_with_commands(monkeypatch: pytest.MonkeyPatch
         await cluster.ready()
         node = cluster[0]
         await node.auth.accounts.create("billing", secret="right")
-        _, issue = Verbs(node, node.auth._log._clock).all["token.issue"]
         found = []
 
         async def attempt(secret: str, name: str = "billing") -> None:
             try:
-                await issue(TokenIssue(name, secret), 5.0)
+                await invoke(node, "token.issue", name=name, secret=secret)
                 found.append("")
             except MicroosError as error:
                 found.append(error.reason)

@@ -13,12 +13,9 @@ from typing import Any, cast
 import pytest
 
 from microos._admin.client import Client
-from microos._admin.messages import Item
-from microos._base.codec import encode
 from microos._cli import lock
-from microos._net import wire
-from microos._net.wire import Channel
 from microos.errors import UnavailableError
+from tests.admin.messages import Item
 
 
 class SilentStream:
@@ -73,7 +70,7 @@ def test_the_command_ends_before_the_lock_of_a_suspended_node_is_free() -> None:
         def grant_and_hang() -> None:
             connection, _ = server.accept()
             grant = Item(1, {"name": "ledger", "token": 7})
-            connection.sendall(wire.pack_frame(Channel.CONTROL, encode(grant)))
+            connection.sendall(bytes(grant))
             connections.append(connection)
 
         connections: list[socket.socket] = []
@@ -84,9 +81,7 @@ def test_the_command_ends_before_the_lock_of_a_suspended_node_is_free() -> None:
             Client(f"{host}:{port}", cluster="local", timeout=5.0) as client,
             pytest.raises(UnavailableError),
         ):
-            lock.hold(
-                client, "ledger", ["sleep", "60"], ttl=ttl, wait=None, granted=lambda grant: None
-            )
+            lock.hold(client, "ledger", ["sleep", "60"], ttl=ttl, wait=None)
 
         assert time.monotonic() - started < ttl
         connections[0].close()

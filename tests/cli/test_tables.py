@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from microos._cli.tables import show
-from microos._cli.verb import Target
+from microos._cli.target import Target
 
 
 def test_names_of_other_nodes_cannot_command_the_terminal(

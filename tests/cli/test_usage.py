@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import io
 import sys
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from microos._cli.commands import run
 from microos._cli.daemon import main
-from microos._cli.verb import Target, parse_json
+from microos._cli.derived import parse_json
+from microos._cli.target import Target
 
 
 @pytest.mark.parametrize(
@@ -117,10 +120,11 @@ def test_a_host_name_to_bind_is_refused_with_the_address_to_write(
 @pytest.mark.parametrize(
     ("line", "known"),
     [
-        ("config get a", {"path", "latest"}),
-        ("config set a 1", {"path", "value", "if_version"}),
-        ("config delete a", {"path", "if_version"}),
-        ("logs", {"service", "level", "text", "limit", "after"}),
+        ("config get a", {"path"}),
+        ("config get a --latest", {"path", "latest"}),
+        ("config set a 1", {"path", "value"}),
+        ("config delete a", {"path"}),
+        ("logs", set()),
     ],
 )
 def test_options_that_older_nodes_refuse_are_sent_only_if_given(
@@ -128,11 +132,11 @@ def test_options_that_older_nodes_refuse_are_sent_only_if_given(
 ) -> None:
     sent: list[set[str]] = []
 
-    def ask(target: Target, verb: str, **arguments: Any) -> dict[str, Any]:
+    def call(operation: str, **arguments: Any) -> dict[str, Any]:
         sent.append({*arguments})
-        return {"value": None, "version": 1, "lines": [], "missing": []}
+        return {"path": "a", "value": None, "version": 1, "lines": [], "missing": []}
 
-    monkeypatch.setattr(Target, "ask", ask)
+    monkeypatch.setattr(Target, "client", lambda _: nullcontext(SimpleNamespace(call=call)))
 
     assert run(line.split()) == 0
     assert sent == [known]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import timedelta
 from random import Random
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 import pytest
@@ -14,13 +14,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import microos
-from microos._admin.verbs import Verbs
-from microos._admin.view import NodeView
 from microos._base import limits
 from microos._security.keyring import Keyring
 from microos.config._layers import Source, documents_of
 from microos.errors import LimitError, RejectedError
 from microos.settings import Settings
+from tests.admin.messages import invoke
 from tests.config.test_value import OneNode
 
 ABSENT = object()
@@ -168,16 +167,15 @@ async def test_a_secret_is_in_clear_only_for_programs_with_the_cluster_secret(
     assert config.read("db.password.text", secrets="masked").value == "(secret)"
     assert config.history("db")[0].value == {"user": "ann", "password": "(secret)"}
     seen = [config.audit(), config.history("db"), config.sources("db"), [*config._machine.audit]]
-    verbs = Verbs(cast(NodeView, node), node.runtime.clock)
     for verb, arguments in (
         ("config.get", {"path": "db", "sealed": False}),
         ("config.get", {"path": "db.password.text", "sealed": True}),
-        ("config.history", {"path": "db", "version": 2}),
+        ("config.history", {"name": "db"}),
+        ("config.diff", {"path": "db", "first": 1, "second": 2}),
         ("config.audit", {}),
         ("config.sources", {"path": "db"}),
     ):
-        of, answer = verbs.all[verb]
-        seen.append(await answer(of(**arguments), 1.0))
+        seen.append(await invoke(node, verb, **dict[str, Any](arguments)))
     assert "hunter2" not in repr(seen)
     assert b"hunter2" not in config._machine.freeze()
     assert b"hunter2" not in msgspec.msgpack.encode(config.read("db", secrets="sealed"))
@@ -256,10 +254,9 @@ async def test_a_value_of_another_type_is_reported_with_its_full_path(
 async def test_a_change_names_the_layer_that_overrides_it(nursery: trio.Nursery) -> None:
     node = OneNode(nursery)
     node.config.override("orders.limits", {"per_minute": 5})
-    of, change = Verbs(cast(NodeView, node), node.runtime.clock).all["config.set"]
 
-    hidden = await change(of(path="orders.limits.per_minute", value=7), 1.0)
-    used = await change(of(path="orders.note", value=7), 1.0)
+    hidden = await invoke(node, "config.set", path="orders.limits.per_minute", value=7)
+    used = await invoke(node, "config.set", path="orders.note", value=7)
 
     assert hidden["overridden_by"] == "override"
     assert "overridden_by" not in used
@@ -268,10 +265,9 @@ async def test_a_change_names_the_layer_that_overrides_it(nursery: trio.Nursery)
 async def test_a_change_names_what_a_running_program_refuses() -> None:
     async with microos.open(settings=Settings.local()) as node:
         node.config.value("orders.limits", Limits)
-        of, change = Verbs(node, node._kernel.runtime.clock).all["config.set"]
 
-        wrong = await change(of(path="orders.limits.per_minute", value="x"), 5.0)
-        right = await change(of(path="orders.limits.per_minute", value=7), 5.0)
+        wrong = await invoke(node, "config.set", path="orders.limits.per_minute", value="x")
+        right = await invoke(node, "config.set", path="orders.limits.per_minute", value=7)
 
     (fault,) = wrong["faults"]
     assert fault == {"path": "orders.limits.per_minute", "message": "Expected `int`, got `str`"}

@@ -12,7 +12,7 @@ from fastapi import FastAPI
 from starlette.types import ASGIApp, Message, Scope
 
 from microos._admin.http_actions import ACTIONS
-from microos._admin.messages import SCOPES
+from microos._admin.registry import operations
 from microos._security.access import Identity
 from microos.http import _application as application
 from microos.http._application import PATHS
@@ -155,7 +155,11 @@ def test_the_guard_covers_all_paths_and_methods(path: str, method: str) -> None:
     ("method", "path"),
     [
         ("POST", "/events"),
-        *(each for each, action in ACTIONS.items() if not SCOPES[action.command].endswith(":read")),
+        *(
+            each
+            for each, action in ACTIONS.items()
+            if not operations()[action.command].scope.endswith(":read")
+        ),
     ],
 )
 def test_the_token_of_the_node_changes_nothing(method: str, path: str) -> None:

@@ -26,7 +26,7 @@ from starlette.testclient import TestClient
 import microos
 from microos import blocking
 from microos._admin.http_answers import Answer
-from microos._admin.messages import SCOPES
+from microos._admin.registry import operations
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import key_text
 from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE
@@ -111,7 +111,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
                 "billing": create("billing", scopes=scopes),
                 "shop": create("shop", scopes=scopes, redirects=[SHOP]),
                 "operator": create("operator", scopes=["admin:read", "event:write"]),
-                "reader": create("reader", scopes=[SCOPES["status"]]),
+                "reader": create("reader", scopes=[operations()["status"].scope]),
             }
         yield Server(nodes, secrets)
 

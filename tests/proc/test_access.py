@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from microos._admin.client import Client
-from microos._admin.messages import SCOPES
-from microos._admin.server import STATE
+from microos._admin.registry import operations
 from microos._base.limits import KEY_SIZE
 from microos._cli.commands import run
 from microos._security.keyring import key_text
@@ -63,7 +62,9 @@ def test_each_verb_needs_its_scope(node: Process) -> None:
                 next(client.stream(verb, unknown=1))  # No verb takes this argument.
             return isinstance(caught.value, UnauthorizedError)
 
-    scopes = [scope for scope in dict.fromkeys(SCOPES.values()) if scope]
+    scopes = [
+        scope for scope in dict.fromkeys(each.scope for each in operations().values()) if scope
+    ]
     secret = node.ask("account.create", name="ann", scopes=[*scopes, "other"])["secret"]
     tokens = {
         scope: node.ask("token.issue", name="ann", secret=secret, scopes=[scope])["token"]
@@ -72,11 +73,12 @@ def test_each_verb_needs_its_scope(node: Process) -> None:
     node.ask("account.create", name="root", scopes=["admin"])
     node.ask("policy.mode", mode="enforce")
 
-    for verb, scope in SCOPES.items():
+    for verb, operation in operations().items():
+        scope = operation.scope
         if not scope:
             assert not is_refused(verb, ""), verb
             continue
-        if verb in STATE:
+        if verb in ("members", "status", "doctor"):
             assert not is_refused(verb, ""), verb
             continue
         allowed = {scope, "admin"} | ({"admin:read"} if scope.endswith(":read") else set())
@@ -92,7 +94,7 @@ def test_each_verb_needs_its_scope(node: Process) -> None:
     ):
         assert next(states)["value"] is None
         with Client(node.address, cluster=CLUSTER, timeout=5.0, token=tokens["admin"]) as admin:
-            admin.call("account.update", name="ann", disabled=True)
+            admin.call("account.disable", name="ann")
         with pytest.raises(UnauthorizedError):
             next(states)
 

@@ -64,7 +64,7 @@ def test_machine_joins_with_one_line_and_cannot_return_once_it_is_excluded(tmp_p
 
         def exclude() -> bool:
             with suppress(ConflictError):  # An earlier try has succeeded.
-                a.ask("cluster.revoke", node="b")
+                a.ask("cluster.revoke", member="b")
             return a.states()["b"] == "left"
 
         eventually(exclude, "a has excluded b")

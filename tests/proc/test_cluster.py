@@ -302,7 +302,7 @@ def test_suspended_nodes_agree_with_the_others_when_they_resume(cluster: Process
     with one.suspended(), other.suspended():
         eventually(lambda: witness.states()[one.name] != "alive", "a node is suspected")
         assert persistently(lambda: witness.set("meanwhile", True), "a write succeeds")
-        rule = witness.ask("policy.add", resource="kv.read/carts", allow=True)
+        rule = witness.ask("policy.allow", resource="kv.read/carts")
         witness.ask("event.publish", topic="order.placed", value=1, key="o-1", id="o-1")
 
     cluster.wait_until_formed()

@@ -201,7 +201,7 @@ def test_ring_replaces_nodes_declared_gone(nodes: Processes) -> None:
     for node in dead:
         eventually(lambda node=node: a.states()[node.name] == "dead", f"a sees {node} dead")  # type: ignore[misc]
 
-    answers = [a.ask("ring.gone", node=node.name) for node in dead]
+    answers = [a.ask("ring.gone", dead=node.name) for node in dead]
 
     assert answers == [{"node": node.name, "owners": 1} for node in dead]
     gone = {each["name"]: each["gone"] for each in a.ring()["former"]}

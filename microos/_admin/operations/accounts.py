@@ -161,7 +161,6 @@ async def update(
     """Change an account. Its tokens end if it gets a new secret, or loses a scope.
 
     Args:
-        secret: The new secret.
         scopes: Its scopes from now on, instead of the present ones. An empty one removes all.
         redirects: Where a login with this program may return.
         metadata: Copied into its tokens.

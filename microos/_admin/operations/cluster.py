@@ -24,6 +24,7 @@ from microos._security.access import (
 from microos.errors import (
     NoQuorumError,
     RejectedError,
+    ShutdownError,
 )
 
 if TYPE_CHECKING:
@@ -208,9 +209,13 @@ async def leave(node: Node, *, caller: Caller) -> AsyncIterator[NodeLeft]:
     _check_may_leave(node)
     # The node must finish leaving even if the client disconnects. Its process exits once the
     # departure is confirmed, so the response must be sent first.
-    caller.after_response = node._confirm_left
     with trio.CancelScope(shield=True):
-        await node.leave()
+        try:
+            await node.leave()
+        except ShutdownError:
+            caller.after_response = node._confirm_left
+            raise
+    caller.after_response = node._confirm_left
     yield NodeLeft(node.name)
 
 

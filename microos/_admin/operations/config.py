@@ -41,8 +41,8 @@ from microos.errors import (
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos._security.audit import AuditRecord
-    from microos.config._config import ConfigFault
     from microos.config._layers import ConfigSource
+    from microos.config._value import ConfigFault
 
 GROUPS["config"] = """Read, change and watch the configuration that all nodes share.
 

@@ -121,7 +121,7 @@ def _show_rules(policy: Any, _: Arguments) -> Output:
 async def list_rules(node: Node) -> PolicyRules:
     """Show the mode of the rules, and all rules. The first one that fits decides."""
     return PolicyRules(
-        node.auth.policy.mode, [project(PolicyRule, rule) for rule in node.auth.rules()]
+        node.auth.policy.mode, [project(PolicyRule, rule) for rule in node.auth.policy.rules()]
     )
 
 

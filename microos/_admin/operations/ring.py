@@ -88,10 +88,14 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
     Example:
         microos ring show --json
     """
+    from microos.ring.epochs import Proof
+
     ring, names = node.kv._ring(), {member.node: member.name for member in node.members()}
     members = {member.owner: member for member in ring.members}
     first = Counter(row[0] for chain in ring.chains for row in chain[:1])
-    proofs = {owner: proof.name.lower() for owner, proof in ring.gone.items()}
+    proofs = {
+        owner: proof.name.lower() for owner, proof in ring.gone.items() if isinstance(proof, Proof)
+    }
 
     def name(owner: Owner) -> str:
         return names.get(owner.node, owner.node)

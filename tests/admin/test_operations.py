@@ -1,4 +1,4 @@
-"""The verbs for calls, store and ring, on a simulated network."""
+"""The admin operations for calls, store and ring, on a simulated network."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import msgspec
 import pytest
 from trio.testing import MockClock
 
-from microos._admin.messages import Answer, Failure, Item, Request
 from microos._base import limits
 from microos.ring.ring import SLOTS
 from microos.router._selection import Selection
+from tests.admin.messages import Answer, End, Failure, Item, Request
 from tests.admin.test_server import NodeSetup
 
 BIG = 1 << 100
@@ -29,9 +29,10 @@ async def test_a_call_is_routed_with_the_arguments_and_timeout_of_the_request(
     async with setup.clients() as [client]:
         arguments = ["o-1", {"count": 2}, None]
         answer = await client.ask("call", endpoint="orders.place", arguments=arguments)
-        again = await client.ask("call", endpoint="orders.place", idempotent=True, node="a")
+        assert await client.receive() == End(1)
+        again = await client.ask("call", endpoint="orders.place", idempotent=True, on="a")
 
-        assert (answer, again) == (Answer(1, arguments), Answer(1, []))
+        assert (answer, again) == (Item(1, arguments), Item(1, []))
         assert setup.node.calls == [
             ("orders.place", False, tuple(arguments), 2.0, None),
             ("orders.place", True, (), 2.0, Selection("a")),
@@ -49,7 +50,7 @@ async def test_messages_are_converted_for_json(autojump_clock: MockClock, setup:
 async def test_item_that_is_too_long_fails_its_stream(
     autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "CONTROL_FRAME_MAX", 30)
+    monkeypatch.setattr(limits, "CONTROL_BODY_MAX", 30)
     async with setup.clients() as [client]:
         answer = await client.ask("subscribe", patterns=["order.*"])
 
@@ -113,7 +114,7 @@ async def test_a_condition_may_be_a_version_of_128_bits(
         ({"if_version": "-1"}, "regex"),
         ({"if_version": "9" * 39}, "128 bits"),
         ({"ttl": 0.0}, "> 0"),
-        ({"bucket": ""}, "has a name"),
+        ({"bucket": ""}, "length >= 1"),
     ],
 )
 async def test_an_invalid_write_is_rejected(
@@ -143,7 +144,7 @@ async def test_the_ring_is_described_with_node_names(
 
 async def test_a_dead_node_is_declared_gone(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
-        answer = await client.ask("ring.gone", node="b")
+        answer = await client.ask("ring.gone", dead="b")
 
         assert answer == Answer(1, {"node": "b", "owners": 1})
         assert setup.node.kv.gone == ["b"]
@@ -177,7 +178,7 @@ async def test_deeply_nested_values_do_not_crash_the_node(
             replies.add(type(await hostile.ask(verb, **arguments, **{name: nested})))
             assert isinstance(await client.ask("status"), Answer)
 
-    assert replies == {Answer, Failure}
+    assert replies == {Item if verb == "call" else Answer, Failure}
 
 
 async def test_a_missing_argument_is_named(autojump_clock: MockClock, setup: NodeSetup) -> None:

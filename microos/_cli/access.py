@@ -1,0 +1,72 @@
+"""The commands for accounts and policy that prompt for secrets, or check before they act."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from microos._cli.derived import custom
+from microos._cli.target import Target, click, read_hidden
+from microos.errors import RejectedError
+
+
+@custom("account create")
+@click.option(
+    "--no-secret", is_flag=True, help="A program that cannot keep a secret, such as a web page."
+)
+def create_account(target: Target, user: bool, no_secret: bool, **account: Any) -> None:
+    if user and no_secret:
+        raise click.UsageError("--user and --no-secret exclude each other; give one of them")
+    secret = read_hidden("Password", is_new=True) if user else "" if no_secret else None
+    target.run("account.create", secret=secret, user=user, **account)
+
+
+@custom("account update")
+@click.option("--secret", is_flag=True, help="Ask for a new password or secret.")
+def update_account(target: Target, name: str, secret: bool, **changes: Any) -> None:
+    if secret:
+        changes["secret"] = read_hidden("New secret", is_new=True)
+    elif not any(changes.values()):
+        raise click.UsageError("nothing to change; see `microos account update --help`")
+    target.run("account.update", name=name, **changes)
+
+
+@custom("account recover")
+def recover_account(target: Target, name: str) -> None:
+    from microos.auth._passwords import proof_of  # Only this command needs it.
+
+    keyring = target.keyring()
+    if keyring is None:
+        raise RejectedError(
+            f"account {name!r} cannot be recovered without the cluster secret; pass "
+            "--secret-file FILE or set MICROOS_SECRET"
+        )
+    target.run("account.recover", name=name, proof=proof_of(keyring, name, os.urandom(12)))
+
+
+@custom("policy mode")
+@click.option("--yes", is_flag=True, help="Enforce the rules, whatever they would refuse.")
+def set_policy_mode(target: Target, mode: str, yes: bool) -> None:
+    if mode == "enforce" and not yes:
+        _check_denials(target)
+    target.run("policy.mode", mode=mode)
+
+
+def _check_denials(target: Target) -> None:
+    """Raise UsageError if enforcing the rules may deny something that applications need."""
+    if target.ask("policy.list")["mode"] == "off":
+        raise click.UsageError(
+            "the rules are off, so it is unknown what they would refuse; use `microos policy mode "
+            "permissive` for a while, or pass --yes"
+        )
+    report = target.ask("policy.refused")
+    denials = [each for each in report["refusals"] if not each["enforced"]]
+    if denials:
+        target._replace(as_json=False).render(
+            "policy.refused", {"refusals": denials, "missing": []}
+        )
+    if denials or report["missing"]:
+        silent = f", and {', '.join(report['missing'])} did not answer" if report["missing"] else ""
+        raise click.UsageError(
+            f"the rules would have refused {len(denials)} things{silent}; add rules, or pass --yes"
+        )

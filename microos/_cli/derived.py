@@ -1,0 +1,265 @@
+"""Derives the commands of `microos` from the registry of admin operations.
+
+| parameter | command line |
+|---|---|
+| positional, keyword-only | argument, option |
+| `bool` | flag |
+| `int`, `float` | number within the bounds of its `Meta`; a float is in seconds |
+| `Literal` | choice |
+| `tuple`, `Mapping` | can be repeated; a mapping takes NAME=VALUE |
+| `Json` | JSON, or a string with `--text` |
+
+`Cli` annotations refine this. A command is built only when it is used, to keep the start fast.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+import msgspec
+
+from microos._admin.parameters import Cli, parse_label
+from microos._admin.registry import GROUPS, REQUIRED, Operation, OperationParameter, operations
+from microos._cli import completion
+from microos._cli.target import Seconds, Target, click, defaults, node_options, read_hidden
+
+SHOWN_MAX = 60
+"""Error messages truncate values to this many characters."""
+
+LOCAL: dict[str, click.Command] = {}
+"""The commands that don't talk to a node."""
+
+_custom: dict[str, click.Command] = {}
+
+
+def custom(words: str) -> Callable[[Callable[..., Any]], None]:
+    """Implement a command by hand. The function receives a `Target` and may return an exit code.
+
+    If an operation declares a command with the same words, the function inherits its help and
+    receives its arguments, in addition to the click parameters that it declares itself.
+    """
+
+    def register(function: Callable[..., Any]) -> None:
+        _custom[words] = click.command()(function)
+
+    return register
+
+
+class CommandTable(Mapping[str, click.Command]):
+    """The subcommands of the group whose words are `prefix`."""
+
+    def __init__(self, prefix: str = "") -> None:
+        self._prefix = prefix
+
+    def __iter__(self) -> Iterator[str]:
+        below = [each for each in (*LOCAL, *_custom, *_declared()) if each.startswith(self._prefix)]
+        return iter({each.removeprefix(self._prefix).split()[0]: None for each in below})
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def __getitem__(self, name: str) -> click.Command:
+        words, declared = self._prefix + name, _declared()
+        if words in LOCAL:
+            return LOCAL[words]
+        if words in declared or words in _custom:
+            return _command(name, declared.get(words), _custom.get(words))
+        subcommands: Any = CommandTable(f"{words} ")
+        if not subcommands:
+            raise KeyError(name)
+        return click.Group(name, subcommands, help=_help(GROUPS.get(words, "")))
+
+
+def _declared() -> dict[str, Operation]:
+    return {
+        each.command or name.replace(".", " "): each
+        for name, each in operations().items()
+        if each.command is not None
+    }
+
+
+def _help(docstring: str) -> str:
+    """Keep click from rewrapping the paragraphs that have indented lines, such as examples."""
+    paragraphs = inspect.cleandoc(docstring).split("\n\n")
+    return "\n\n".join(
+        "\b\n" + each.replace("\n    ", "\n  ") if "\n  " in each else each for each in paragraphs
+    )
+
+
+def _command(name: str, operation: Operation | None, own: click.Command | None) -> click.Command:
+    extras = own.params if own else []
+    replaced = {each.name for each in extras}
+    parameters = operation.parameters if operation else ()
+    syntaxes = [_Syntax(each) for each in parameters if each.name not in replaced]
+    syntaxes = [each for each in syntaxes if not each.cli.hidden]
+    params = [each.declare() for each in syntaxes if not each.cli.prompt] + extras
+    if values := [each.metavar for each in syntaxes if each.is_json]:
+        help = f"Take {' and '.join(values)} as a string, not as JSON."
+        params.append(click.Option(["--text", "as_text"], is_flag=True, help=help))
+    if operation and operation.confirm:
+        warning = re.sub(r"{(\w+)}", lambda field: field[1].upper(), operation.confirm)
+        params.append(click.Option(["--yes"], is_flag=True, help=f"Confirm that {warning}."))
+
+    def run(**arguments: Any) -> int | None:
+        target = Target(*map(arguments.pop, Target._fields))
+        as_text = arguments.pop("as_text", False)
+        for each in syntaxes:
+            arguments[each.name] = each.convert(arguments.get(each.name), as_text)
+        if operation and operation.confirm and not arguments.pop("yes"):
+            raise click.UsageError(
+                f"{operation.confirm.format_map(arguments)}; pass --yes to confirm"
+            )
+        if operation and operation.check:
+            try:
+                operation.check(defaults(operation.name) | arguments)
+            except ValueError as error:
+                raise click.UsageError(str(error)) from error
+        if own and own.callback:
+            code: int | None = own.callback(target, **arguments)
+            return code
+        assert operation is not None
+        target.run(operation.name, **arguments)
+        return None
+
+    docstring = operation.description if operation else own and own.help
+    return click.Command(
+        name, callback=run, params=params + node_options(), help=_help(docstring or "")
+    )
+
+
+class _Syntax:
+    """How one parameter is written on the command line."""
+
+    def __init__(self, parameter: OperationParameter) -> None:
+        self._parameter = parameter
+        self.name = parameter.name
+        self._type, self._bounds, self.cli = _unwrap(parameter.type)
+        self._container = get_origin(self._type)
+        self._is_mapping = self._container in (dict, Mapping)
+        self._is_repeated = self._is_mapping or self._container is tuple
+        if self._container is tuple:
+            self._type, self._bounds, _ = _unwrap(get_args(self._type)[0])
+        self.is_json = self._type is Any
+        self.metavar = self.cli.metavar or ("NAME=VALUE" if self._is_mapping else self.name.upper())
+
+    def declare(self) -> click.Parameter:
+        name, _, default, is_positional, help = self._parameter
+        settings: dict[str, Any] = {"type": self._click_type(), "required": default is REQUIRED}
+        if self.cli.complete:
+            settings["shell_complete"] = getattr(completion, self.cli.complete)
+        is_choice = get_origin(self._type) is Literal
+        if is_positional:
+            metavar = self.metavar if default is REQUIRED else f"[{self.metavar}]"
+            settings["metavar"] = None if is_choice else metavar + "..." * self._is_repeated
+            return click.Argument([name], nargs=-1 if self._is_repeated else 1, **settings)
+        flags = [self.cli.flag or f"--{name.replace('_', '-')}", name]
+        if self._type is bool:
+            return click.Option(flags, is_flag=True, help=help)
+        if self._is_repeated:
+            help += " Can be repeated."
+        elif default and default is not REQUIRED and "Default" not in help:
+            help += f" Default: {default}."
+        if self.cli.metavar or self._is_mapping or self._type is float:
+            settings["metavar"] = (
+                self.metavar if self.cli.metavar or self._is_mapping else "SECONDS"
+            )
+        return click.Option(flags, multiple=self._is_repeated, help=help.strip(), **settings)
+
+    def convert(self, given: Any, as_text: bool) -> Any:
+        """Return the argument for what click has parsed."""
+        if self.cli.prompt:
+            return read_hidden(self.cli.prompt)
+        if given is None or given == ():
+            return self._parameter.default
+        if self.is_json and self._is_repeated:
+            numbered = enumerate(given, 1)
+            return [parse_json(f"{self.metavar} {n}", word, text=as_text) for n, word in numbered]
+        if self.is_json:
+            return parse_json(self.metavar, given, text=as_text)
+        return dict(given) if self._is_mapping else given
+
+    def _click_type(self) -> Any:
+        bounds = self._bounds
+        if self.cli.parse or self._is_mapping:
+            return word_type(self.cli.parse or parse_label)
+        if get_origin(self._type) is Literal:
+            return click.Choice(get_args(self._type))
+        if self._type is int and not bounds:
+            return int
+        if self._type in (int, float):
+            number = click.IntRange if self._type is int else Seconds
+            return number(bounds.get("ge", bounds.get("gt")), bounds.get("le"), "gt" in bounds)
+        if "pattern" in bounds:
+            return word_type(partial(_matching, bounds["pattern"]))
+        return word_type(nonempty) if bounds.get("min_length") else str
+
+
+def _unwrap(annotation: Any) -> tuple[Any, dict[str, Any], Cli]:
+    """Return a type without `Annotated` and `| None`, its constraints, and its last `Cli`."""
+    if get_origin(annotation) in (Union, UnionType):
+        annotation = next(each for each in get_args(annotation) if each is not NoneType)
+    bare, *notes = get_args(annotation) if get_origin(annotation) is Annotated else [annotation]
+    bounds = {
+        name: getattr(note, name)
+        for note in notes
+        for name in ("ge", "gt", "le", "min_length", "pattern")
+        if getattr(note, name, None) is not None
+    }
+    return bare, bounds, next((note for note in reversed(notes) if isinstance(note, Cli)), Cli())
+
+
+def word_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:
+    """Return a click type that reports the ValueError of `parse` as a usage error."""
+
+    def text(word: str) -> Any:
+        try:
+            return parse(word)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from error
+
+    return text
+
+
+def nonempty(word: str) -> str:
+    if not word:
+        raise ValueError("expected at least one character, found an empty string")
+    return word
+
+
+def _matching(pattern: str, word: str) -> str:
+    if not re.search(pattern, word):
+        raise ValueError(f"expected a match for {pattern}, found {word!r}")
+    return word
+
+
+def parse_json(name: str, value: str, *, text: bool) -> Any:
+    """Return the value of the JSON given for the argument `name`. `-` stands for standard input.
+
+    Args:
+        text: Return the argument itself (`--text`).
+
+    Raises:
+        UsageError: It is not JSON; the message shows how to pass a text.
+    """
+    if value == "-":
+        value = sys.stdin.buffer.read().decode("utf-8", "surrogateescape").removesuffix("\n")
+    if text:
+        return value
+    try:
+        return msgspec.json.decode(value.encode("utf-8", "surrogateescape"))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        if len(value) > SHOWN_MAX:
+            shown, quoted = f"{value[:SHOWN_MAX]}...", "it in double quotes"
+        else:
+            shown, quoted = value, shlex.quote(json.dumps(value, ensure_ascii=False))
+        raise click.UsageError(
+            f"{name} is not JSON: {shown} ({error}). To pass a text, write {quoted} or add --text."
+        ) from error

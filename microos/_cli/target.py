@@ -1,0 +1,249 @@
+"""The node that a command talks to, the options that select it, and printing its results.
+
+This is the only module that imports click.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click as click  # Re-exported for the commands.
+import msgspec
+
+from microos._admin.client import Client
+from microos._admin.output import Notice, Output, TextTable, by_shape
+from microos._admin.registry import REQUIRED, operations
+from microos._base.types import parse_address
+from microos._cli.secrets import read_secret
+from microos._security.keyring import Keyring, parse_keys
+from microos._telemetry.log_record import shown
+from microos.errors import UnavailableError
+from microos.settings import DEFAULT_NODE
+
+TIMEOUT = 5.0
+SECRET = "microos.secret"
+
+
+class Target(NamedTuple):
+    """The node that a command asks, and how to print its answer."""
+
+    node: str
+    cluster: str
+    timeout: float
+    as_json: bool
+
+    def client(self) -> Client:
+        """Connect to the first node that answers."""
+        connect = partial(
+            Client,
+            cluster=self.cluster,
+            timeout=self.timeout,
+            secret=click.get_current_context().meta[SECRET],
+            token=os.environ.get("MICROOS_TOKEN", ""),
+        )
+        *others, last = self.node.split(",")
+        for node in others:
+            with suppress(UnavailableError):
+                return connect(node)
+        return connect(last)
+
+    def ask(self, name: str, /, **arguments: Any) -> Any:
+        """Return the result of an admin operation."""
+        with self.client() as client:
+            return client.call(name, **without_defaults(name, arguments))
+
+    def run(self, name: str, /, **arguments: Any) -> Any:
+        """Print and return the result of an admin operation, or print the items of a stream."""
+        if not operations()[name].is_stream:
+            result = self.ask(name, **arguments)
+            self.render(name, result, **arguments)
+            return result
+        with (
+            self.client() as client,
+            client.stream(name, **without_defaults(name, arguments)) as items,
+        ):
+            for item in items:
+                self.render(name, item, **arguments)
+
+    def render(self, name: str, result: Any, /, **arguments: Any) -> None:
+        """Print a result as its operation declares."""
+        show, arguments = operations()[name].show or by_shape, defaults(name) | arguments
+        if isinstance(show, str):
+            self.show(result, show.format_map(arguments | result))
+        elif self.as_json:
+            print_data(result)
+            write(part for part in show(result, arguments) if isinstance(part, Notice))
+        else:
+            write(show(result, arguments))
+
+    def keyring(self) -> Keyring | None:
+        """Return the keys of the cluster secret, if it was passed."""
+        secret = click.get_current_context().meta[SECRET]
+        return Keyring(parse_keys(secret), self.cluster) if secret else None
+
+    def show(self, result: Any, text: str) -> None:
+        """Print the result with `--json`, and otherwise the text."""
+        write([msgspec.json.encode(result) if self.as_json else text])
+
+
+def defaults(name: str) -> dict[str, Any]:
+    """Return the default arguments of an admin operation."""
+    parameters = operations()[name].parameters
+    return {each.name: each.default for each in parameters if each.default is not REQUIRED}
+
+
+def without_defaults(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Omit default arguments, so that a new option doesn't break a command on older nodes."""
+    known = defaults(name)
+    return {key: value for key, value in arguments.items() if value != known.get(key, REQUIRED)}
+
+
+def write(output: Output) -> None:
+    """Print what a renderer has described."""
+    previous: object = None
+    for part in output:
+        # Names come from other nodes, and their control characters could command the terminal.
+        match part:
+            case TextTable():
+                from microos._cli.tables import show  # rich takes longer to import than all else.
+
+                if isinstance(previous, TextTable):
+                    click.echo()
+                show([column.upper() for column in part.columns], part.rows)
+            case Notice(text):
+                click.echo(shown(text), err=True)
+            case str():
+                click.echo("\n".join(shown(line) for line in part.split("\n")))
+            case bytes():
+                click.echo(part)
+        previous = part
+
+
+class Seconds(click.FloatRange):
+    """A number of seconds within a range. The range alone would accept `nan`."""
+
+    name = "number of seconds"
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        seconds = float(super().convert(value, param, ctx))
+        if math.isnan(seconds):
+            self.fail(f"{value!r} is not a number of seconds.", param, ctx)
+        return seconds
+
+
+def address_type(text: str) -> str:
+    """Accept HOST:PORT or a path, or several of them separated by commas. Empty: the default."""
+    found = []
+    for address in text.split(","):
+        if address and "/" not in address:
+            try:
+                parse_address(address)
+            except ValueError as error:
+                if not Path(address).is_dir():
+                    raise click.BadParameter(f"{error}, which is no data directory") from error
+                address = f"./{address}"
+        found.append(address)
+    return ",".join(found)
+
+
+def node_options() -> list[click.Parameter]:
+    """Return the options of every command that talks to a node: the fields of `Target`."""
+    return [
+        click.Option(
+            [
+                "--node",
+            ],
+            metavar="HOST:PORT",
+            type=address_type,
+            envvar="MICROOS_NODE",
+            default="",
+            help="Node to ask, or the path of its data directory; any node of the cluster will do. "
+            "Separate several by commas. Also MICROOS_NODE. Default: your own node on this "
+            f"machine, or else {DEFAULT_NODE}.",
+        ),
+        click.Option(
+            [
+                "--cluster",
+            ],
+            metavar="LABEL",
+            envvar="MICROOS_CLUSTER",
+            default="local",
+            show_default=True,
+            help="Label of the cluster. Also MICROOS_CLUSTER.",
+        ),
+        click.Option(
+            [
+                "--timeout",
+            ],
+            metavar="SECONDS",
+            type=Seconds(min=0.0, max=86_400.0, min_open=True),
+            envvar="MICROOS_TIMEOUT",
+            default=TIMEOUT,
+            show_default=True,
+            help="Longest wait for an answer. Also MICROOS_TIMEOUT.",
+        ),
+        click.Option(
+            [
+                "--secret-file",
+            ],
+            metavar="FILE",
+            callback=_keep_secret,
+            expose_value=False,
+            is_eager=True,
+            help="File with the cluster secret, if the cluster has one. Also MICROOS_SECRET.",
+        ),
+        click.Option(
+            [
+                "--json",
+                "as_json",
+            ],
+            is_flag=True,
+            help="Print JSON, one value per line.",
+        ),
+    ]
+
+
+def _keep_secret(context: click.Context, _: click.Parameter, path: str | None) -> None:
+    """Store the secret where `Target.client` reads it, so that no command has to pass it on."""
+    secret = os.environ.get("MICROOS_SECRET") if path is None else read_secret(path)
+    context.meta[SECRET] = secret or None
+
+
+def read_hidden(what: str, *, is_new: bool = False) -> str:
+    """Ask for a secret. Without a terminal, read it from the first line of standard input.
+
+    It is never an argument, because every user of the machine can see those.
+
+    Args:
+        is_new: Ask twice.
+    """
+    if sys.stdin.isatty():
+        text: str = click.prompt(what, hide_input=True, err=True, confirmation_prompt=is_new)
+        return text
+    line = sys.stdin.readline().strip()
+    if not line:
+        raise click.UsageError(f"{what}: expected it on standard input, found nothing")
+    return line
+
+
+def print_data(value: Any) -> None:
+    """Print one line of JSON and flush it."""
+    click.echo(msgspec.json.encode(value))
+
+
+def completion_script(shell: str) -> str:
+    """Return the script that lets a shell complete this program."""
+    from click.shell_completion import get_completion_class  # Only one command needs it.
+
+    script = get_completion_class(shell)
+    assert script is not None
+    root = click.get_current_context().find_root().command
+    return script(root, {}, "microos", "_MICROOS_COMPLETE").source()
