@@ -18,6 +18,7 @@ import msgspec
 from microos._admin.http_actions import ACTIONS
 from microos._admin.http_answers import KINDS, STATUSES, Error, Meta
 from microos._admin.http_api import schemas_of
+from microos._admin.registry import operations
 from microos._base.fields import docstrings
 from microos.http._events import BATCH, EVENT, JSON
 from microos.http._guard import command_of
