@@ -23,6 +23,7 @@ from collections.abc import Callable
 import trio
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.types import BootId
 from microos._net.handshake import (
@@ -121,7 +122,7 @@ class Link:
         """Handshakes that the peer has completed on other connections during this silence."""
         self._probes = 0
         self._probe_deadline: float | None = None
-        self._undo_timer: Callable[[], None] = _nothing
+        self._undo_timer: Callable[[], None] = do_nothing
 
     @property
     def is_clean(self) -> bool:
@@ -365,7 +366,3 @@ class Link:
     def _set_timer(self, deadline: float) -> None:
         self._undo_timer()
         self._undo_timer = self._clock.call_at(deadline, self._check_silence)
-
-
-def _nothing() -> None:
-    pass

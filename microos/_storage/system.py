@@ -24,6 +24,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+import outcome
 import trio
 
 from microos._base.forks import close_in_children
@@ -222,23 +223,17 @@ class _Job:
         self._work = work
         self._token = trio.lowlevel.current_trio_token()
         self._ended = trio.Event()
-        self._value: Any = None
-        self._error: BaseException | None = None
+        self._outcome: outcome.Outcome[Any]
 
     def do(self) -> None:
         """Run the function. Called on the thread."""
-        try:
-            self._value = self._work()
-        except BaseException as error:
-            self._error = error
+        self._outcome = outcome.capture(self._work)
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._ended.set)
 
     async def wait(self) -> Any:
         await self._ended.wait()
-        if self._error is not None:
-            raise self._error
-        return self._value
+        return self._outcome.unwrap()
 
 
 def _open_and_lock(path: Path) -> tuple[int, int, bool]:

@@ -15,12 +15,12 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from math import ceil, floor, log2
-from types import TracebackType
 from typing import ClassVar, Generic, TypeVar
 
 from microos._base import limits
 from microos._telemetry.distribution import Distribution
-from microos._telemetry.metric_registry import NAME, Family, Registry, Sample, label_text, registry
+from microos._telemetry.log_record import text_of
+from microos._telemetry.metric_registry import NAME, Family, Registry, Sample, registry
 
 OVERFLOW = "overflow"
 """The label values of the series that counts what has no series of its own."""
@@ -138,12 +138,7 @@ class Timer:
     def __enter__(self) -> None:
         self._began = time.perf_counter()
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self._series.observe(time.perf_counter() - self._began)
 
 
@@ -238,7 +233,7 @@ class Metric(Generic[S]):
                 f"metric {self.name!r} has the labels {list(self.label_names)}, found "
                 f"{named or list(values)}; pass a value for each of them to labels()"
             )
-        texts = tuple(map(label_text, values))
+        texts = tuple(map(text_of, values))
         is_first_overflow = False
         with _lock:
             series = self._series.get(texts)

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from microos._telemetry.distribution import Distribution
+from microos._telemetry.log_record import text_of
 
 NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 """The form of the names of metrics and labels."""
@@ -47,11 +48,6 @@ class Collector(Protocol):
 Source = Callable[[], Iterable[Family]]
 
 
-def label_text(value: object) -> str:
-    """Return the value of a label, in valid Unicode."""
-    return str(value).encode("utf-8", "backslashreplace").decode()
-
-
 class Registry:
     """A list of metrics."""
 
@@ -73,7 +69,7 @@ class Registry:
         for name in labels:
             if not NAME.fullmatch(name) or name == "le":
                 raise ValueError(f"a label of all metrics cannot have the name {name!r}; rename it")
-        self._labels = {name: label_text(value) for name, value in labels.items()}
+        self._labels = {name: text_of(value) for name, value in labels.items()}
 
     def labelled(self, family: Family) -> Family:
         """Return a metric with the labels that all metrics have."""

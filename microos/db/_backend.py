@@ -18,7 +18,7 @@ about conditions and lifetimes, and chooses versions. So a backend needs about a
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, Protocol
 
 import msgspec
@@ -37,6 +37,13 @@ Value = str | int | float | bool | datetime
 
 NEVER = (1 << 63) - 1
 """The expiry of a row without a lifetime."""
+
+
+def index_value(value: Value | None) -> Any:
+    """Convert a value for a database without microsecond timestamps and with a distinct -0.0."""
+    if isinstance(value, datetime):
+        return (value - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+    return value + 0.0 if isinstance(value, float) else value
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):

@@ -21,14 +21,22 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from itertools import chain, islice
 from typing import Any
 
 from microos._base.extras import missing_extra
 from microos.db._address import parse_address
-from microos.db._backend import NEVER, Condition, Fields, Kind, Query, Row, Value, Write
+from microos.db._backend import (
+    NEVER,
+    Condition,
+    Fields,
+    Kind,
+    Query,
+    Row,
+    Write,
+    index_value,
+)
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
 try:
@@ -86,7 +94,6 @@ COMPARISONS: Mapping[str, Callable[[Any, Any], bool]] = {
     "gte": operator.ge,
     "in": lambda found, values: found in values,
 }
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class _Client:
@@ -198,7 +205,7 @@ class Cassandra:
             "_expires": row.expires,
             "_ends": None if row.expires == NEVER else row.expires,
             "_data": row.data,
-            **{name: _stored(value) for name, value in write.fields.items()},
+            **{name: index_value(value) for name, value in write.fields.items()},
         }
         with self._connected() as client:
             known = client.session.cluster.metadata.keyspaces[self._keyspace].tables
@@ -240,7 +247,7 @@ class Cassandra:
         conditions, after = query.conditions, None
         if query.after is not None:
             value, id = query.after
-            after = (_stored(value) if query.order else "", id)
+            after = (index_value(value) if query.order else "", id)
             if query.order:  # Leaves out most rows of earlier pages.
                 comparison = "lte" if query.reverse else "gte"
                 conditions += (Condition(query.order, comparison, value),)
@@ -430,12 +437,12 @@ def _selections(query: Query) -> tuple[list[tuple[str, list[Any]]], list[Conditi
             others.append(condition)
         else:
             where.append(f'"{condition.field}" {OPERATORS[condition.operator]} ?')
-            values.append(_stored(value))
+            values.append(index_value(value))
     text = " AND ".join(where)
     if alternatives is None:
         return [(text, values)], others
     text += f' AND "{alternatives.field}" = ?'
-    different = dict.fromkeys(map(_stored, alternatives.value))
+    different = dict.fromkeys(map(index_value, alternatives.value))
     return [(text, [*values, value]) for value in different], others
 
 
@@ -444,13 +451,5 @@ def _is_true(condition: Condition, found: Any) -> bool:
     value = condition.value
     if found is None or value is None:
         return found is value
-    expected = list(map(_stored, value)) if condition.operator == "in" else _stored(value)
+    expected = list(map(index_value, value)) if condition.operator == "in" else index_value(value)
     return COMPARISONS[condition.operator](found, expected)
-
-
-def _stored(value: Value | None) -> Any:
-    """Return a value as Cassandra stores it."""
-    if isinstance(value, datetime):
-        return (value - EPOCH) // timedelta(microseconds=1)
-    # Cassandra distinguishes -0.0 from 0.0.
-    return value + 0.0 if isinstance(value, float) else value

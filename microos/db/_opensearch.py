@@ -13,13 +13,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any
 
 from microos._base.extras import missing_extra
 from microos.db._address import parse_address
-from microos.db._backend import Fields, Kind, Query, Row, Value, Write
+from microos.db._backend import Fields, Kind, Query, Row, Write, index_value
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
 try:
@@ -50,7 +49,6 @@ TYPES: Mapping[Kind, Mapping[str, Any]] = {
     # `date` has only milliseconds, and `date_nanos` ends in 2262.
     "time": {"type": "long", "meta": {"unit": "micros"}},
 }
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class _Connection(Urllib3HttpConnection):
@@ -164,7 +162,7 @@ class OpenSearch:
     def write(self, writes: Sequence[Write]) -> bool:
         """See `Backend`."""
         (write,) = writes
-        fields = {name: _stored(value) for name, value in write.fields.items()}
+        fields = {name: index_value(value) for name, value in write.fields.items()}
         row = write.row
         values = (row.id, row.version, row.created, row.expires, row.data)
         document = {**dict(zip(ROW, values, strict=True)), **fields}
@@ -213,7 +211,7 @@ class OpenSearch:
             "track_total_hits": False,
         }
         if query.after is not None:
-            body["search_after"] = [_stored(value) for value in query.after][-len(keys) :]
+            body["search_after"] = [index_value(value) for value in query.after][-len(keys) :]
         return [_row(hit) for hit in self._search(table, body)]
 
     def _search(self, table: str, body: Mapping[str, Any]) -> list[Any]:
@@ -271,19 +269,11 @@ def _selected(query: Query) -> dict[str, Any]:
     for condition in query.conditions:
         field, value = condition.field, condition.value
         if condition.operator == "in":
-            required.append({"terms": {field: list(map(_stored, value))}})
+            required.append({"terms": {field: list(map(index_value, value))}})
         elif value is None:
             excluded.append({"exists": {"field": field}})
         elif condition.operator == "eq":
-            required.append({"term": {field: _stored(value)}})
+            required.append({"term": {field: index_value(value)}})
         else:
-            required.append({"range": {field: {condition.operator: _stored(value)}}})
+            required.append({"range": {field: {condition.operator: index_value(value)}}})
     return {"bool": {"filter": required, "must_not": excluded}}
-
-
-def _stored(value: Value | None) -> Any:
-    """Return a value as OpenSearch stores it."""
-    if isinstance(value, datetime):
-        return (value - EPOCH) // timedelta(microseconds=1)
-    # OpenSearch distinguishes -0.0 from 0.0.
-    return value + 0.0 if isinstance(value, float) else value

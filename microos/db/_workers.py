@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from microos._base.callbacks import do_nothing
 from microos._cluster.statistics import QueueStatistics
 from microos.errors import OverloadedError
 
@@ -107,7 +108,7 @@ class Workers:
     def _start_thread(self) -> None:
         token = trio.lowlevel.current_trio_token()
         try:
-            trio.lowlevel.start_thread_soon(lambda: self._run_waiting(token), _ignore)
+            trio.lowlevel.start_thread_soon(lambda: self._run_waiting(token), do_nothing)
         except RuntimeError as error:
             with self._changing:
                 self._running -= 1
@@ -134,7 +135,3 @@ class Workers:
             else:
                 with suppress(trio.RunFinishedError):
                     token.run_sync_soon(job.noticed.set)
-
-
-def _ignore(_: object) -> None:
-    pass

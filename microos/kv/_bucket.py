@@ -527,7 +527,7 @@ class Bucket(Handle, Generic[T]):
 
     async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
         """Return an entry, which may be a tombstone, or None."""
-        raise NotImplementedError
+        return (await self._read_all([key], one, wait))[0]
 
     async def _read_all(
         self, keys: Sequence[bytes], one: bool, wait: float

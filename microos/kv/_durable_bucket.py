@@ -96,9 +96,6 @@ class DurableBucket(Bucket[T]):
                 reason="bucket_kind",
             )
 
-    async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
-        return (await self._read_all([key], one, wait))[0]
-
     async def _read_all(
         self, keys: Sequence[bytes], one: bool, wait: float
     ) -> Sequence[bytes | None]:

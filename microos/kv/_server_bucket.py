@@ -131,9 +131,6 @@ class ServerBucket(Bucket[T]):
             ) from error
         return result
 
-    async def _read(self, key: bytes, one: bool, wait: float) -> bytes | None:
-        return (await self._read_all([key], one, wait))[0]
-
     async def _read_all(
         self, keys: Sequence[bytes], one: bool, wait: float
     ) -> Sequence[bytes | None]:

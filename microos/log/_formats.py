@@ -21,7 +21,7 @@ from microos._base import limits
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord, shown, text_of
 from microos._telemetry.span_recorder import current_span
-from microos.log._logger import Event, inserted
+from microos.log._logger import Event, inserted, level_number
 
 NODE = "microos"
 """The logger of nodes."""
@@ -87,8 +87,7 @@ def record_of_node(found: LogRecord) -> logging.LogRecord:
     fields = dict(found.fields)
     traceback = fields.pop("traceback", None)
     message: Any = Event(found.event, fields)
-    level = logging.getLevelNamesMapping()[found.level.upper()]
-    record = logging.LogRecord(NODE, level, "", 0, message, (), None)
+    record = logging.LogRecord(NODE, level_number(found.level), "", 0, message, (), None)
     record.stack_info = traceback and traceback.rstrip()
     return record
 

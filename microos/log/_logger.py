@@ -66,6 +66,14 @@ class Event:
         return " ".join([self.text, *fields])
 
 
+def level_number(level: str) -> int:
+    """Return the number of a level name in any case, or raise `ValueError`."""
+    number = logging.getLevelNamesMapping().get(str(level).upper())
+    if number is None:
+        raise ValueError(f"unknown level {level!r}; use debug, info, warning or error")
+    return number
+
+
 def inserted(text: object, arguments: Any) -> str:
     """Return a text with its arguments inserted by `%`. It never raises."""
     try:

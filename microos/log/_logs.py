@@ -7,7 +7,6 @@ for line in found.lines:
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from math import inf
 
@@ -22,6 +21,7 @@ from microos.config._config import Config
 from microos.discovery._discovery import Discovery, nodes_with
 from microos.errors import RejectedError
 from microos.log._levels import Levels
+from microos.log._logger import level_number
 from microos.log._recent import Line, Query, newest, recent
 
 LOGS = "microos.logs"
@@ -112,8 +112,8 @@ class Logs(Handle):
             ValueError: The level is unknown.
             NoQuorumError, UncertainError: As of `node.config.set`.
         """
-        if level and level.upper() not in logging.getLevelNamesMapping():
-            raise ValueError(f"unknown level {level!r}; use debug, info, warning or error")
+        if level:
+            level_number(level)
         await self._levels.set(logger, level, seconds, timeout)
 
     async def _answer(self, call: Incoming) -> bytes:

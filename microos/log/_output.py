@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import Any
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._telemetry.background_sender import BackgroundSender, flush
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord, text_of
@@ -37,7 +38,7 @@ from microos.log._formats import (
     immutable,
     record_of_node,
 )
-from microos.log._logger import RATE, Event, set_rate
+from microos.log._logger import RATE, Event, level_number, set_rate
 from microos.log._recent import recent
 
 SERVERS = ("uvicorn", "uvicorn.error", "uvicorn.access", "gunicorn.error", "gunicorn.access")
@@ -139,9 +140,9 @@ class BackgroundHandler(logging.Handler):
         buffer = BackgroundSender(
             "microos-log",
             _remember,
-            lambda _: None,  # The outputs report records that can't be formatted.
+            do_nothing,  # The outputs report records that can't be formatted.
             capacity=limits.LOG_LINES_MAX,
-            after_fork=lambda: None,
+            after_fork=do_nothing,
         )
         self._senders = [*(output.sender for output in outputs), buffer]
 
@@ -215,9 +216,7 @@ def setup(
         ValueError: The level is unknown, or `rate_max` is not positive.
         OSError: The file cannot be written.
     """
-    number = logging.getLevelNamesMapping().get(str(level).upper(), level)
-    if not isinstance(number, int):
-        raise ValueError(f"unknown level {level!r}; use debug, info, warning or error")
+    number = level if isinstance(level, int) else level_number(level)
     if not rate_max > 0.0:
         raise ValueError(f"rate_max is {rate_max}; use a positive number, or math.inf for no limit")
     with _setup_lock:

@@ -12,7 +12,7 @@ import msgspec
 from microos._base import limits
 from microos._telemetry.log_record import text_of
 from microos.log._formats import IMMUTABLE, event_of, ids_of, traces_of
-from microos.log._logger import Event
+from microos.log._logger import Event, level_number
 
 FIELDS_MAX = 20
 """A record with more fields is not small."""
@@ -77,9 +77,7 @@ class RecentLines:
         Raises:
             ValueError: The level is unknown.
         """
-        lowest = logging.getLevelNamesMapping().get(query.level.upper())
-        if lowest is None:
-            raise ValueError(f"unknown level {query.level!r}; use debug, info, warning or error")
+        lowest = level_number(query.level)
         after = query.after.get(node, 0.0)
         lines = (
             line_of(found) if isinstance(found, logging.LogRecord) else found

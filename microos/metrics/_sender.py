@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from types import TracebackType
 from typing import Self
 
 from microos._telemetry.background_sender import PeriodicSender, flush
@@ -43,12 +42,7 @@ class Sender:
         )
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         flush([self._sender])
 
     def _report_failure(self, error: Exception) -> None:

@@ -27,7 +27,7 @@ from microos._cluster.kernel import Kernel
 from microos._security.access import actor
 from microos._telemetry.durations import Durations
 from microos.errors import MicroosError, UnavailableError, UncertainError
-from microos.router._hedges import Hedgeable, Hedges
+from microos.router._hedges import Hedgeable, Hedges, post_request
 from microos.router._middleware import CallMiddleware, Contract, OutgoingCall, compose, of_kind
 from microos.router._retry import Tries, lacks_endpoint, never_started
 from microos.router._selection import Selection
@@ -347,20 +347,7 @@ class Caller:
     ) -> Answer:
         """Send the request; hedge it if it is late."""
         waiter = Waiter()
-        cancel = self._kernel.calls.post(
-            attempt.node,
-            call.endpoint,
-            body,
-            call.deadline,
-            waiter.settle,
-            fail_if_peer_dead=False,
-            attempt=call.attempt,
-            metadata=call._sent_metadata,
-            flags=call._flags,
-            span=call.span._packed(call.attempt),
-            token=call._token,
-            gather=True,
-        )
+        cancel = post_request(self._kernel, call, body, attempt, waiter.settle)
         self._hedgeable[waiter] = Hedgeable(call, body, endpoint, tries, attempt, cancel)
         if not self._is_check_scheduled:
             self._schedule_check()

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from microos._base.callbacks import do_nothing
 from microos._cluster.calls.outgoing import Outcome, Waiter
 from microos._cluster.kernel import Kernel
 from microos._telemetry.span_recorder import CANCELLED
@@ -27,6 +28,26 @@ from microos.router._middleware import OutgoingCall
 from microos.router._retry import Tries, never_started
 from microos.router._view import Attempt, EndpointView
 from microos.rpc.messages import Answer
+
+
+def post_request(
+    kernel: Kernel, call: OutgoingCall, body: bytes, to: Attempt, done: Callable[[Outcome], None]
+) -> Callable[[], None]:
+    """Send an idempotent call or one of its hedges, and return a function that cancels it."""
+    return kernel.calls.post(
+        to.node,
+        call.endpoint,
+        body,
+        call.deadline,
+        done,
+        fail_if_peer_dead=False,
+        attempt=call.attempt,
+        metadata=call._sent_metadata,
+        flags=call._flags,
+        span=call.span._packed(call.attempt),
+        token=call._token,
+        gather=True,
+    )
 
 
 class Hedgeable(NamedTuple):
@@ -84,21 +105,8 @@ class Hedges:
         endpoint.retries += 1
         call.attempt += 1
         hedge = self.newest = Attempt(endpoint, candidate, now)
-        self._in_flight[hedge] = call.attempt, _nothing
-        cancel = self._kernel.calls.post(
-            hedge.node,
-            call.endpoint,
-            body,
-            call.deadline,
-            partial(self._ended, hedge),
-            fail_if_peer_dead=False,
-            attempt=call.attempt,
-            metadata=call._sent_metadata,
-            flags=call._flags,
-            span=call.span._packed(call.attempt),
-            token=call._token,
-            gather=True,
-        )
+        self._in_flight[hedge] = call.attempt, do_nothing
+        cancel = post_request(self._kernel, call, body, hedge, partial(self._ended, hedge))
         if hedge in self._in_flight:  # Else `_ended` has already been called.
             self._in_flight[hedge] = call.attempt, cancel
 
@@ -146,14 +154,10 @@ class Hedges:
             raise error
         self._request.attempt.failed(error, self._clock.now())
         self._waiter = Waiter()
-        return await self._waiter.wait(_nothing)
+        return await self._waiter.wait(do_nothing)
 
     def end(self) -> None:
         """Cancel all hedges, because the call is over."""
         for hedge, (number, cancel) in self._in_flight.items():
             cancel()
             self._close(hedge, number, CANCELLED)
-
-
-def _nothing() -> None:
-    pass

@@ -36,6 +36,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
 from microos._base.backoff import Backoff
+from microos._base.callbacks import do_nothing
 from microos._base.hashing import u64
 from microos._base.types import NodeId, Random
 from microos.rpc.messages import Load
@@ -157,7 +158,7 @@ class Pool:
         """In the order of the last `sync`."""
         self.callers = 1
         """Estimated number of nodes that call this service. At least 1."""
-        self.on_failing: Callable[[Candidate], None] = _ignore
+        self.on_failing: Callable[[Candidate], None] = do_nothing
         """Called when an instance fails again, without a success in between."""
         self._queue_mean = 0.0
         self._has_service_times = False
@@ -423,10 +424,6 @@ def _decayed_slowness(candidate: Candidate, now: float) -> float:
     """Return the slowness after its decay towards 1."""
     decay = math.exp((candidate.slowness_at - now) / SLOWNESS_AGE)
     return 1.0 + (candidate.slowness - 1.0) * decay
-
-
-def _ignore(candidate: Candidate) -> None:
-    pass
 
 
 def _node(candidate: Candidate) -> str:

@@ -31,6 +31,7 @@ import trio
 
 from microos._base import forks, limits
 from microos._base.backoff import Backoff
+from microos._base.callbacks import do_nothing
 from microos._base.handle import Handle, any_thread
 from microos._base.types import FencingToken, SessionId
 from microos._base.watch import Watch, Watches
@@ -304,7 +305,7 @@ class Lock(Handle):
         self._limit = limit
         self._owner = sync._new_owner()
         self._scope = trio.CancelScope()
-        self._stop_watching: Callable[[], None] = _nothing
+        self._stop_watching: Callable[[], None] = do_nothing
         self._session: Session | None = None
         self._token: FencingToken | None = None
         self._asked = False
@@ -562,7 +563,3 @@ class Lock(Handle):
                 return
             await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
             retries += 1
-
-
-def _nothing() -> None:
-    """Do nothing."""

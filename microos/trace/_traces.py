@@ -22,6 +22,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
@@ -412,7 +413,7 @@ class Traces(Handle):
         """Let all owners of a stored trace find it."""
         deadline = self._clock.now() + TIMEOUT
         for node in self._owners_of(trace.id):
-            self._kernel.calls.post(node, LIST, encode(trace), deadline, _ignore)
+            self._kernel.calls.post(node, LIST, encode(trace), deadline, do_nothing)
 
     def _list(self, body: bytes, sender: NodeId, _: Later) -> bytes:
         trace = _decode_summary(body)
@@ -464,7 +465,3 @@ def _summary(first: Span, stored: Sequence[Span] = ()) -> TraceSummary:
         services=tuple(dict.fromkeys(service for service in services if service)),
         spans=len(stored),
     )
-
-
-def _ignore(outcome: Outcome) -> None:
-    """Do nothing: another owner lists the trace as well."""

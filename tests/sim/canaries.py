@@ -767,7 +767,7 @@ CANARIES = (
         breaks="A block with a lock or a leadership is not cancelled when its lease ends.",
         module="microos.sync._lock",
         text="self._stop_watching = lease._session.on_lost(self._scope.cancel)",
-        replacement="self._stop_watching = _nothing",
+        replacement="self._stop_watching = do_nothing",
         world="features",
         dies=("safety sync.leader_task",),
         worlds=first(0, 10),

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.types import NodeId
@@ -48,15 +49,15 @@ class CallStreams:
             post: `Calls.post` with its arguments, except `done` and `begun`.
         """
         waiter = Waiter()
-        disconnect: Callable[[], None] = _nothing
-        cancel: Callable[[], None] = _nothing
+        disconnect: Callable[[], None] = do_nothing
+        cancel: Callable[[], None] = do_nothing
 
         def begun(peer: CallPeer, id: int) -> None:
             nonlocal disconnect
 
             def end() -> None:
                 nonlocal disconnect
-                disconnect = _nothing
+                disconnect = do_nothing
                 peer.on_sent.pop(id, None)
                 peer.streams.pop((True, id), None)
                 if streams.results is not None:
@@ -132,7 +133,3 @@ class CallStreams:
         body = encode(ItemsWanted(call, from_caller, position))
         deadline = self._clock.now() + timeout
         return self._post(peer.node, endpoint, body, deadline, done, peer=peer)
-
-
-def _nothing() -> None:
-    pass

@@ -26,6 +26,7 @@ import trio
 
 from microos._base import limits
 from microos._base.alarm import Alarm
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.handle import call_depth
 from microos._base.types import BootId, NodeId
@@ -192,7 +193,7 @@ class Calls:
         except MicroosError as error:
             error.load = None
             done(error)
-            return _nothing
+            return do_nothing
         peer.waiting[id] = PendingCall(done, fail_if_peer_dead)
         if begun is not None:
             begun(peer, id)
@@ -434,7 +435,7 @@ class Calls:
                     event.error.load = event.load
                     pending.done(event.error)
             case CallSent():
-                peer.on_sent.pop(event.id, _nothing)()
+                peer.on_sent.pop(event.id, do_nothing)()
             case Cancelled():
                 peer.deferred.pop(event.id, None)
                 scope = peer.scopes.pop(event.id, None)
@@ -580,7 +581,3 @@ def _caller_gone(id: int) -> UncertainError:
     return UncertainError(
         f"call {id} was cancelled, so its stream has ended", reason="connection_lost"
     )
-
-
-def _nothing() -> None:
-    pass

@@ -29,6 +29,7 @@ import trio
 
 from microos._base import limits
 from microos._base.backoff import Backoff
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode, type_name
 from microos._base.handle import Handle, in_caller, in_node, in_node_now
@@ -245,10 +246,10 @@ class ItemReceiver(Handle, Generic[T]):
         self._timeouts = 0
         self._ask: Ask | None = None
         """None unless the main call is in flight."""
-        self._end_call: Callable[[MicroosError], None] = _ignore
+        self._end_call: Callable[[MicroosError], None] = do_nothing
         self._is_asking = False
-        self._cancel_request: Callable[[], None] = _nothing
-        self._stop_timer: Callable[[], None] = _nothing
+        self._cancel_request: Callable[[], None] = do_nothing
+        self._stop_timer: Callable[[], None] = do_nothing
 
         self._items: Iterator[msgspec.Raw] = iter(())
         self._batch: bytes | None = None
@@ -379,7 +380,7 @@ class ItemReceiver(Handle, Generic[T]):
 
     def _request(self) -> None:
         if self._ask is not None:
-            self._cancel_request = _nothing
+            self._cancel_request = do_nothing
             self._is_asking = True
             cancel = self._ask(self._position, ASK_TIMEOUT.delay(self._timeouts), self._received)
             if self._is_asking:
@@ -388,7 +389,7 @@ class ItemReceiver(Handle, Generic[T]):
     def _received(self, outcome: Answer | MicroosError) -> None:
         """Process the outcome of a request. It may arrive before `_request` ends."""
         self._is_asking = False
-        self._cancel_request = _nothing
+        self._cancel_request = do_nothing
         if isinstance(outcome, Answer):
             self._timeouts = 0
             self._batch = outcome.body
@@ -422,11 +423,3 @@ class ItemReceiver(Handle, Generic[T]):
             self._end_call(error)
             return
         self._stop_timer = self._clock.call_at(now + self._idle / 4, self._check_progress)
-
-
-def _nothing() -> None:
-    pass
-
-
-def _ignore(error: MicroosError) -> None:
-    pass

@@ -22,6 +22,7 @@ from math import inf
 
 import trio
 
+from microos._base.callbacks import do_nothing
 from microos.testing._sim.world import SECOND, TIME_MAX, World, instant
 
 MILLION = 1_000_000
@@ -174,7 +175,7 @@ class NodeClock:
 
     def call_at(self, at: float, fn: Callable[[], object]) -> Callable[[], None]:
         if at >= self._never:
-            return _nothing
+            return do_nothing
         alarm = _Alarm(fn)
         timer = self._world.at(self._line.when(at), lambda: self._gate(alarm))
 
@@ -197,7 +198,3 @@ class _Alarm:
         fn, self.fn = self.fn, None
         if fn is not None:
             fn()
-
-
-def _nothing() -> None:
-    pass
