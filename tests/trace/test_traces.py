@@ -82,6 +82,8 @@ class Exported:
     def __init__(self) -> None:
         self.spans: list[Span] = []
 
+    queued = capacity = dropped = 0
+
     def put(self, spans: Sequence[Span]) -> None:
         self.spans += spans
 
@@ -95,7 +97,7 @@ def test_other_traces_are_neither_stored_nor_exported() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            node.trace._exporters = [exported]
+            node.trace._exporters = [exported]  # type: ignore[list-item]
         await cluster[3].call(shop.order, "ann")
         (before,) = (await cluster[4].trace.search(text="order")).traces
         await trio.sleep(4.0)
