@@ -6,5 +6,5 @@ repos:
         name: format and lint
         entry: make fix
         language: system
-        types: [python]
+        types_or: [python, javascript, css]
         pass_filenames: false

@@ -55,6 +55,8 @@ def test_an_installed_package_has_all_files(tmp_path: Path) -> None:
 
     assert files(tmp_path / "new") == files(ROOT)
     assert Path("microos/py.typed") in files(ROOT)
+    licences = tmp_path.joinpath("new", f"{name}.dist-info", "licenses").rglob("LICENSE*")
+    assert {path.name for path in licences} == {"LICENSE", "LICENSE-htm", "LICENSE-preact"}
     code = "import microos, importlib.metadata as m; print(microos.__file__, m.version('microos'))"
     installed = tmp_path / "new" / "microos" / "__init__.py"
     assert run("-c", code, folder=tmp_path / "new") == f"{installed} {microos.__version__}\n"

@@ -35,6 +35,8 @@ from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
 from starlette.datastructures import State
 from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.middleware.gzip import GZipMiddleware
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route, Router
@@ -142,7 +144,11 @@ def create(node: Any = None) -> Starlette:
             Mount("/api/v1", Guard(Router(_api(Source(find)), redirect_slashes=False), find)),
             *Logins(find).routes(),
             Route("/", partial(page, console.page)),
-            Route("/console/{digest}/{name}", partial(page, console.file)),
+            Route(
+                "/console/{digest}/{name:path}",
+                partial(page, console.file),
+                middleware=[Middleware(GZipMiddleware)],
+            ),
         ],
         exception_handlers={HTTPException: _refuse_path},
     )

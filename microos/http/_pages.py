@@ -1,67 +1,83 @@
-"""The web console: a page, and the files in `console/` that it loads.
+"""Serves the web console: one page, and the static files in `_console/` that it loads.
 
-    /                        the page; browsers ask for it each time
-    /console/DIGEST/FILE     its modules and styles; browsers keep them forever
+    /                        the page, which browsers revalidate on every visit
+    /console/DIGEST/FILE     its modules and styles, which browsers cache forever
 
-The digest names the content of all files. So after an update, a browser never mixes old and new
-ones. All addresses are relative, because programs can mount the application under any path.
+The digest covers all files, so a browser never mixes old and new ones after an upgrade. All URLs
+are relative, because an application can mount the console under any path.
 
-These files need no token, because they contain no data. The page asks for a token, and sends it
-with each request to the API.
+The files contain no data and need no authentication. The page asks for a token and sends it with
+each API request.
 """
 
 from __future__ import annotations
 
+import re
+from base64 import b64encode
 from functools import cached_property
+from hashlib import sha256
 from pathlib import Path
 
 from microos._admin.http_answers import Answer
 from microos._base.hashing import xxh3
 
-FOLDER = Path(__file__).with_name("console")
+FOLDER = Path(__file__).with_name("_console")
 
-TYPES = {".css": "text/css", ".html": "text/html", ".js": "text/javascript"}
+TYPES = {
+    ".css": "text/css",
+    ".html": "text/html",
+    ".js": "text/javascript",
+    ".mjs": "text/javascript",
+}
 
 POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
-    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    "default-src 'none'; script-src 'self' 'sha256-{import_map}'; style-src 'self'; "
+    "img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'"
 )
-"""Browsers run no other scripts, so a stored value cannot become one. No website can show the
-console in a frame and let a user click there."""
-
-HEADERS = {
-    "Content-Security-Policy": POLICY,
-    "Cross-Origin-Resource-Policy": "same-origin",
-    "Referrer-Policy": "no-referrer",
-    "X-Content-Type-Options": "nosniff",
-}
+"""The Content-Security-Policy, which prevents stored values from running as scripts and other
+websites from framing the console. An import map has to be inline, so it is allowed by its hash."""
 
 
 class Console:
-    """Serves the page and its files."""
+    """Serves the page and its files, which it reads on the first request."""
 
     @cached_property
     def _files(self) -> dict[str, bytes]:
-        """The content by name. The first request reads it."""
-        return {path.name: path.read_bytes() for path in sorted(FOLDER.iterdir())}
+        paths = (path for path in sorted(FOLDER.rglob("*")) if path.suffix in TYPES)
+        return {path.relative_to(FOLDER).as_posix(): path.read_bytes() for path in paths}
 
     @cached_property
     def _digest(self) -> str:
         return f"{xxh3(b''.join(self._files.values())):016x}"
 
+    @cached_property
+    def _page(self) -> bytes:
+        return self._files["index.html"].replace(b"FILES", f"console/{self._digest}".encode())
+
+    @cached_property
+    def _headers(self) -> dict[str, str]:
+        [import_map] = re.findall(rb'(?s)<script type="importmap">(.*?)</script>', self._page)
+        import_map_hash = b64encode(sha256(import_map).digest()).decode()
+        return {
+            "Content-Security-Policy": POLICY.format(import_map=import_map_hash),
+            "Cross-Origin-Resource-Policy": "same-origin",
+            "Referrer-Policy": "no-referrer",
+            "X-Content-Type-Options": "nosniff",
+        }
+
     def page(self) -> Answer:
-        """Return the page."""
-        content = self._files["index.html"].replace(b"FILES", f"console/{self._digest}".encode())
-        return _answer("index.html", content, "no-cache")
+        """Return the HTML page."""
+        return self._respond("index.html", self._page, "no-cache")
 
     def file(self, digest: str, name: str) -> Answer:
-        """Return a file that the page has named."""
+        """Return a static file, or 404 if it belongs to another version of the console."""
         if digest != self._digest or name not in self._files:
             text = b"This file belongs to another version of microos. Load the page again.\n"
-            return Answer(404, HEADERS | {"Content-Type": "text/plain"}, text)
-        return _answer(name, self._files[name], "public, max-age=31536000, immutable")
+            return Answer(404, self._headers | {"Content-Type": "text/plain"}, text)
+        return self._respond(name, self._files[name], "public, max-age=31536000, immutable")
 
-
-def _answer(name: str, content: bytes, caching: str) -> Answer:
-    kind = f"{TYPES[Path(name).suffix]}; charset=utf-8"
-    return Answer(200, HEADERS | {"Content-Type": kind, "Cache-Control": caching}, content)
+    def _respond(self, name: str, content: bytes, caching: str) -> Answer:
+        content_type = f"{TYPES[Path(name).suffix]}; charset=utf-8"
+        headers = {"Content-Type": content_type, "Cache-Control": caching}
+        return Answer(200, self._headers | headers, content)

@@ -3,20 +3,61 @@
 from __future__ import annotations
 
 import re
+from base64 import b64encode
+from hashlib import sha256
+from typing import Any
 
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 from microos.http import _application as application
-from microos.http._pages import FOLDER
+from microos.http._pages import FOLDER, TYPES
+
+SERVED = [path for path in FOLDER.rglob("*") if path.suffix in TYPES]
 
 
-def test_the_console_is_small_and_loads_nothing_from_other_hosts() -> None:
-    files = {path.name: path.read_text(encoding="utf-8") for path in FOLDER.iterdir()}
+def test_the_console_is_small() -> None:
+    client = TestClient(application.create())
+    [prefix] = set(re.findall("console/[0-9a-f]{16}", client.get("/").text))
 
-    assert sum(len(text.encode()) for text in files.values()) < 150_000
-    urls = {url for text in files.values() for url in re.findall(r"https?://[^'\" )]*", text)}
-    assert urls == {"http://www.w3.org/2000/svg"}  # The name of a format.
+    responses = [client.get(f"/{prefix}/{path.relative_to(FOLDER)}") for path in SERVED]
+
+    assert {response.status_code for response in responses} == {200}
+    assert sum(response.num_bytes_downloaded for response in responses) < 80_000  # With gzip.
+
+
+def test_the_console_loads_nothing_from_other_hosts() -> None:
+    texts = [path.read_text(encoding="utf-8") for path in SERVED]
+
+    urls = {url for text in texts for url in re.findall(r"https?://[^'\" )]*", text)}
+
+    assert urls == {  # These are XML namespaces, which browsers never fetch.
+        "http://www.w3.org/1998/Math/MathML",
+        "http://www.w3.org/1999/xhtml",
+        "http://www.w3.org/2000/svg",
+    }
+
+
+def test_vendored_libraries_are_unmodified() -> None:
+    note = (FOLDER / "vendor/README.md").read_text(encoding="utf-8")
+
+    checksums = dict(re.findall(r"(?m)^\| `(.+?)` .* `([0-9a-f]{64})` \|$", note))
+
+    libraries = [path for path in SERVED if path.parent.name == "vendor"]
+    assert checksums == {path.name: sha256(path.read_bytes()).hexdigest() for path in libraries}
+
+
+def test_the_only_inline_script_that_may_run_is_the_import_map() -> None:
+    page = TestClient(application.create()).get("/")
+
+    [import_map] = re.findall(rb'(?s)<script type="importmap">(.*?)</script>', page.content)
+
+    allowed = b64encode(sha256(import_map).digest()).decode()
+    assert {"default-src 'none'", f"script-src 'self' 'sha256-{allowed}'"} <= directives_of(page)
+
+
+def directives_of(page: Any) -> set[str]:
+    return {each.strip() for each in page.headers["content-security-policy"].split(";")}
 
 
 def test_a_program_serves_the_console_under_its_own_path() -> None:
@@ -28,9 +69,7 @@ def test_a_program_serves_the_console_under_its_own_path() -> None:
     addresses = re.findall(r'(?:href|src)="(console/[^"]+)"', page.text)
     files = [client.get(f"/tools/microos/{address}") for address in addresses]
 
-    assert {"script-src 'self'", "frame-ancestors 'none'"} <= {
-        each.strip() for each in page.headers["content-security-policy"].split(";")
-    }
+    assert "frame-ancestors 'none'" in directives_of(page)
     assert page.headers["cache-control"] == "no-cache"
     assert len(files) == 7
     assert {(file.status_code, "immutable" in file.headers["cache-control"]) for file in files} == {

@@ -1,119 +1,170 @@
-// The API client. All views read and change data through this module. The addresses are relative to the page,
-// because programs can mount the console anywhere.
-const API = 'api/v1', STORED = 'microos.login'
+// The API client, through which all views read and change data. URLs are relative to the page,
+// because an application can mount the console under any path.
+const API = "api/v1";
+const STORED = "microos.login";
 
 export class ApiError extends Error {
   constructor(status, body) {
-    super(body?.error?.message || 'This node does not respond.')
-    this.status = status
-    this.kind = body?.error?.kind || 'unavailable' // unavailable | uncertain | rejected | remote
-    this.type = body?.error?.type || 'UnavailableError'
-    this.details = body?.error?.details || []
+    super(body?.error?.message || "This node does not respond.");
+    this.status = status;
+    this.kind = body?.error?.kind || "unavailable"; // unavailable | uncertain | rejected | remote
+    this.type = body?.error?.type || "UnavailableError";
+    this.details = body?.error?.details || [];
   }
 }
 
 // --- Logins
-// The token is kept until the tab is closed. It is sent in a header, so other websites cannot make requests with it.
-let login = JSON.parse(sessionStorage.getItem(STORED)) // {token, refresh?: the token that renews it}
 
-export const hasLogin = () => !!login
+// The login is { token, refresh? } and lasts until the tab is closed. The token is sent in a header
+// rather than a cookie, so that other websites cannot make requests with it.
+let login = JSON.parse(sessionStorage.getItem(STORED));
+
+export const hasLogin = () => !!login;
 export function setLogin(next) {
-  login = next
-  if (next) sessionStorage.setItem(STORED, JSON.stringify(next))
-  else sessionStorage.removeItem(STORED)
+  login = next;
+  if (next) sessionStorage.setItem(STORED, JSON.stringify(next));
+  else sessionStorage.removeItem(STORED);
 }
 
-const here = () => location.origin + location.pathname // an account of a program lists the URLs to which logins return
-const CLIENT = 'console' // the name of that account
-const PENDING = 'microos.pending'
-const REFUSED = 'microos.refused' // why the page was loaded again
-const encode = bytes => btoa(String.fromCharCode(...new Uint8Array(bytes))).replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '')
+// The OAuth client is the account "console", which must list this URL as a redirect URI.
+const here = () => location.origin + location.pathname;
+const CLIENT = "console";
+const PENDING = "microos.pending";
+const REJECTED = "microos.rejected"; // Carries the reason for a logout across the reload.
+const encode = (bytes) =>
+  btoa(String.fromCharCode(...new Uint8Array(bytes)))
+    .replaceAll("+", "-")
+    .replaceAll("/", "_")
+    .replaceAll("=", "");
 
 // Opens the login page of the cluster (OAuth 2 with PKCE). It returns to this page with a code.
 export async function openLoginPage() {
-  const [verifier, state] = [0, 1].map(() => encode(crypto.getRandomValues(new Uint8Array(32))))
-  const challenge = encode(await crypto.subtle.digest('SHA-256', new TextEncoder().encode(verifier)))
-  sessionStorage.setItem(PENDING, JSON.stringify({ verifier, state, hash: location.hash }))
-  location.assign('oauth/authorize?' + new URLSearchParams({ response_type: 'code', client_id: CLIENT, redirect_uri: here(), state, code_challenge: challenge, code_challenge_method: 'S256' }))
+  const [verifier, state] = [0, 1].map(() => encode(crypto.getRandomValues(new Uint8Array(32))));
+  const challenge = encode(
+    await crypto.subtle.digest("SHA-256", new TextEncoder().encode(verifier)),
+  );
+  sessionStorage.setItem(PENDING, JSON.stringify({ verifier, state, hash: location.hash }));
+  location.assign(
+    "oauth/authorize?" +
+      new URLSearchParams({
+        response_type: "code",
+        client_id: CLIENT,
+        redirect_uri: here(),
+        state,
+        code_challenge: challenge,
+        code_challenge_method: "S256",
+      }),
+  );
 }
 
 async function requestToken(fields) {
-  const response = await fetch('oauth/token', { method: 'POST', credentials: 'omit', body: new URLSearchParams({ client_id: CLIENT, ...fields }) })
-  const found = await response.json()
-  if (!response.ok) throw new Error(found.error_description)
-  setLogin({ token: found.access_token, refresh: found.refresh_token })
+  const response = await fetch("oauth/token", {
+    method: "POST",
+    credentials: "omit",
+    body: new URLSearchParams({ client_id: CLIENT, ...fields }),
+  });
+  const found = await response.json();
+  if (!response.ok) throw new Error(found.error_description);
+  setLogin({ token: found.access_token, refresh: found.refresh_token });
 }
 
-// Takes over the token or the code in the page's address. Returns why a login has failed, or ''.
+// Consumes the token or authorization code in the URL. Returns the login error, or "" if none.
 export async function finishLogin() {
-  const token = new URLSearchParams(location.hash.slice(1)).get('token'), query = new URLSearchParams(location.search)
+  const token = new URLSearchParams(location.hash.slice(1)).get("token");
+  const query = new URLSearchParams(location.search);
   if (token) {
-    setLogin({ token })
-    history.replaceState(null, '', here())
-  } else if (query.has('state')) {
-    const pending = JSON.parse(sessionStorage.getItem(PENDING))
-    sessionStorage.removeItem(PENDING)
-    history.replaceState(null, '', here() + (pending?.hash || ''))
-    if (query.get('state') !== pending?.state) return 'The login was begun in another tab. Begin it again.'
-    if (!query.has('code')) return query.get('error_description') || 'The login was cancelled.'
+    setLogin({ token });
+    history.replaceState(null, "", here());
+  } else if (query.has("state")) {
+    const pending = JSON.parse(sessionStorage.getItem(PENDING));
+    sessionStorage.removeItem(PENDING);
+    history.replaceState(null, "", here() + (pending?.hash || ""));
+    if (query.get("state") !== pending?.state)
+      return "The login was begun in another tab. Begin it again.";
+    if (!query.has("code")) return query.get("error_description") || "The login was cancelled.";
     try {
-      await requestToken({ grant_type: 'authorization_code', code: query.get('code'), redirect_uri: here(), code_verifier: pending.verifier })
+      await requestToken({
+        grant_type: "authorization_code",
+        code: query.get("code"),
+        redirect_uri: here(),
+        code_verifier: pending.verifier,
+      });
     } catch (error) {
-      return error.message
+      return error.message;
     }
   }
-  const refused = sessionStorage.getItem(REFUSED) || ''
-  sessionStorage.removeItem(REFUSED)
-  return login ? '' : refused
+  const reason = sessionStorage.getItem(REJECTED) || "";
+  sessionStorage.removeItem(REJECTED);
+  return login ? "" : reason;
 }
 
 // --- Requests
-let renewal = null // in progress
+
+let renewal = null; // The token refresh in progress, which concurrent requests share.
 
 async function open(method, path, body, signal) {
-  const sent = login, headers = { authorization: `Bearer ${sent?.token}`, 'x-microos-console': '1' }
-  if (body !== undefined) headers['content-type'] = 'application/json'
-  let response
+  const sent = login;
+  const headers = { authorization: `Bearer ${sent?.token}`, "x-microos-console": "1" };
+  if (body !== undefined) headers["content-type"] = "application/json";
+  let response;
   try {
     // Without `omit`, browsers show their own dialog for passwords.
-    response = await fetch(API + path, { method, headers, signal, credentials: 'omit', body: body === undefined ? undefined : JSON.stringify(body) })
+    response = await fetch(API + path, {
+      method,
+      headers,
+      signal,
+      credentials: "omit",
+      body: body === undefined ? undefined : JSON.stringify(body),
+    });
   } catch {
-    throw new ApiError(0)
+    throw new ApiError(0);
   }
-  if (response.ok) return response
+  if (response.ok) return response;
   if (response.status === 401) {
     if (sent?.refresh && sent === login) {
-      renewal ||= requestToken({ grant_type: 'refresh_token', refresh_token: sent.refresh }).catch(() => setLogin(null)).finally(() => { renewal = null })
-      await renewal
+      renewal ||= requestToken({ grant_type: "refresh_token", refresh_token: sent.refresh })
+        .catch(() => setLogin(null))
+        .finally(() => {
+          renewal = null;
+        });
+      await renewal;
     }
-    if (login && login !== sent) return open(method, path, body, signal)
-    setLogin(null)
-    if (sent) sessionStorage.setItem(REFUSED, 'The cluster does not accept this token or login any more.')
-    location.reload() // This also ends the subscriptions, which would be refused again and again.
+    if (login && login !== sent) return open(method, path, body, signal);
+    setLogin(null);
+    if (sent)
+      sessionStorage.setItem(REJECTED, "The cluster does not accept this token or login any more.");
+    location.reload(); // This also ends the subscriptions, which would otherwise retry forever.
   }
-  throw new ApiError(response.status, await response.json().catch(() => null))
+  throw new ApiError(response.status, await response.json().catch(() => null));
 }
 
-export const send = (method, path, body) => open(method, path, body).then(response => response.json())
-export const get = path => send('GET', path)
+export const send = (method, path, body) =>
+  open(method, path, body).then((response) => response.json());
+export const get = (path) => send("GET", path);
 
-// Reads server-sent events, and connects again after an error. Returns the function that closes the connection.
-// EventSource cannot send the token.
+// Reads server-sent events and reconnects after an error. Returns a function that closes the
+// stream. This uses `fetch` because EventSource cannot send the Authorization header.
 export function subscribe(path, onMessage, onLost = () => {}) {
-  const controller = new AbortController(), { signal } = controller
+  const controller = new AbortController();
+  const { signal } = controller;
   const read = async () => {
-    const reader = (await open('GET', path, undefined, signal)).body.pipeThrough(new TextDecoderStream()).getReader()
-    for (let rest = '', part; !(part = await reader.read()).done;) {
-      const lines = (rest + part.value).split('\n')
-      rest = lines.pop()
-      for (const line of lines) if (line.startsWith('data: ')) onMessage(JSON.parse(line.slice(6)))
+    const reader = (await open("GET", path, undefined, signal)).body
+      .pipeThrough(new TextDecoderStream())
+      .getReader();
+    for (let rest = "", part; !(part = await reader.read()).done;) {
+      const lines = (rest + part.value).split("\n");
+      rest = lines.pop();
+      for (const line of lines) if (line.startsWith("data: ")) onMessage(JSON.parse(line.slice(6)));
     }
-  }
-  const repeat = () => read().catch(() => {}).then(() => {
-    if (signal.aborted) return
-    onLost()
-    setTimeout(() => signal.aborted || repeat(), 1000)
-  })
-  repeat()
-  return () => controller.abort()
+  };
+  const repeat = () =>
+    read()
+      .catch(() => {})
+      .then(() => {
+        if (signal.aborted) return;
+        onLost();
+        setTimeout(() => signal.aborted || repeat(), 1000);
+      });
+  repeat();
+  return () => controller.abort();
 }

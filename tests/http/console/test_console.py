@@ -26,7 +26,7 @@ from microos._base.limits import KEY_SIZE
 from microos._base.types import Address
 from microos._security.keyring import key_text
 from microos.http._server import Server
-from tests.console import shop as shop_program
+from tests.http.console import shop as shop_program
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, free_port
 from tests.servers.programs import program
 
@@ -298,6 +298,49 @@ def test_a_large_cluster_is_readable(console: Console) -> None:
         assert page.evaluate(FAULTS) == [], view
     page.unroute("**/api/v1/*")
     page.reload()
+
+
+@pytest.mark.parametrize("has_move_before", [True, False])
+def test_reordering_a_table_keeps_the_focus_and_the_scroll_position(
+    console: Console, has_move_before: bool
+) -> None:
+    with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
+        if not has_move_before:  # As in Safari.
+            page.evaluate("delete Element.prototype.moveBefore")
+        serve(page, "services[?]span=900", SERVICES)
+        serve(page, "services[?]span=300", [*SERVICES[1:], SERVICES[0]])
+        show(page, "services")
+        link = page.get_by_role("link", name="service-0")
+        link.focus()
+        page.evaluate("document.documentElement.style.overflowAnchor = 'none'; scrollTo(0, 300)")
+
+        page.get_by_label("Time range").evaluate(
+            "select => { select.value = 300; select.dispatchEvent(new Event('change')) }"
+        )
+
+        expect(page.locator("main .cover").last).to_have_text("service-0")
+        expect(link).to_be_focused()
+        assert page.evaluate("scrollY") == 300
+
+
+def test_control_characters_are_visible_and_links_cannot_run_scripts(console: Console) -> None:
+    link = {"label": "Details", "href": " java\tscript:alert(1)"}
+    alert = {**ALERT, "title": "a\u202eb\x1b", "links": [link]}
+    with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
+        show(page, "locks")
+        serve(page, "overview", {**LARGE["overview"], "alerts": [alert]})
+
+        show(page, "overview")
+
+        expect(page.locator(".headline")).to_have_text(r"a\u202eb\u001b.")
+        assert page.get_by_text("Details").get_attribute("href") is None
+
+
+def serve(page: Page, pattern: str, data: object) -> None:
+    """Respond with `data` to the API requests whose path matches a regular expression."""
+    meta = {"coordinator": "a", "duration_ms": 1, "nodes": 1, "responded": 1, "missing": []}
+    body = {"meta": meta, "data": data}
+    page.route(re.compile(f"/api/v1/{pattern}"), lambda route: route.fulfill(json=body))
 
 
 def test_dead_nodes_appear_in_the_overview(console: Console) -> None:

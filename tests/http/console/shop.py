@@ -1,6 +1,6 @@
 """A node with services, data and constant load, for the tests of the console.
 
-    MICROOS_SECRET=... python tests/console/shop.py NAME FOLDER SEED...
+    MICROOS_SECRET=... python tests/http/console/shop.py NAME FOLDER SEED...
 
 Some of its data try to become a part of the page, or contain control characters.
 """

@@ -1,0 +1,53 @@
+// The login form, which accepts a token or redirects to the cluster's OAuth login page.
+import { useState } from "preact/hooks";
+import * as api from "./api.js";
+import { html } from "./html.js";
+
+export function Login({ initialError }) {
+  const [token, setToken] = useState("");
+  const [error, setError] = useState(initialError);
+  const onSubmit = (event) => {
+    event.preventDefault();
+    api.setLogin({ token: token.trim().replace(/.*#token=/, "") });
+    location.reload();
+  };
+  const logIn = () => api.openLoginPage().catch(({ message }) => setError(message));
+  return html`
+    <main class="login" id="main">
+      <form class="stack" onSubmit=${onSubmit}>
+        <h1>Open the console of this cluster</h1>
+        ${
+          error &&
+          html`
+            <div class="note error" role="alert">${error}</div>
+          `
+        }
+        <p class="soft">This command prints the address of the console with its token:</p>
+        <pre class="code">microos console</pre>
+        <label class="f">
+          <span>Address or token</span>
+          <input
+            class="mono"
+            type="password"
+            autocomplete="off"
+            required
+            value=${token}
+            onInput=${(event) => setToken(event.target.value)}
+          />
+        </label>
+        <div class="row">
+          <button class="btn primary">Open</button>
+          ${
+            isSecureContext &&
+            html`
+              <button type="button" class="btn" onClick=${logIn}>Log in with an account</button>
+            `
+          }
+        </div>
+        <p class="dim">
+          The token of the node only permits reading. To make changes, log in with an account.
+        </p>
+      </form>
+    </main>
+  `;
+}

@@ -1,0 +1,193 @@
+// Events: the topics, and for one topic the groups that subscribe to it and its latest events.
+import { useRoute } from "../context.js";
+import { formatJson, formatNumber, formatTime } from "../format.js";
+import { html } from "../html.js";
+import { useApi } from "../live.js";
+import { Page } from "../page.js";
+import { EmptyState, NodeLink, PickList, StatusIcon } from "../widgets.js";
+
+const MAX_LAG = 10000; // A node stops counting here.
+
+const isHealthy = (group) => group.members.length > 0 && !group.failing;
+
+function GroupRow({ group }) {
+  const { name, members, failing, lag } = group;
+  const links = members.map(
+    (node, i) => html`
+      ${i > 0 && ", "}
+      <${NodeLink} name=${node} />
+    `,
+  );
+  return html`
+    <tr>
+      <td>
+        <span class="row">
+          <${StatusIcon} status=${isHealthy(group) ? "alive" : "warn"} />
+          <span class="strong">${name}</span>
+        </span>
+      </td>
+      <td class="mid soft">
+        ${
+          links.length
+            ? links
+            : html`
+                <span class="warn">none</span>
+              `
+        }
+      </td>
+      <td class="n ${failing ? "warn strong" : ""}">${formatNumber(failing)}</td>
+      <td class="n">${lag >= MAX_LAG && "over "}${formatNumber(lag)}</td>
+    </tr>
+  `;
+}
+
+function Groups({ groups }) {
+  if (!groups.length)
+    return html`
+      <p class="dim">No group subscribes to this topic.</p>
+    `;
+  const renderWarning = ({ name }) => html`
+    <p class="note warn" style="margin-top:.75rem">
+      <b>${name}</b>
+      ${" "}has no members. Its events wait until a service with this group starts.
+    </p>
+  `;
+  return html`
+    <table>
+      <thead>
+        <tr>
+          <th>Group</th>
+          <th class="mid">Members</th>
+          <th class="n">Failed</th>
+          <th class="n">Not handled</th>
+        </tr>
+      </thead>
+      <tbody>
+        ${groups.map(
+          (group) => html`
+            <${GroupRow} group=${group} />
+          `,
+        )}
+      </tbody>
+    </table>
+    ${groups.filter(({ members }) => !members.length).map(renderWarning)}
+  `;
+}
+
+function EventRow({ event }) {
+  const time = formatTime(event.time);
+  const traceLink = html`
+    <a class="link" href="#/traces/${event.trace_id}" aria-label="Trace of the event at ${time}">
+      Open
+    </a>
+  `;
+  return html`
+    <tr>
+      <td class="dim nowrap">${time}</td>
+      <td class="mono mid">${event.key}</td>
+      <td class="mono soft break">${formatJson(event.value, 0)}</td>
+      <td class="mid">${event.producer}</td>
+      <td class="n">${event.trace_id && traceLink}</td>
+    </tr>
+  `;
+}
+
+function Topic({ name, groups = [] }) {
+  const { data } = useApi(`/streams/${encodeURIComponent(name)}`);
+  return html`
+    <div class="stack" style="gap:1.5rem">
+      <section class="sec">
+        <h2>Groups that subscribe to ${name}</h2>
+        <${Groups} groups=${groups} />
+      </section>
+      <section class="sec">
+        <h2>Latest events</h2>
+        <table>
+          <thead>
+            <tr>
+              <th>Time</th>
+              <th class="mid">Key</th>
+              <th>Value</th>
+              <th class="mid">Producer</th>
+              <th class="n">Trace</th>
+            </tr>
+          </thead>
+          <tbody>
+            ${data?.latest.map(
+              (event) => html`
+                <${EventRow} key=${event.id} event=${event} />
+              `,
+            )}
+          </tbody>
+        </table>
+      </section>
+    </div>
+  `;
+}
+
+function TopicBrowser({ streams, idle_groups, searched }) {
+  const [, selected] = useRoute().parts;
+  if (!streams.length) {
+    const example = `microos event publish order.placed '{"id": "o-1"}'`;
+    return html`
+      <${EmptyState} title="No events yet" example=${example}>
+        A topic appears with its first event.
+      <//>
+    `;
+  }
+  const name = selected ?? streams[0].name;
+  const topic = streams.find((stream) => stream.name === name);
+  const renderBadge = ({ groups, event_count }) => html`
+    <span class="row dim" style="font-weight:400">
+      ${
+        !groups.every(isHealthy) &&
+        html`
+          <${StatusIcon} status="warn" />
+        `
+      }
+      ${formatNumber(event_count)}
+    </span>
+  `;
+  const idleGroups = html`
+    <section class="sec" style="margin-top:1.5rem">
+      <h2>Groups whose topics have no events</h2>
+      <${Groups} groups=${idle_groups} />
+    </section>
+  `;
+  return html`
+    <div class="pane ${selected ? "picked" : ""}">
+      <${PickList}
+        label="Topics"
+        view="events"
+        items=${streams}
+        selected=${name}
+        badge=${renderBadge}
+      >
+        <p class="dim" style="padding:0 .5rem .5rem">
+          Topics of the latest ${formatNumber(searched)} events
+        </p>
+      <//>
+      <div>
+        <${Topic} key=${name} name=${name} groups=${topic?.groups} />
+        ${idle_groups.length > 0 && idleGroups}
+      </div>
+    </div>
+  `;
+}
+
+export default function Events() {
+  const reply = useApi("/streams");
+  const [, selected] = useRoute().parts;
+  return html`
+    <${Page}
+      title=${selected ?? "Events"}
+      parent=${selected && ["Events", "#/events"]}
+      reply=${reply}
+      flush
+    >
+      ${(data) => html`
+        <${TopicBrowser} ...${data} />
+      `}
+    <//>
+  `;
+}

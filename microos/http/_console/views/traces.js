@@ -1,0 +1,404 @@
+// Traces: the search, and the waterfall of one trace with its critical path and logs.
+import { useState } from "preact/hooks";
+import { anchorAt, useWidth } from "../charts.js";
+import { useFilters, useRoute, useTimeRange } from "../context.js";
+import { formatAge, formatMs, formatTime, formatValue } from "../format.js";
+import { html } from "../html.js";
+import { useApi } from "../live.js";
+import { Page } from "../page.js";
+import {
+  EmptyState,
+  NameSelect,
+  NodeLink,
+  SearchInput,
+  Select,
+  StatusIcon,
+  TimeRangeSelect,
+} from "../widgets.js";
+
+const DURATIONS = [
+  ["", "Any duration"],
+  ["50", "Over 50 ms"],
+  ["200", "Over 200 ms"],
+  ["800", "Over 800 ms"],
+];
+
+// A scatter plot of start time against duration, on a logarithmic scale. `traces` is newest first.
+function TracePlot({ traces }) {
+  const [ref, width] = useWidth(900);
+  const [height, left] = [132, 52];
+  const from = traces.at(-1).time;
+  const range = Math.max(1000, traces[0].time - from);
+  const x = (share) => left + 6 + share * (width - left - 16);
+  const y = (ms) => height - 22 - (Math.log10(Math.max(1, ms)) / 3.5) * (height - 34);
+  const durationAxis = [1, 10, 100, 1000].map(
+    (ms) => html`
+      <line x1=${left} x2=${width} y1=${y(ms)} y2=${y(ms)} />
+      <text x=${left - 6} y=${y(ms) + 4} text-anchor="end">${formatMs(ms)}</text>
+    `,
+  );
+  const timeAxis = (width > 500 ? [0, 0.25, 0.5, 0.75, 1] : [0, 1]).map(
+    (share) => html`
+      <text x=${x(share)} y=${height - 4} text-anchor=${anchorAt(share)}>
+        ${formatTime(from + share * range).slice(0, range < 600_000 ? 8 : 5)}
+      </text>
+    `,
+  );
+  const renderDot = ({ id, service, endpoint, time, duration_ms, error }) => html`
+    <a key=${id} tabindex="-1" href="#/traces/${id}" class=${error ? "error" : ""}>
+      <title>${service}.${endpoint} ${formatMs(duration_ms)}</title>
+      <circle cx=${x((time - from) / range)} cy=${y(duration_ms)} r=${error ? 4 : 3} />
+    </a>
+  `;
+  return html`
+    <div ref=${ref}>
+      <svg
+        class="dots"
+        height=${height}
+        viewBox="0 0 ${width} ${height}"
+        role="group"
+        aria-label="Traces by time and duration"
+      >
+        ${durationAxis} ${timeAxis} ${traces.map(renderDot)}
+      </svg>
+    </div>
+  `;
+}
+
+function Filters() {
+  const [query, setFilter] = useFilters();
+  const services = useApi("/services");
+  return html`
+    <div class="bar">
+      <${SearchInput}
+        class="grow"
+        style="max-width:24rem"
+        label="Search traces"
+        placeholder="Trace ID, endpoint or attribute"
+        value=${query.get("text") ?? ""}
+        onChange=${(event) => setFilter("text", event.target.value)}
+      />
+      <${NameSelect}
+        label="Service"
+        any="All services"
+        items=${services.data}
+        value=${query.get("service")}
+        onChange=${(name) => setFilter("service", name)}
+      />
+      <${Select}
+        aria-label="Duration"
+        options=${DURATIONS}
+        value=${query.get("min_ms") ?? ""}
+        onChange=${(ms) => setFilter("min_ms", ms)}
+      />
+      <label class="row">
+        <input
+          type="checkbox"
+          checked=${Boolean(query.get("errors"))}
+          onChange=${(event) => setFilter("errors", event.target.checked && "1")}
+        />
+        Failed only
+      </label>
+    </div>
+  `;
+}
+
+function TraceRow({ trace }) {
+  const failure = html`
+    <span class="error row">
+      <${StatusIcon} status="error" />
+      <span class="truncate" style="max-width:min(40rem,35vw)">${trace.error}</span>
+    </span>
+  `;
+  return html`
+    <tr class="go">
+      <td class="dim nowrap">${formatTime(trace.time)}</td>
+      <td><a class="cover" href="#/traces/${trace.id}">${trace.service}.${trace.endpoint}</a></td>
+      <td class="mid soft">${trace.services.slice(1).join(", ")}</td>
+      <td class="mid">
+        ${
+          trace.error
+            ? failure
+            : html`
+                <span class="dim">ok</span>
+              `
+        }
+      </td>
+      <td class="n mid">${trace.span_count || "–"}</td>
+      <td class="n ${trace.error ? "error" : ""}">${formatMs(trace.duration_ms)}</td>
+    </tr>
+  `;
+}
+
+function Results({ traces }) {
+  const [query] = useFilters();
+  if (!traces.length && !query.size) {
+    return html`
+      <${EmptyState} title="No traces yet">
+        Every call creates a trace. All failed traces and a sample of the successful ones are
+        stored.
+      <//>
+    `;
+  }
+  if (!traces.length) {
+    const clear = html`
+      <a class="btn" href="#/traces">Clear filters</a>
+    `;
+    return html`
+      <${EmptyState} title="No matching traces" action=${clear}>
+        Extend the time range or remove a filter.
+      <//>
+    `;
+  }
+  const rows = traces.slice(0, 60).map(
+    (trace) => html`
+      <${TraceRow} key=${trace.id} trace=${trace} />
+    `,
+  );
+  return html`
+    <div style="padding:1rem var(--pad) 3rem">
+      <${TracePlot} traces=${traces} />
+      <table style="margin-top:.75rem">
+        <thead>
+          <tr>
+            <th>Started</th>
+            <th>Endpoint</th>
+            <th class="mid">Other services</th>
+            <th class="mid">Status</th>
+            <th class="n mid">Spans</th>
+            <th class="n">Duration</th>
+          </tr>
+        </thead>
+        <tbody>${rows}</tbody>
+      </table>
+    </div>
+  `;
+}
+
+function TraceSearch() {
+  const [query] = useFilters();
+  const reply = useApi(`/traces?span=${useTimeRange()}&${query}`);
+  const tools = html`
+    <button class="btn" onClick=${reply.retry}>Refresh</button>
+    <${TimeRangeSelect} />
+  `;
+  const renderData = (traces) => html`
+    <${Filters} />
+    <${Results} traces=${traces} />
+  `;
+  return html`
+    <${Page}
+      title="Traces"
+      reply=${reply}
+      flush
+      missingNote="Their spans are missing"
+      tools=${tools}
+    >
+      ${renderData}
+    <//>
+  `;
+}
+
+// Returns the IDs of the spans that determined the total duration. From the end of each span, the
+// path follows the child that ended last, then the last child that ended before that one started.
+function criticalPath(spans) {
+  const path = new Set();
+  const endOf = (span) => span.start_ms + span.duration_ms;
+  const follow = (span) => {
+    path.add(span.id);
+    let end = endOf(span);
+    const children = spans.filter(({ parent_id }) => parent_id === span.id);
+    for (const child of children.sort((a, b) => endOf(b) - endOf(a))) {
+      if (endOf(child) <= end + 0.5) {
+        follow(child);
+        end = child.start_ms;
+      }
+    }
+  };
+  follow(spans[0]);
+  return path;
+}
+
+// A duration label goes to the right of its bar if there is room, or else to the left or inside.
+function labelStyle(left, width, isColored) {
+  if (left + width <= 76) return { left: `${left + width}%` };
+  if (left > 14) return { right: `${100 - left}%` };
+  const color = isColored ? "var(--bg)" : "var(--ink)";
+  return { right: `${100 - left - width}%`, fontWeight: 600, color };
+}
+
+function SpanRow({ span, total, isCritical, isSelected, onSelect }) {
+  const left = (span.start_ms / total) * 100;
+  const width = Math.min(100 - left, (span.duration_ms / total) * 100);
+  const emphasis = span.error ? "error" : isCritical ? "crit" : "";
+  return html`
+    <button class="sp" aria-pressed=${isSelected} onClick=${onSelect}>
+      <span class="nm">
+        ${Array.from(
+          { length: span.depth },
+          () => html`
+            <i />
+          `,
+        )}
+        <span class="truncate grow">
+          <b>${span.service}</b>
+          ${" "}
+          <span class="soft">${span.endpoint}</span>
+          ${" "}
+          <span class="dim">${span.kind}</span>
+        </span>
+        ${
+          span.error &&
+          html`
+            <${StatusIcon} status="error" />
+          `
+        }
+      </span>
+      <span class="tr">
+        <span class="ba ${emphasis}" style=${{ left: `${left}%`, width: `${width}%` }} />
+        <span class="du" style=${labelStyle(left, width, emphasis)}>
+          ${formatMs(span.duration_ms)}
+        </span>
+      </span>
+    </button>
+  `;
+}
+
+function SpanDetail({ span }) {
+  const error = html`
+    <dt>Error</dt>
+    <dd class="error">${span.error}</dd>
+  `;
+  const attributes = Object.entries(span.attributes ?? {}).map(
+    ([name, value]) => html`
+      <dt>${name}</dt>
+      <dd class="mono">${formatValue(value)}</dd>
+    `,
+  );
+  return html`
+    <section class="sec">
+      <h2>${span.service} ${span.endpoint}</h2>
+      <dl class="kv">
+        <dt>Node</dt>
+        <dd><${NodeLink} name=${span.node} /></dd>
+        <dt>Start offset</dt>
+        <dd>${formatMs(span.start_ms)}</dd>
+        <dt>Duration</dt>
+        <dd>${formatMs(span.duration_ms)}</dd>
+        ${span.error && error} ${attributes}
+      </dl>
+    </section>
+  `;
+}
+
+function TraceLogs({ trace }) {
+  const renderRecord = ({ level, time, service, message }) => html`
+    <li class=${level === "error" || level === "warn" ? level : "soft"}>
+      <span class="dim">+${Math.max(0, time - trace.time)} ms ${service}</span>
+      ${" "}${message}
+    </li>
+  `;
+  return html`
+    <section class="sec">
+      <div class="h">
+        <h2>Logs</h2>
+        <a class="link right" href="#/logs?trace=${trace.id}">All logs</a>
+      </div>
+      <ul class="mono" style="display:grid;gap:.25rem">
+        ${
+          trace.logs.length
+            ? trace.logs.map(renderRecord)
+            : html`
+                <li class="dim">none</li>
+              `
+        }
+      </ul>
+    </section>
+  `;
+}
+
+function Waterfall({ trace }) {
+  const [selectedId, setSelectedId] = useState(null);
+  const { spans, duration_ms: total } = trace;
+  const path = criticalPath(spans);
+  const [cause] = spans.filter(({ error }) => error).sort((a, b) => b.depth - a.depth);
+  const [slowest] = spans
+    .filter(({ id }) => path.has(id) && !spans.some((child) => child.parent_id === id))
+    .sort((a, b) => b.duration_ms - a.duration_ms);
+  const selected = spans.find(({ id }) => id === (selectedId ?? cause?.id)) ?? spans[0];
+  const headline = cause
+    ? `Failed after ${formatMs(total)}: ${cause.service}.${cause.endpoint} failed on ${cause.node}`
+    : `Completed in ${formatMs(total)}, most of it in ${slowest?.service}`;
+  const error = html`
+    Error:${" "}
+    <b>${trace.error}</b>
+  `;
+  const axis = [0, 0.25, 0.5, 0.75].map(
+    (share) => html`
+      <span>${share ? formatMs(total * share) : "0"}</span>
+    `,
+  );
+  const renderSpan = (span) => html`
+    <${SpanRow}
+      key=${span.id}
+      span=${span}
+      total=${total}
+      isCritical=${path.has(span.id)}
+      isSelected=${span === selected}
+      onSelect=${() => setSelectedId(span.id)}
+    />
+  `;
+  return html`
+    <p class="headline" style="font-size:1.25rem">${headline}</p>
+    <p class="soft" style="margin-bottom:1rem">
+      ${formatTime(trace.time, true)}, ${formatAge(trace.time)}. ${spans.length} spans.
+      ${trace.error && error}
+    </p>
+    <div class="waterfall">
+      <div class="ax">
+        <span>Span</span>
+        <div>${axis}</div>
+      </div>
+      ${spans.map(renderSpan)}
+    </div>
+    <p class="dim" style="margin:.5rem 0 1.5rem">The critical path is in full colour.</p>
+    <div class="half">
+      <${SpanDetail} span=${selected} />
+      <${TraceLogs} trace=${trace} />
+    </div>
+  `;
+}
+
+function TraceDetail({ id }) {
+  const reply = useApi(`/traces/${id}`);
+  const tools = html`
+    <span class="mono dim mid">${id}</span>
+    <button class="btn mid" onClick=${() => navigator.clipboard?.writeText(location.href)}>
+      Copy link
+    </button>
+  `;
+  return html`
+    <${Page}
+      title=${reply.data ? `${reply.data.service}.${reply.data.endpoint}` : id}
+      parent=${["Traces", "#/traces"]}
+      reply=${reply}
+      missingNote="Their spans are missing"
+      tools=${tools}
+    >
+      ${(trace) => html`
+        <${Waterfall} trace=${trace} />
+      `}
+    <//>
+  `;
+}
+
+export default function Traces() {
+  const [, id] = useRoute().parts;
+  return id
+    ? html`
+        <${TraceDetail} key=${id} id=${id} />
+      `
+    : html`
+        <${TraceSearch} />
+      `;
+}
