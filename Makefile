@@ -133,4 +133,4 @@ docs: $(READY) .venv/group-format
 	$(BIN)/python docs/generate.py
 
 site: $(READY) .venv/group-site
-	PYTHONPATH=docs $(BIN)/zensical build --strict
+	$(BIN)/zensical build --strict

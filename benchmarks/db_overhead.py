@@ -45,7 +45,7 @@ from _sides import (
     worker,
 )
 
-from microos.db._backend import NEVER, Row, Write, open_backend
+from microos.db._backend import NEVER, RowWrite, StoredRow, open_backend
 from tests.servers.databases import running
 from tests.servers.programs import extend_path
 
@@ -89,9 +89,9 @@ def write_orders(url: str) -> None:
     for first in range(0, CUSTOMERS * ORDERS, CUSTOMERS):
         backend.write(
             [
-                Write(
+                RowWrite(
                     "found",
-                    Row(key, 1, 1, NEVER, json.dumps({"customer": customer(n), "total": n})),
+                    StoredRow(key, 1, 1, NEVER, json.dumps({"customer": customer(n), "total": n})),
                     {"customer": customer(n)},
                     0,
                 )

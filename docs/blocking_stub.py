@@ -11,11 +11,15 @@ import copy
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 
-from microos._base.handle import HANDLES
+from microos._base.exports import PUBLIC_MODULES
+from microos._base.handle import Handle
 
 ROOT = Path(__file__).parents[1]
+
+OPEN = "microos._node.open"
 
 HEAD = """\
 # Generated from the methods of `microos.Node` by `make docs`. Do not edit.
@@ -31,8 +35,6 @@ K = TypeVar("K", bound=str | bytes)
 S = TypeVar("S")
 Arguments = TypeVarTuple("Arguments")
 """
-
-INTERNAL: dict[str, tuple[str, ...]] = {}
 
 RENAMED = {
     "__aenter__": "__enter__",
@@ -52,23 +54,32 @@ FUNCTIONS = {
 LAZY = "class LazyNode(Node):\n    def close(self) -> None: ..."
 
 
+def handles() -> list[type]:
+    """Return the public classes that other threads use through proxies, after their bases."""
+    modules = [import_module(f"microos.{name}") for name in PUBLIC_MODULES]
+    exported = [getattr(module, name) for module in modules for name in module.__all__]
+    classes = [base for each in exported if isinstance(each, type) for base in each.__mro__[::-1]]
+    return [each for each in dict.fromkeys(classes) if Handle in each.__mro__[1:]]
+
+
 def stub() -> str:
     """Return the text of microos/blocking.pyi."""
+    names = [each.__name__ for each in handles()]
     modules = {
-        name: ast.parse((ROOT / "microos" / name).read_text())
-        for name in (*HANDLES, "_node/open.py")
+        name: ast.parse((ROOT / f"{name.replace('.', '/')}.py").read_text())
+        for name in (*(each.__module__ for each in handles()), OPEN)
     }
     classes = {
         name: "\n\n".join(
             ast.unparse(_class(node))
             for node in module.body
-            if isinstance(node, ast.ClassDef) and node.name in HANDLES[name]
+            if isinstance(node, ast.ClassDef) and node.name in names
         )
         for name, module in modules.items()
     }
     functions = {
         node.name: node
-        for name in ("_node/node.py", "_node/open.py")
+        for name in ("microos._node.node", OPEN)
         for node in modules[name].body
         if isinstance(node, ast.FunctionDef)
     }
@@ -78,7 +89,7 @@ def stub() -> str:
         bridge.name, bridge.returns = name, ast.parse(result, mode="eval").body
         bridges.append(ast.unparse(bridge))
     rest = "\n\n".join([LAZY, *bridges])
-    imports = _imports(modules, {**classes, "_node/open.py": f"{classes['_node/open.py']}\n{rest}"})
+    imports = _imports(modules, {**classes, OPEN: rest}, names)
     return _formatted("\n".join([HEAD, *imports, VARIABLES, *classes.values(), rest]))
 
 
@@ -97,7 +108,7 @@ def _class(node: ast.ClassDef) -> ast.ClassDef:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
                 is_public = name in RENAMED or not name.startswith("_")
                 is_shown = "overload" in _decorators(part) or name not in has_overloads
-                if is_public and is_shown and name not in INTERNAL.get(node.name, ()):
+                if is_public and is_shown:
                     body.append(_method(part))
     bases = [base for base in node.bases if ast.unparse(base) != "Handle"]
     return ast.ClassDef(node.name, bases, [], body or [ast.Expr(ast.Constant(...))], [])
@@ -122,7 +133,9 @@ def _method(node: ast.FunctionDef | ast.AsyncFunctionDef) -> ast.FunctionDef:
     return ast.fix_missing_locations(ast.FunctionDef(name, arguments, body, list(kept), result))
 
 
-def _imports(modules: dict[str, ast.Module], classes: dict[str, str]) -> Iterator[str]:
+def _imports(
+    modules: dict[str, ast.Module], classes: dict[str, str], handles: list[str]
+) -> Iterator[str]:
     """Yield the imports of the names that the classes use, one per line.
 
     Args:
@@ -130,7 +143,6 @@ def _imports(modules: dict[str, ast.Module], classes: dict[str, str]) -> Iterato
     """
     found: dict[str, dict[str, None]] = {}
     for name, module in modules.items():
-        own = "microos." + name.removesuffix(".py").replace("/", ".")
         used = {
             node.id for node in ast.walk(ast.parse(classes[name])) if isinstance(node, ast.Name)
         }
@@ -140,18 +152,12 @@ def _imports(modules: dict[str, ast.Module], classes: dict[str, str]) -> Iterato
                 case ast.ImportFrom():
                     defined = {alias.asname or alias.name: str(node.module) for alias in node.names}
                 case ast.ClassDef():
-                    defined = {node.name: own}
+                    defined = {node.name: name}
                 case ast.Assign(targets=[ast.Name(target)]):
-                    defined = {target: own}
+                    defined = {target: name}
             for target in defined.keys() & used:
                 found.setdefault(target, {})[defined[target]] = None
-    here = {name for names in HANDLES.values() for name in names} | {
-        "T",
-        "R",
-        "K",
-        "S",
-        "Arguments",
-    }
+    here = {*handles, "T", "R", "K", "S", "Arguments"}
     for name in sorted(set(found) - here):
         # Two modules that use one name mean the same class.
         (module_name,) = found[name]

@@ -1,11 +1,9 @@
 """Accounts: a service that asks for a token, and a caller that has one. Needs the `auth` extra."""
 
 import asyncio
-from secrets import token_bytes
 
 import microos.aio
-from microos._security.access import acting_as
-from microos._security.keyring import key_text
+from microos.auth import acting_as, generate_secret
 
 stock = microos.Service("stock")
 
@@ -19,7 +17,7 @@ async def take(item: str) -> str:
 
 async def main() -> None:
     # The secret of the cluster is the same on all nodes. It protects the keys that sign tokens.
-    own = microos.Settings.load(secret=key_text(token_bytes(32)))
+    own = microos.Settings.load(secret=generate_secret())
     async with (
         microos.aio.open(stock, settings=own) as a,
         microos.aio.open(seeds=[a.address], settings=own) as b,

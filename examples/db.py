@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from tempfile import TemporaryDirectory
 
 import microos.aio
-from microos.db._table import Table
+from microos.db import Table
 
 
 @dataclass(frozen=True)

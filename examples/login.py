@@ -14,7 +14,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from secrets import token_bytes, token_hex
+from secrets import token_hex
 
 import uvicorn
 from authlib.integrations.starlette_client import OAuth
@@ -22,9 +22,8 @@ from fastapi import FastAPI, Request, Response
 from starlette.middleware.sessions import SessionMiddleware
 
 import microos.aio
-from microos._security.access import acting_as
-from microos._security.keyring import key_text
-from microos.http import _application as application
+from microos.auth import acting_as, generate_secret
+from microos.http import create_app
 
 stock = microos.Service("stock")
 
@@ -47,7 +46,7 @@ def create(url: str) -> FastAPI:
 
     @asynccontextmanager
     async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-        settings = microos.Settings.load(secret=key_text(token_bytes(32)))
+        settings = microos.Settings.load(secret=generate_secret())
         async with microos.aio.open(stock, settings=settings) as node:
             scopes = ["stock:write"]
             await node.auth.accounts.create("ann", secret="correct horse", scopes=scopes, user=True)
@@ -58,7 +57,7 @@ def create(url: str) -> FastAPI:
 
     app = FastAPI(lifespan=lifespan)
     app.add_middleware(SessionMiddleware, secret_key=token_hex())
-    app.mount("/microos", application.create())
+    app.mount("/microos", create_app())
     login = OAuth().register(
         "shop",
         client_id="shop",

@@ -3,7 +3,7 @@
 import asyncio
 
 import microos.aio
-from microos.trace._tree import rows_of
+from microos.trace import span_tree
 
 orders, stock = microos.Service("orders"), microos.Service("stock")
 
@@ -27,7 +27,7 @@ async def main() -> None:
 
         found = await a.trace.search(text="checkout")  # Any node of the cluster can be asked.
         trace = await a.trace.read(found.traces[0].id)
-        for row in rows_of(trace.spans):
+        for row in span_tree(trace.spans):
             milliseconds = row.span.duration * 1000
             print(f"{'  ' * row.depth}{row.span.kind} {row.span.name} {milliseconds:.1f} ms")
 

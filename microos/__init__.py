@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from microos._base.exports import export_lazily
 from microos.errors import (
     CircuitOpenError,
     ConflictError,
@@ -50,31 +51,6 @@ if TYPE_CHECKING:
     from microos.service._current import Call, current_call
     from microos.service._remote import remote
     from microos.service._service import Service
-else:
-    _LAZY = {
-        "Call": "microos.service._current",
-        "Event": "microos.event._record",
-        "Node": "microos._node.node",
-        "Service": "microos.service._service",
-        "cached": "microos._node.cached",
-        "current_call": "microos.service._current",
-        "current_node": "microos._node.node",
-        "middleware": "microos.router._middleware",
-        "open": "microos._node.open",
-        "remote": "microos.service._remote",
-        "span": "microos._telemetry.span_recorder",
-    }
-
-    def __getattr__(name: str) -> object:
-        """Import a lazy name on first use and keep it."""
-        import importlib  # Imported here because most programs never get here.
-
-        if name not in _LAZY:
-            raise AttributeError(f"module 'microos' has no attribute {name!r}")
-        value = getattr(importlib.import_module(_LAZY[name]), name)
-        globals()[name] = value
-        return value
-
 
 __version__ = "0.5.0"
 
@@ -109,3 +85,5 @@ __all__ = [
     "remote",
     "span",
 ]
+
+export_lazily(globals())

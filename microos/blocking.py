@@ -6,6 +6,9 @@
 The node has the same methods as that of `microos.open`, and each blocks the calling thread until
 its result is there. The node runs in a thread of its own. Handlers, middleware and the functions
 given to `update` run in worker threads.
+
+For type hints, import the blocking variants of the node's classes from here, such as
+`microos.blocking.Bucket` in place of `microos.kv.Bucket`.
 """
 
 from __future__ import annotations
@@ -13,11 +16,13 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
-from microos._base.handle import HANDLES
+from microos._base.exports import PUBLIC_MODULES
+from microos._base.handle import Handle
 from microos._node import node as _node
 from microos._node.node import Node
 from microos._node.open import opener
@@ -38,7 +43,7 @@ def open(
     middleware: Sequence[Callable[..., Any]] = (),
     observe: Callable[[str, object], None] | None = None,
     client: bool = False,
-) -> Block:
+) -> AbstractContextManager[Node, None]:
     """Run a node in this process while the returned block runs (`with`).
 
     Arguments and errors are those of `microos.open`. `observe` is called in the node's thread.
@@ -67,7 +72,7 @@ def lazy(
     settings are an error at once, all others when it opens.
     """
 
-    def open_now() -> Block:
+    def open_now() -> Any:
         return open(
             *services,
             seeds=seeds,
@@ -95,10 +100,12 @@ def current_node() -> Any:
 
 
 def __getattr__(name: str) -> Any:
-    """Return a class such as `Bucket`, for type hints."""
-    for module, classes in HANDLES.items():
-        if name in classes:
-            return getattr(import_module(f"microos.{module[:-3].replace('/', '.')}"), name)
+    """Return a class such as `Bucket`, whose type stub here has blocking methods."""
+    for module in PUBLIC_MODULES if name[0].isupper() else ():
+        package = import_module(f"microos.{module}")
+        found = getattr(package, name) if name in package.__all__ else None
+        if isinstance(found, type) and issubclass(found, Handle):
+            return found
     raise AttributeError(f"module 'microos.blocking' has no attribute {name!r}")
 
 

@@ -35,6 +35,29 @@ from numbers import Real
 from pathlib import PurePath
 from typing import Any, Literal, Self, TypeVar
 
+__all__ = [
+    "CircuitOpenError",
+    "ConflictError",
+    "LeaseLostError",
+    "LimitError",
+    "LocalProtocolError",
+    "MicroosError",
+    "NoMemberError",
+    "NoQuorumError",
+    "OverloadedError",
+    "ProtocolError",
+    "RejectedError",
+    "RemoteError",
+    "RemoteProtocolError",
+    "SettingsError",
+    "ShutdownError",
+    "StorageError",
+    "UnauthorizedError",
+    "UnavailableError",
+    "UncertainError",
+    "root_cause",
+]
+
 E = TypeVar("E", bound="MicroosError")
 
 
@@ -47,7 +70,7 @@ class MicroosError(Exception):
     facts: dict[str, object]
     """Further details, by name."""
 
-    load: object = None
+    _load: object = None
     """The load that the callee reported with the error (`rpc.messages.Load`), if any."""
 
     _origin: Literal["application", "microos", "request"]
@@ -204,6 +227,7 @@ class SettingsError(MicroosError, ValueError):
     def __init__(self, faults: Sequence[str]) -> None:
         super().__init__("\n".join(faults), faults=tuple(faults))
         self.faults = tuple(faults)
+        """One message for each invalid setting."""
 
 
 def by_name(name: str, message: str, reason: str) -> MicroosError:

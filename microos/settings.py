@@ -40,6 +40,21 @@ from microos._base.fields import (
 from microos._base.types import Address, parse_address
 from microos.errors import SettingsError
 
+__all__ = [
+    "AuthSettings",
+    "ConfigSettings",
+    "EventSettings",
+    "GossipSettings",
+    "KvSettings",
+    "RaftSettings",
+    "RingSettings",
+    "RpcSettings",
+    "Settings",
+    "ShutdownSettings",
+    "SyncSettings",
+    "TraceSettings",
+]
+
 FILE = "microos.toml"
 """Read from the working directory if it exists and no other file is given."""
 
@@ -528,7 +543,7 @@ class Settings(Section, frozen=True, kw_only=True):
                     found = Address(probe.getsockname()[0], parse_address(bind.value).port)
                 given["bind"] = Given(str(found), "default")
         settings = _combined(given, faults)
-        faults += settings.faults()
+        faults += settings._faults()
         if faults:
             raise SettingsError(faults)
         return settings
@@ -544,7 +559,7 @@ class Settings(Section, frozen=True, kw_only=True):
         settings: Settings = replaced(self, _checked(flat(changes, "")))
         return settings
 
-    def for_client(self, environment: Mapping[str, str]) -> "Settings":
+    def _for_client(self, environment: Mapping[str, str]) -> "Settings":
         """Return these settings for a node that only uses the cluster.
 
         Args:
@@ -558,11 +573,11 @@ class Settings(Section, frozen=True, kw_only=True):
                     parse_address(seed)
             except ValueError as error:
                 raise SettingsError([f"MICROOS_NODE: {error}"]) from error
-        return self.on_any_port().replace(
+        return self._on_any_port().replace(
             client=True, seeds=seeds, bootstrap="join", data_dir=None, ring={"participate": False}
         )
 
-    def on_any_port(self) -> "Settings":
+    def _on_any_port(self) -> "Settings":
         """Return these settings without a fixed port, so that several processes can use them."""
         return self.replace(
             bind=str(Address(parse_address(self.bind).host, 0)),
@@ -570,11 +585,11 @@ class Settings(Section, frozen=True, kw_only=True):
         )
 
     @property
-    def uses_tokens(self) -> bool:
+    def _uses_tokens(self) -> bool:
         """Whether machines join the cluster with tokens instead of a shared secret."""
         return self.join_token is not None or self.bootstrap == "tokens"
 
-    def with_token(self) -> "Settings":
+    def _with_token(self) -> "Settings":
         """Return these settings with the label and the address in the join token."""
         if self.join_token is None:
             return self
@@ -588,11 +603,11 @@ class Settings(Section, frozen=True, kw_only=True):
         Raises:
             SettingsError: Lists all that is wrong.
         """
-        faults = self.faults()
+        faults = self._faults()
         if faults:
             raise SettingsError(faults)
 
-    def faults(self) -> list[str]:
+    def _faults(self) -> list[str]:
         """Return one line for each wrong setting: expected, found, and how to correct it."""
         return [*_faults_of_node(self), *_faults_of_timing(self)]
 
@@ -865,7 +880,7 @@ def _faults_of_bind(settings: Settings) -> Iterator[str]:
         return
     # Other machines can reach this address: they could read and forge traffic, and nodes of other
     # clusters with the default label would join.
-    if settings.secret is None and not settings.uses_tokens:
+    if settings.secret is None and not settings._uses_tokens:
         yield (
             f"bind: binding {host} for other machines needs a cluster secret, found no secret; "
             "make one with `microos keygen` and give it to every node as MICROOS_SECRET, "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from microos import log
+from microos.log import _output as output
 from tests.servers.databases import DATABASES, running
 from tests.servers.programs import extend_path
 
@@ -81,3 +84,27 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group(name))  # One process starts the server.
         if item.get_closest_marker("proc") and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))  # Its tests share a cluster.
+
+
+@pytest.fixture
+def configured_logging() -> Iterator[None]:
+    root = logging.getLogger()
+    level = root.level
+    log.setup(console=False)
+    yield
+    assert output._handler is not None
+    root.removeHandler(output._handler)
+    root.setLevel(level)
+    output._handler.close()
+    output._handler = None
+
+
+@pytest.fixture
+def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Adapt internal delays to tests that open several real nodes on a busy machine."""
+    # These delays batch the rebalancing of large stores. They would add a second to each join and
+    # each departure of a member.
+    monkeypatch.setattr("microos.kv._driver.REPORT_GAP", 0.02)
+    monkeypatch.setattr("microos.ring.planner.SETTLE_GAP", 0.02)
+    # `open` stops waiting for the cluster after two seconds, which a busy machine can exceed.
+    monkeypatch.setattr("microos._node.open.CONNECT_TIMEOUT", 60.0)

@@ -1,21 +1,47 @@
-"""The public names of `microos`, and the modules that importing it loads.
+"""The public API: its names, its documentation, and the modules that importing it loads.
 
-`tests/exports.txt` lists the names, one per line. Change it only on purpose.
+`tests/exports.txt` is a snapshot of it. After a deliberate change, run `python -m
+tests.public_api`.
 """
 
 from __future__ import annotations
 
+import ast
+import inspect
 import json
+import re
 import subprocess
 import sys
+import typing
+from collections import Counter
+from collections.abc import Iterator
+from enum import Enum
+from importlib import import_module
 from pathlib import Path
+from typing import Any
 
+import msgspec
 import pytest
 
 import microos
+from microos._base.handle import Handle
+from microos.blocking import LazyNode
+from microos.router import Choice
+from microos.service import Remote, RemoteStream
+from microos.testing import Cluster
 from tests.core import core_modules
+from tests.public_api import (
+    MODULES,
+    SNAPSHOT,
+    assignments,
+    classes,
+    exports,
+    is_ours,
+    members,
+    snapshot,
+    syntax_of,
+)
 
-LIST = Path(__file__).with_name("exports.txt")
 EXPENSIVE = {
     "trio",
     "asyncio",
@@ -63,14 +89,177 @@ def loaded_by(code: str) -> set[str]:
     return set(json.loads(ended.stdout))
 
 
-def test_public_names_match_the_list() -> None:
-    assert sorted(microos.__all__) == LIST.read_text(encoding="utf-8").split()
+def test_public_names_match_the_snapshot() -> None:
+    assert snapshot().splitlines() == SNAPSHOT.read_text(encoding="utf-8").splitlines()
     assert len(microos.__all__) < FACADE_MAX
 
 
-@pytest.mark.parametrize("name", microos.__all__)
-def test_every_public_name_has_a_docstring(name: str) -> None:
-    assert getattr(microos, name).__doc__
+@pytest.mark.parametrize("name", [name for name in MODULES if name.count(".") == 1])
+def test_a_package_offers_only_its_exports(name: str) -> None:
+    module = import_module(name)
+    if hasattr(module, "__path__"):
+        assert [each for each in dir(module) if each[0] != "_"] == sorted(module.__all__)
+        files = [path.name for path in Path(module.__path__[0]).glob("*.py")]
+        assert [file for file in files if file[0] != "_"] == []
+
+
+def test_every_public_name_has_a_docstring() -> None:
+    documented = {
+        name
+        for module in list(sys.modules)
+        if module.startswith("microos.")
+        for name, has_docstring in assignments(syntax_of(module).body)
+        if has_docstring
+    }
+    missing = [
+        name
+        for name, value in exports().items()
+        if not (
+            value.__doc__
+            if inspect.isclass(value) or inspect.isfunction(value)
+            else name.rpartition(".")[2] in documented
+        )
+    ]
+
+    assert missing == []
+
+
+def test_every_public_method_and_attribute_has_a_docstring() -> None:
+    # The reference also lists the fields of a record, whose name and type may say it all.
+    missing = [
+        f"{kind.__name__}.{name}"
+        for kind in classes()
+        for name, has_docstring in members(kind).items()
+        if not has_docstring
+        and not (issubclass(kind, msgspec.Struct) and name in kind.__struct_fields__)
+        and not issubclass(kind, tuple | Enum)
+    ]
+
+    assert missing == []
+
+
+@pytest.mark.parametrize("name", MODULES)
+def test_the_reference_has_a_page_for_each_public_module(name: str) -> None:
+    page = (ROOT / "docs/reference" / f"{name.rpartition('.')[2]}.md").read_text(encoding="utf-8")
+
+    assert f"::: {name}\n" in page
+    if "members:" in page:  # Otherwise, the page shows all of `__all__`.
+        names = [each for each in import_module(name).__all__ if not each.endswith("Error")]
+        assert [each for each in names if not re.search(rf"\b{each}\b", page)] == []
+
+
+def test_no_two_public_classes_share_a_name() -> None:
+    names = Counter(kind.__name__ for kind in classes())
+    meanings = {
+        (name.rpartition(".")[2], value)
+        for name, value in exports().items()
+        if inspect.isclass(value)
+    }
+
+    assert [name for name, count in names.items() if count > 1] == []
+    assert len(meanings) == len(dict(meanings))
+
+
+def signatures() -> Iterator[tuple[str, Any]]:
+    """Yield every public function, method and class that has annotations."""
+    made_by_microos = (
+        Handle,
+        LazyNode,
+        Choice,
+        Cluster,
+        Remote,
+        RemoteStream,
+    )
+    for name, value in exports().items():
+        if inspect.isfunction(value):
+            yield name, value
+    for kind in classes():
+        yield kind.__name__, kind
+        special = ["__call__", "__anext__", "__enter__", "__aenter__", "__getitem__"]
+        if not issubclass(kind, made_by_microos):
+            special.append("__init__")
+        for name in (*members(kind), *special):
+            member = getattr(kind, name, None)
+            member = getattr(member, "fget", getattr(member, "__func__", member))
+            if inspect.isfunction(member) and is_ours(member):
+                for overload in typing.get_overloads(member) or [member]:
+                    yield f"{kind.__name__}.{name}", overload
+
+
+def types_in(hint: object) -> Iterator[object]:
+    """Yield the classes and `NewType`s of microos that a type hint mentions."""
+    origin = typing.get_origin(hint) or hint
+    if isinstance(origin, type | typing.NewType) and is_ours(origin):
+        yield origin
+    for argument in hint if isinstance(hint, list) else typing.get_args(hint):
+        yield from types_in(argument)
+
+
+def test_public_signatures_mention_only_public_types() -> None:
+    public = list(exports().values())
+    private = {
+        f"{where}: {kind}"
+        for where, value in signatures()
+        for name, hint in typing.get_type_hints(value).items()
+        if not name.startswith("_")
+        for kind in types_in(hint)
+        if kind not in public
+    }
+
+    # Nobody passes this type; it only makes FastAPI reject `Depends(requires)`.
+    assert {each for each in private if "NoParentheses" not in each} == set()
+
+
+def names_used_by(path: Path) -> Iterator[str]:
+    """Yield the dotted names of microos that a Python file or a guide imports or mentions."""
+    text = path.read_text(encoding="utf-8")
+    for statement in re.findall(r"from microos[\w.]* import (?:\([^)]*\)|[\w, ]+)", text):
+        (node,) = ast.parse(statement).body
+        assert isinstance(node, ast.ImportFrom)
+        yield from (f"{node.module}.{alias.name}" for alias in node.names)
+    yield from re.findall(r"(?m)^ *import (microos[\w.]*)", text)
+    yield from re.findall(r"\bmicroos(?:\.\w+)*\._[a-z]\w*", text)
+
+
+def test_examples_guides_and_behavior_tests_use_only_public_names() -> None:
+    patterns = ("README.md", "docs/**/*.md", "examples/**/*.py", "tests/behavior/*.py")
+    private = [
+        f"{path.relative_to(ROOT)}: {name}"
+        for pattern in patterns
+        for path in sorted(ROOT.glob(pattern))
+        for name in names_used_by(path)
+        if name not in exports() and name not in MODULES
+    ]
+
+    assert private == []
+
+
+def test_importing_the_public_packages_loads_nothing_expensive() -> None:
+    packages = [name for name in MODULES if name not in ("microos.aio", "microos.blocking")]
+    loaded = loaded_by(f"import {', '.join(packages)}, microos.testing._pytest_plugin")
+
+    assert not loaded & EXPENSIVE - loaded_by("import pytest")
+
+
+def test_a_name_that_needs_an_extra_fails_when_it_is_called() -> None:
+    extras = {
+        "create_app": "http",
+        "HttpxTransport": "httpx",
+        "RequestsAdapter": "requests",
+        "OtlpExporter": "otel",
+        "bridge_opentelemetry": "otel",
+        "RedisBuckets": "redis",
+        "MemcachedBuckets": "memcached",
+    }
+    imports = "".join(f"from {name} import *\n" for name in MODULES)
+
+    loaded_by(
+        f"from tests.core import only_core; only_core()\n{imports}"
+        f"for name, extra in {extras}.items():\n"
+        "    try: globals()[name]()\n"
+        "    except ImportError as error: assert f'the `{extra}` extra' in str(error), error\n"
+        "    else: raise AssertionError(name)"
+    )
 
 
 def test_unknown_name_raises_attribute_error() -> None:
@@ -85,6 +274,7 @@ def test_import_microos_loads_few_modules() -> None:
     assert {name for name in loaded if name.startswith("microos.")} == {
         "microos.errors",
         "microos._base",
+        "microos._base.exports",
         "microos._base.fields",
         "microos._base.limits",
         "microos.settings",

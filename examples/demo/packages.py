@@ -6,12 +6,12 @@ Each function returns a sentence for the table. It raises an AssertionError if s
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import count
 
 from demo.processes import Node
 from microos.errors import UnavailableError
-from microos.testing._daemons import eventually
+from microos.testing import eventually
 
 ITEM = "vase"
 """Not one of the items that `traffic.py` counts."""
@@ -62,7 +62,7 @@ def event(a: Node, b: Node) -> str:
         a.ask("event.publish", topic=topic, value=ITEM, key=key, id=key)
 
     def chain() -> list[str]:
-        with b.client() as client, client.stream("event.chain", key=key) as events:
+        with b.stream("event.chain", key=key) as events:
             return [event["topic"] for event in events]
 
     eventually(lambda: len(chain()) == 2, f"{b.name} has both events")
@@ -109,15 +109,15 @@ def router(a: Node, b: Node) -> str:
 
 def sync(a: Node, b: Node) -> str:
     """Let `b` wait for a lock that `a` holds."""
-    with a.client() as first, b.client() as second:
-        held = first.stream("lock", name="ledger", ttl=5.0)
+    with ExitStack() as holding:
+        held = holding.enter_context(a.stream("lock", name="ledger", ttl=5.0))
         token = next(held)["token"]
-        with suppress(UnavailableError):  # The lock is taken.
-            assert not next(second.stream("lock", name="ledger", wait=0.0))
-        waiting = second.stream("lock", name="ledger", ttl=5.0)
-        held.close()
-        later = next(waiting)["token"]
-        waiting.close()
+        # The lock is taken.
+        with suppress(UnavailableError), b.stream("lock", name="ledger", wait=0.0) as denied:
+            assert not next(denied)
+        with b.stream("lock", name="ledger", ttl=5.0) as waiting:
+            holding.close()
+            later = next(waiting)["token"]
     assert later > token, f"fencing tokens do not increase: {token}, {later}"
     return f"the ledger passes from {a.name} to {b.name}, and its token increases"
 

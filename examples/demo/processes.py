@@ -13,18 +13,18 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, Self, TypeVar
 
-from microos._base.limits import KEY_SIZE
-from microos._security.keyring import key_text
+from microos.auth import generate_secret
 from microos.errors import MicroosError
-from microos.testing._daemons import PROGRAM, QUICK, Process, free_port
+from microos.testing import Process, free_port
 
 CLUSTER = "demo"
+DAEMON = str(Path(sys.executable).with_name("microos-node"))
 SHOP = (sys.executable, str(Path(__file__).parents[1] / "shop.py"))
 
 SHOPS = (("orders", "payments"), ("payments", "stock"), ("stock", "orders"))
 """The services of each shop process. Every service has two instances, so one process may fail."""
 
-SECRET = key_text(os.urandom(KEY_SIZE))
+SECRET = generate_secret()
 """Tokens need one. The user who runs the nodes can command them without it."""
 
 TIMEOUT = 60.0
@@ -48,7 +48,8 @@ class Node(Process):
     """A node of the demo: `microos-node`, or a process of the shop."""
 
     def __init__(self, name: str, port: int, folder: Path, *command: str) -> None:
-        super().__init__(name, port, folder, command, QUICK, CLUSTER)
+        super().__init__(name, port, folder, (), {}, CLUSTER)
+        self.command = command
         self.starts = 0
         self.should_run = False
         """True from `start` to `kill`."""
@@ -61,7 +62,7 @@ class Node(Process):
         with _deferred_signals():
             super().start(*arguments)
 
-    def _spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
+    def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
         """Start the process. The shop takes no options for its node, only these variables."""
         own = {
             "MICROOS_NAME": self.name,
@@ -69,10 +70,11 @@ class Node(Process):
             "MICROOS_CLUSTER": CLUSTER,
             "MICROOS_DATA_DIR": str(self.data),
             "MICROOS_SECRET": SECRET,
+            "MICROOS_RAFT__QUIET": "0.5",  # The seeds wait only briefly for an existing cluster.
         }
         return subprocess.Popen(
-            self._arguments,
-            env={**os.environ, **self._environment, **own},
+            self.command,
+            env={**os.environ, **own},
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -105,7 +107,7 @@ class Cluster:
         if has_http:
             first += ["--http", f"127.0.0.1:{free_port()}"]
         self.nodes = [
-            Node(f"n{i}", port, folder, str(PROGRAM), "--join", seeds, *(first if i == 1 else ()))
+            Node(f"n{i}", port, folder, DAEMON, "--join", seeds, *(first if i == 1 else ()))
             for i, port in enumerate(ports, 1)
         ]
         *self.shops, self.late_shop = (

@@ -214,7 +214,7 @@ def _check_config(node: Node, count: int) -> None:
 
 def _check_store(node: Node, count: int) -> None:
     """Check that the node reads every store write."""
-    with node.client() as client, client.stream("kv.scan", bucket="ledger") as items:
+    with node.stream("kv.scan", bucket="ledger") as items:
         found = {item["key"]: item["value"] for item in items}
     if found != {f"w{number:05}": number for number in range(1, count + 1)}:
         raise FailedError(f"store: of {count} writes, {len(found)} are found", node)

@@ -44,7 +44,7 @@ from microos.gossip.members import Member, State
 from microos.log._recent import Line
 from microos.metrics._traffic import Series, figures_of
 from microos.trace._traces import TraceSummary
-from microos.trace._tree import rows_of
+from microos.trace._tree import span_tree
 
 TIMEOUT = 0.8
 """Longest wait for the other nodes [s]."""
@@ -369,7 +369,7 @@ def traces(view: View) -> Any:
 
 def trace(view: View, id: str) -> Any:
     found = view.node.trace.read(id, timeout=TIMEOUT)
-    rows = rows_of(found.spans)
+    rows = span_tree(found.spans)
     if not rows:
         why = f"no node knows the trace {id}; it may be too old"
         raise RejectedError(why, reason="unknown_endpoint")

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class NodeService(Service):
     """The only service with a reserved name."""
 
-    is_reserved = True
+    _is_reserved = True
     _passes_errors_through = True
 
 

@@ -10,7 +10,8 @@ REQUIREMENTS = {
     "auth": ["joserfc>=1"],
     "cassandra": ["cassandra-driver>=3.29.2"],
     "cli": ["click>=8.1", "rich>=14"],
-    "http": ["starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],
+    "http": ["anyio>=4", "starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],
+    "httpx": ["httpx>=0.27"],
     "memcached": ["pymemcache>=4"],
     "mysql": ["pymysql>=1.2"],
     "opensearch": ["opensearch-py>=2.8"],
@@ -18,9 +19,20 @@ REQUIREMENTS = {
     "postgresql": ["psycopg[binary]>=3.2"],
     "pydantic": ["pydantic>=2.11"],
     "redis": ["redis>=5.3"],
+    "requests": ["requests>=2.32"],
     "yaml": ["pyyaml>=6"],
 }
 """The extras of pyproject.toml, repeated because a vendored copy has no package metadata."""
+
+
+def extra_of(error: ImportError) -> str | None:
+    """Return the extra that provides the module whose import has failed, if there is one."""
+    cause = error.__cause__ if isinstance(error.__cause__, ImportError) else error
+    package = (cause.name or "").partition(".")[0]
+    for extra, requirements in REQUIREMENTS.items():
+        if package and any(requirement.startswith(package) for requirement in requirements):
+            return extra
+    return None
 
 
 def missing_extra(feature: str, extra: str) -> str:

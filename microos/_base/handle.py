@@ -28,38 +28,6 @@ R = TypeVar("R")
 
 MARK = "__any_thread__"
 
-
-HANDLES = {
-    "_node/node.py": ("Node",),
-    "discovery/_discovery.py": ("Discovery", "Changes"),
-    "router/_router.py": ("Router",),
-    "auth/_auth.py": ("Auth",),
-    "auth/_accounts.py": ("Accounts",),
-    "auth/_policy.py": ("AccessPolicy",),
-    "auth/_logins.py": ("Logins",),
-    "auth/_cluster.py": ("ClusterCredentials",),
-    "config/_config.py": ("Config",),
-    "config/_value.py": ("Value",),
-    "kv/_kv.py": ("Kv",),
-    "kv/_bucket.py": ("Bucket",),
-    "kv/_iterators.py": ("Scan", "KeyWatch"),
-    "db/_databases.py": ("Databases",),
-    "db/_table.py": ("Table",),
-    "sync/_lock.py": ("Sync", "Lock", "Lease"),
-    "_base/iterator.py": ("ClosableIterator",),
-    "_base/watch.py": ("Watch",),
-    "event/_events.py": ("Events", "Topic", "EventReader"),
-    "event/_messages.py": ("MessageReader",),
-    "router/_routes.py": ("Routes",),
-    "metrics/_history.py": ("History",),
-    "log/_logs.py": ("Logs",),
-    "metrics/_metrics.py": ("Metrics",),
-    "trace/_traces.py": ("Traces",),
-    "monitor/_monitor.py": ("Monitor",),
-    "service/_stream.py": ("Stream",),
-}
-"""The classes that programs use, by their module."""
-
 call_depth: ContextVar[int] = ContextVar("call_depth", default=0)
 """Number of handlers that wait for the current code. Each depth has its own budgets, so that nested
 calls never wait for capacity that their own callers hold (`rpc/lanes.py`)."""

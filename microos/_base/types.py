@@ -24,7 +24,11 @@ BootId = NewType("BootId", int)
 Term = NewType("Term", int)
 Index = NewType("Index", int)
 Incarnation = NewType("Incarnation", int)
+"""A counter that a member increments to refute a suspicion about itself."""
+
 Version = NewType("Version", int)
+"""The version of a key, which increases with every write."""
+
 Revision = NewType("Revision", int)
 """The log position of a change: packed (cluster epoch, index)."""
 

@@ -59,7 +59,9 @@ class CachedFunction(Protocol[P, R_co, Done_co]):
     ) -> Callable[Q, R]: ...
 
 
-class _Decorator(Protocol):
+class CacheDecorator(Protocol):
+    """The decorator that `microos.cached` returns."""
+
     @overload
     def __call__(  # type: ignore[overload-overlap]
         self, function: Callable[P, Coroutine[Any, Any, R]], /
@@ -68,7 +70,7 @@ class _Decorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> CachedFunction[P, R, None]: ...
 
 
-def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> _Decorator:
+def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorator:
     """Cache the results of a function in the store, keyed by its arguments and their types.
 
         @microos.cached(ttl=60.0)

@@ -88,19 +88,33 @@ class Node(Handle):
     """One member of the cluster, with one attribute per feature."""
 
     discovery: Discovery
+    """Service discovery: which nodes offer which services."""
     router: Router
+    """Load balancing, retries and circuit breakers of outgoing calls."""
     routes: Routes
+    """Traffic splits between the versions of a service."""
     auth: Auth
+    """Authentication and authorization."""
     config: Config
+    """Configuration that all nodes share."""
     event: Events
+    """Durable events."""
     kv: Kv
+    """The replicated key-value store."""
     db: Databases
+    """Typed tables in external databases."""
     sync: Sync
+    """Distributed locks and leader election."""
     metrics: Metrics
+    """Metrics of this node and of the cluster."""
     logs: Logs
+    """Log search and log levels across the cluster."""
     trace: Traces
+    """Distributed tracing."""
     history: History
+    """The recent traffic of all nodes."""
     monitor: Monitor
+    """The health of services and nodes."""
 
     def __init__(
         self,
@@ -192,7 +206,7 @@ class Node(Handle):
         subscribers = {
             subscription.name: subscriber(endpoint)
             for service in self._services
-            for endpoint, subscription in service.subscribers
+            for endpoint, subscription in service._subscribers
         }
         self._messages = Messages(kernel, self.discovery, subscribers)
         origin = names[0] if names else kernel.name
@@ -202,7 +216,7 @@ class Node(Handle):
         if settings.event.platform and not settings.client:
             PlatformEvents(kernel, self.event, kernel.name)
         for service in self._services:
-            for endpoint, durable in service.durable_subscribers:
+            for endpoint, durable in service._durable_subscribers:
                 self.event._groups_of_node.add(durable, subscriber(endpoint))
         self.db = Databases(
             kernel,
@@ -442,6 +456,7 @@ class Node(Handle):
 
     @property
     def name(self) -> str:
+        """The node's name, as logs and the command line show it."""
         return self._kernel.name
 
     @property

@@ -143,7 +143,7 @@ def opener(
     must_connect = False
     if chosen.client:
         must_connect = not chosen.seeds
-        chosen = chosen.for_client(os.environ)  # det: only without seeds
+        chosen = chosen._for_client(os.environ)  # det: only without seeds
     chosen.validate()
     check_system()
     report = _reporting(observe)
@@ -215,7 +215,7 @@ async def _open_system(  # det: closed by its own `async with`
             handlers = {
                 endpoint.handler.__code__: endpoint.name
                 for service in services
-                for endpoint in service.endpoints
+                for endpoint in service._endpoints.values()
                 if is_async(endpoint.handler)
             }
             if handlers and node._for_program is node:
@@ -271,7 +271,7 @@ async def _enter_directory(
     """
     siblings, disk = None, None
     # Each node needs a join token of its own, so workers can't share one.
-    if may_share and not settings.client and not settings.uses_tokens:
+    if may_share and not settings.client and not settings._uses_tokens:
         siblings, disk = await Siblings.enter(settings, [service.name for service in services])
     elif settings.data_dir is not None:
         disk = await SystemDisk.at(settings.data_dir)
@@ -374,7 +374,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
         has_socket: Take the commands of this user from a Unix socket, unless the node is a client.
     """
 
-    settings = settings.with_token()
+    settings = settings._with_token()
 
     def listen_locally(address: Address) -> Listener | None:
         if not has_socket or settings.client:

@@ -318,10 +318,10 @@ class acting_as:
         RuntimeError: If the same object is entered a second time.
     """
 
-    __slots__ = ("_token", "identity")
+    __slots__ = ("_identity", "_token")
 
     def __init__(self, identity: Identity | None) -> None:
-        self.identity = identity
+        self._identity = identity
 
     def __enter__(self) -> None:
         if hasattr(self, "_token"):
@@ -329,17 +329,17 @@ class acting_as:
                 "an acting_as object can be entered only once, because its identity ends with its "
                 "block; call acting_as(identity) again for each block"
             )
-        # The context holds this object rather than the identity, so that `end` reaches every copy.
-        self._token = _acting.set(None if self.identity is None else self)
+        # The context holds this object rather than the identity, so that `_end` reaches every copy.
+        self._token = _acting.set(None if self._identity is None else self)
 
     def __exit__(self, *_: object) -> None:
-        self.end()
+        self._end()
         with suppress(ValueError):  # The block may end in another context, as in FastAPI's threads.
             _acting.reset(self._token)
 
-    def end(self) -> None:
+    def _end(self) -> None:
         """End the identity in every context that has inherited it."""
-        self.identity = None
+        self._identity = None
 
 
 _acting: ContextVar[acting_as | None] = ContextVar("microos_user", default=None)
@@ -351,7 +351,7 @@ class _User:
     def get(self) -> Identity | None:
         """Return the account, or None if there is none or its request has ended."""
         acting = _acting.get()
-        return None if acting is None else acting.identity
+        return None if acting is None else acting._identity
 
     def was_set(self) -> bool:
         """Return whether the running code works for an account, or was started by code that did."""
@@ -359,6 +359,12 @@ class _User:
 
 
 user = _User()
+
+
+def current_identity() -> Identity | None:
+    """Return the account of the running request or handler; None without a valid token."""
+    return user.get()
+
 
 actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
 """Set while a command of `microos` or of the HTTP API runs. Otherwise the program itself acts."""

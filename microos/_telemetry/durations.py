@@ -57,7 +57,7 @@ class Durations(Histogram):
             labels: Labels = (name, outcome) if self._has_names else (outcome,)
             found = Distribution.of(durations)
             # Only the thread of the node uses these series, so they need no lock.
-            self.labels(*labels).distribution.merge(found)
+            self.labels(*labels)._distribution.merge(found)
             if labels not in self._recent and len(self._recent) < SERIES_MAX:
                 self._recent[labels] = Distribution(factor=FACTOR)
             if labels in self._recent:

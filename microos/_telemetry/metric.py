@@ -46,8 +46,10 @@ class _Number:
 
     def __init__(self) -> None:
         self.value = 0.0
+        """The current value."""
 
     def read(self) -> float:
+        """Return the current value."""
         return self.value
 
     def reset(self) -> None:
@@ -97,10 +99,10 @@ class GaugeSeries(_Number):
 class HistogramSeries:
     """The distribution of measured values."""
 
-    __slots__ = ("distribution",)
+    __slots__ = ("_distribution",)
 
     def __init__(self) -> None:
-        self.distribution = Distribution()
+        self._distribution = Distribution()
         """Use it directly only if a single thread writes and reads this series."""
 
     def observe(self, value: float) -> None:
@@ -110,7 +112,7 @@ class HistogramSeries:
             ValueError: It is infinite, or no number.
         """
         with _lock:
-            self.distribution.add(value)
+            self._distribution.add(value)
 
     def time(self) -> Timer:
         """Return a block whose duration is counted [s]."""
@@ -119,12 +121,12 @@ class HistogramSeries:
     def read(self) -> Distribution:
         """Return a copy of the distribution."""
         with _lock:
-            return self.distribution.copy()
+            return self._distribution.copy()
 
     def reset(self) -> None:
         """Forget all values. Prometheus takes this for a restart of the process."""
         with _lock:
-            self.distribution = Distribution()
+            self._distribution = Distribution()
 
 
 class Timer:
@@ -161,6 +163,7 @@ class Metric(Generic[S]):
     """
 
     kind: ClassVar[str]
+    """`counter`, `gauge` or `histogram`."""
     _new_series: type[S]
 
     def __init__(
@@ -192,11 +195,14 @@ class Metric(Generic[S]):
                     "underscores, and begin with a letter"
                 )
         self.name = name.removesuffix("_total") if self.kind == "counter" else name
+        """The name, without the suffix `_total` of a counter."""
         self.help = help
+        """What the metric measures."""
         self.label_names = tuple(labels)
+        """The names of its labels, in order."""
         self._defaults = dict(labels) if isinstance(labels, Mapping) else {}
         self._series: dict[tuple[str, ...], S] = {}
-        known = registry.add(self)
+        known = registry._add(self)
         if known is not self:
             if (type(known), known.label_names) != (type(self), self.label_names):
                 raise ValueError(

@@ -71,7 +71,7 @@ class Registry:
                 raise ValueError(f"a label of all metrics cannot have the name {name!r}; rename it")
         self._labels = {name: text_of(value) for name, value in labels.items()}
 
-    def labelled(self, family: Family) -> Family:
+    def _labelled(self, family: Family) -> Family:
         """Return a metric with the labels that all metrics have."""
         added = {name: v for name, v in self._labels.items() if name not in family.label_names}
         if not added:
@@ -81,12 +81,12 @@ class Registry:
         names = family.label_names + tuple(added)
         return msgspec.structs.replace(family, label_names=names, samples=samples)
 
-    def add(self, metric: Collector) -> Any:
+    def _add(self, metric: Collector) -> Any:
         """List a metric. Return the one that already has its name, else itself."""
         with self._lock:
             return self._metrics.setdefault(metric.name, metric)
 
-    def find(self, name: str) -> Any:
+    def _find(self, name: str) -> Any:
         """Return the metric with this name, or None."""
         return self._metrics.get(name)
 
@@ -107,7 +107,7 @@ class Registry:
         found = {metric.name: metric.collect() for metric in list(self._metrics.values())}
         for source in list(self._sources) if has_sources else ():
             found |= {family.name: family for family in source()}
-        return [self.labelled(found[name]) for name in sorted(found)]
+        return [self._labelled(found[name]) for name in sorted(found)]
 
 
 registry = Registry()

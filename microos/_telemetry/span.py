@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 
-class Event(msgspec.Struct, frozen=True, array_like=True):
+class SpanEvent(msgspec.Struct, frozen=True, array_like=True):
     """Something that happened during a span."""
 
     time: float
@@ -39,4 +39,4 @@ class Span(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
     """Type and text of the exception that ended it."""
     fields: dict[str, Any] = {}
-    events: list[Event] = []
+    events: list[SpanEvent] = []

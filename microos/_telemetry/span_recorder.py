@@ -33,7 +33,7 @@ import msgspec
 from microos._base import limits
 from microos._base.types import Random
 from microos._telemetry.log_record import text_of
-from microos._telemetry.span import Event, Span
+from microos._telemetry.span import Span, SpanEvent
 from microos._telemetry.trace_context import (
     NOTHING,
     SAMPLED,
@@ -123,7 +123,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     """Seconds from start to end; 0 while the span is open."""
     error: str = ""
     """The type and message of the exception that ended the span, or empty."""
-    _events: tuple[Event, ...] = ()
+    _events: tuple[SpanEvent, ...] = ()
     _node: str = ""
     """The node that answered, if the first attempt succeeded. It lasted as long as the call."""
     _attempts: tuple[Request, ...] = ()
@@ -139,7 +139,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         """Note that something has happened now."""
         if len(self._events) < limits.SPAN_EVENTS_MAX:
             now = self._trace.recorder.now() + self._trace.ahead
-            self._events = (*self._events, Event(now, text_of(text)[: limits.SPAN_TEXT_MAX]))
+            self._events = (*self._events, SpanEvent(now, text_of(text)[: limits.SPAN_TEXT_MAX]))
 
     def keep(self) -> None:
         """Keep this trace, whether or not it is slow or fails."""

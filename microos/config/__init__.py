@@ -1,1 +1,28 @@
 """The cluster's configuration, replicated to every node."""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos._base.watch import Watch
+    from microos._security.audit import AuditRecord
+    from microos.config._config import Config, ConfigItem, ConfigVersion
+    from microos.config._layers import ConfigSource, Layer
+    from microos.config._secrets import Secrets
+    from microos.config._value import ConfigFault, Value
+
+__all__ = [
+    "AuditRecord",
+    "Config",
+    "ConfigFault",
+    "ConfigItem",
+    "ConfigSource",
+    "ConfigVersion",
+    "Layer",
+    "Secrets",
+    "Value",
+    "Watch",
+]
+
+export_lazily(globals())

@@ -161,15 +161,15 @@ class Config(Handle):
         )
 
     @any_thread
-    def value(self, path: str, of: type[T], *, namespace: str = DEFAULT) -> Value[T]:
+    def value(self, path: str, type: type[T], *, namespace: str = DEFAULT) -> Value[T]:
         """Return a typed handle to `path`. No I/O.
 
         Raises:
             TypeError: The type is not supported.
         """
         parse_path(path)
-        codec_of(of, f"config {path!r}")
-        return self._values.declare(path, of, namespace)
+        codec_of(type, f"config {path!r}")
+        return self._values.declare(path, type, namespace)
 
     @in_caller
     async def check(

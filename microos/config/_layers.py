@@ -21,6 +21,7 @@ from microos.config._machine import is_plain
 from microos.config._secrets import is_sealed
 
 Layer = Literal["file", "url", "cluster", "environment", "override"]
+"""The kind of a configuration source."""
 
 
 class ConfigSource(msgspec.Struct, frozen=True):

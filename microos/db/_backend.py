@@ -25,28 +25,28 @@ import msgspec
 
 from microos.errors import MicroosError
 
-Kind = Literal["text", "integer", "float", "boolean", "time"]
+FieldKind = Literal["text", "integer", "float", "boolean", "time"]
 """Of the values of a field: `str`, `int` of 64 bits, `float`, `bool`, or `datetime` in UTC."""
 
-Fields = Mapping[str, Kind]
+FieldKinds = Mapping[str, FieldKind]
 """The fields of a table by which its records are found. A name consists of letters, digits and
 underscores, and does not begin with an underscore."""
 
-Value = str | int | float | bool | datetime
+FieldValue = str | int | float | bool | datetime
 """A text has at most `limits.DB_TEXT` characters, and no zero character."""
 
 NEVER = (1 << 63) - 1
 """The expiry of a row without a lifetime."""
 
 
-def index_value(value: Value | None) -> Any:
+def index_value(value: FieldValue | None) -> Any:
     """Convert a value for a database without microsecond timestamps and with a distinct -0.0."""
     if isinstance(value, datetime):
         return (value - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
     return value + 0.0 if isinstance(value, float) else value
 
 
-class Row(msgspec.Struct, frozen=True, array_like=True):
+class StoredRow(msgspec.Struct, frozen=True, array_like=True):
     """A record, as a backend stores it. All times are in µs since 1970."""
 
     id: str
@@ -60,18 +60,18 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     """JSON."""
 
 
-class Write(msgspec.Struct, frozen=True):
+class RowWrite(msgspec.Struct, frozen=True):
     """Replaces the row of an id if it has a version."""
 
     table: str
-    row: Row
-    fields: Mapping[str, Value]
+    row: StoredRow
+    fields: Mapping[str, FieldValue]
     """The values by which the row is found. It has no value in any other field."""
     version: int
     """0: only if there is no row of this id."""
 
 
-class Condition(msgspec.Struct, frozen=True):
+class FieldCondition(msgspec.Struct, frozen=True):
     """A condition on one field. Texts compare by the code points of their characters."""
 
     field: str
@@ -82,25 +82,25 @@ class Condition(msgspec.Struct, frozen=True):
     no value."""
 
 
-class Query(msgspec.Struct, frozen=True):
+class RowQuery(msgspec.Struct, frozen=True):
     """Selects rows of a table."""
 
     now: int
     """Rows that expire at this time or earlier are left out."""
-    conditions: tuple[Condition, ...] = ()
+    conditions: tuple[FieldCondition, ...] = ()
     """All must be true."""
     order: str = ""
     """Sort by this field, then by id. Rows without a value in it are left out. Empty: by id, or if
     the database cannot do so, in another order that never changes."""
     reverse: bool = False
     """Sort both in descending order."""
-    after: tuple[Value | None, str] | None = None
+    after: tuple[FieldValue | None, str] | None = None
     """Begin after the row with this value in the field `order`, and this id."""
     limit: int = 0
     """Most rows to return. `count` ignores it, and the three fields above."""
 
 
-class Backend(Protocol):
+class DatabaseBackend(Protocol):
     """One database. Its methods block, and are called in several threads at the same time.
 
     The constructor takes the URL and the number of these threads, and does not connect. It raises
@@ -129,19 +129,19 @@ class Backend(Protocol):
         None: The database uses the clock of this machine.
         """
 
-    def tables(self) -> Mapping[str, Fields]:
+    def tables(self) -> Mapping[str, FieldKinds]:
         """Return the tables that `prepare` has created, with all their fields."""
 
-    def prepare(self, table: str, fields: Fields) -> None:
+    def prepare(self, table: str, fields: FieldKinds) -> None:
         """Create a table unless it exists, and add these fields to it, with an index for each.
 
         Several nodes may do this at the same time. Rows that exist have no value in a new field.
         """
 
-    def read(self, table: str, id: str) -> Row | None:
+    def read(self, table: str, id: str) -> StoredRow | None:
         """Return a row, even if it has expired."""
 
-    def write(self, writes: Sequence[Write]) -> bool:
+    def write(self, writes: Sequence[RowWrite]) -> bool:
         """Make all writes, or none if a row does not have the required version.
 
         Args:
@@ -157,10 +157,10 @@ class Backend(Protocol):
     def remove(self, table: str, ids: Sequence[str]) -> None:
         """Delete rows, whatever their versions are. Only called if `has_transactions`."""
 
-    def search(self, table: str, query: Query) -> Sequence[Row]:
+    def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """Return the selected rows. Use an index."""
 
-    def count(self, table: str, query: Query) -> int:
+    def count(self, table: str, query: RowQuery) -> int:
         """Return the number of selected rows."""
 
     def purge(self, table: str, now: int) -> bool:
@@ -189,7 +189,7 @@ OWN = {
 """The backends of microos, by scheme."""
 
 
-def open_backend(url: str, threads: int) -> Backend:
+def open_backend(url: str, threads: int) -> DatabaseBackend:
     """Return the backend of a database, without connecting to it.
 
     Args:
@@ -218,5 +218,5 @@ def open_backend(url: str, threads: int) -> Backend:
                 f"{name or 'none'!r}, and the known kinds are {', '.join(sorted({*OWN, *found}))}"
             )
         make = found[name].load()
-    backend: Backend = make(url, threads)
+    backend: DatabaseBackend = make(url, threads)
     return backend

@@ -29,12 +29,12 @@ from microos._base.extras import missing_extra
 from microos.db._address import parse_address
 from microos.db._backend import (
     NEVER,
-    Condition,
-    Fields,
-    Kind,
-    Query,
-    Row,
-    Write,
+    FieldCondition,
+    FieldKind,
+    FieldKinds,
+    RowQuery,
+    RowWrite,
+    StoredRow,
     index_value,
 )
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
@@ -77,7 +77,7 @@ INDEX_TIMEOUT = 5.0
 STATEMENTS = 1000
 """Prepared statements that are kept."""
 
-TYPES: Mapping[str, Kind] = {
+TYPES: Mapping[str, FieldKind] = {
     "text": "text",
     "bigint": "integer",
     "double": "float",
@@ -123,7 +123,7 @@ class Cassandra:
         self._writing = [threading.Lock() for _ in range(8 * threads)]
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         if isinstance(error, NoHostAvailable):
             # Writes are not repeated, so none was sent.
             errors = error.errors.values() if isinstance(error.errors, dict) else ()
@@ -137,7 +137,7 @@ class Cassandra:
         return UncertainError if isinstance(error, others) else None
 
     def identify(self, proposed: str) -> str:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         self._create("_database", "key int PRIMARY KEY, id text")
         path = self._path("_database")
         read = f"SELECT id FROM {path} WHERE key = 0"
@@ -148,7 +148,7 @@ class Cassandra:
         return str(found[0][0])
 
     def time(self) -> float:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         (row,) = self._execute("SELECT toUnixTimestamp(now()) FROM system.local")
         return float(row[0]) / 1000
 
@@ -161,8 +161,8 @@ class Cassandra:
         id = uuid.uuid5(uuid.NAMESPACE_URL, f"microos/{self._keyspace}/{table}")
         self._execute(f"CREATE TABLE IF NOT EXISTS {self._path(table)} ({columns}) WITH id = {id}")
 
-    def tables(self) -> Mapping[str, Fields]:
-        """See `Backend`."""
+    def tables(self) -> Mapping[str, FieldKinds]:
+        """See `DatabaseBackend`."""
         rows = list(
             self._execute(
                 "SELECT table_name, column_name, type FROM system_schema.columns "
@@ -170,14 +170,16 @@ class Cassandra:
                 [self._keyspace],
             )
         )
-        found: dict[str, dict[str, Kind]] = {table: {} for table, name, _ in rows if name == "_id"}
+        found: dict[str, dict[str, FieldKind]] = {
+            table: {} for table, name, _ in rows if name == "_id"
+        }
         for table, name, kind in rows:
             if table in found and not name.startswith("_"):
                 found[table][name] = TYPES[kind]
         return found
 
-    def prepare(self, table: str, fields: Fields) -> None:
-        """See `Backend`."""
+    def prepare(self, table: str, fields: FieldKinds) -> None:
+        """See `DatabaseBackend`."""
         # `_ends` is `_expires` of rows with a lifetime. Only these are in its index.
         columns = '"_version" bigint, "_created" bigint, "_expires" bigint, "_ends" bigint'
         self._create(table, f'"_id" text PRIMARY KEY, {columns}, "_data" text')
@@ -189,14 +191,14 @@ class Cassandra:
             index = f'INDEX IF NOT EXISTS ON {self._path(table)} ("{name}")'
             self._execute(f"CREATE {index} USING 'sai'")
 
-    def read(self, table: str, id: str) -> Row | None:
-        """See `Backend`."""
+    def read(self, table: str, id: str) -> StoredRow | None:
+        """See `DatabaseBackend`."""
         statement = f'SELECT {_names(COLUMNS)} FROM {self._path(table)} WHERE "_id" = ?'
         row = self._execute(statement, [id]).one()
-        return None if row is None else Row(*row)
+        return None if row is None else StoredRow(*row)
 
-    def write(self, writes: Sequence[Write]) -> bool:
-        """See `Backend`."""
+    def write(self, writes: Sequence[RowWrite]) -> bool:
+        """See `DatabaseBackend`."""
         (write,) = writes
         row = write.row
         values: dict[str, Any] = {
@@ -230,7 +232,7 @@ class Cassandra:
         )
 
     def delete(self, table: str, id: str, version: int) -> bool:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         statement = f'DELETE FROM {self._path(table)} WHERE "_id" = ? IF "_version" = ?'
         return self._change(statement, id, [id, version])
 
@@ -239,8 +241,8 @@ class Cassandra:
         with self._writing[hash(id) % len(self._writing)]:
             return bool(self._execute(statement, values, repeat=False).was_applied)
 
-    def search(self, table: str, query: Query) -> Sequence[Row]:
-        """See `Backend`."""
+    def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
+        """See `DatabaseBackend`."""
         if not query.order and not query.reverse:
             rows = self._rows(table, query, query.after and query.after[1])
             return [row for row, _ in islice(rows, query.limit)]
@@ -250,11 +252,11 @@ class Cassandra:
             after = (index_value(value) if query.order else "", id)
             if query.order:  # Leaves out most rows of earlier pages.
                 comparison = "lte" if query.reverse else "gte"
-                conditions += (Condition(query.order, comparison, value),)
+                conditions += (FieldCondition(query.order, comparison, value),)
         select, is_next = heapq.nsmallest, operator.gt
         if query.reverse:
             select, is_next = heapq.nlargest, operator.lt
-        rows = self._rows(table, Query(query.now, conditions, query.order))
+        rows = self._rows(table, RowQuery(query.now, conditions, query.order))
         sortable = (
             ((value if query.order else "", row.id), row)
             for row, value in rows
@@ -263,8 +265,8 @@ class Cassandra:
         following = (each for each in sortable if after is None or is_next(each[0], after))
         return [row for _, row in select(query.limit, following, key=operator.itemgetter(0))]
 
-    def count(self, table: str, query: Query) -> int:
-        """See `Backend`."""
+    def count(self, table: str, query: RowQuery) -> int:
+        """See `DatabaseBackend`."""
         selections, others = _selections(query)
         if others:
             return sum(1 for _ in self._rows(table, query))
@@ -277,8 +279,8 @@ class Cassandra:
         )
 
     def _rows(
-        self, table: str, query: Query, after: str | None = None
-    ) -> Iterator[tuple[Row, Any]]:
+        self, table: str, query: RowQuery, after: str | None = None
+    ) -> Iterator[tuple[StoredRow, Any]]:
         """Yield the selected rows in the order of their tokens, with their values of `order`.
 
         Args:
@@ -306,10 +308,10 @@ class Cassandra:
                     )
                 row, compared = found[: len(COLUMNS)], found[len(COLUMNS) :]
                 if all(map(_is_true, others, compared)):
-                    yield Row(*row), compared[-1]
+                    yield StoredRow(*row), compared[-1]
 
     def purge(self, table: str, now: int) -> bool:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         expired = (
             f'SELECT "_id", "_version" FROM {self._path(table)} WHERE "_ends" <= ? LIMIT {PURGED}'
         )
@@ -401,7 +403,7 @@ class Cassandra:
             raise
 
     def close(self) -> None:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         with self._connecting:
             client, self._client = self._client, None
         if client is not None:
@@ -417,14 +419,14 @@ def _names(columns: Any) -> str:
     return ", ".join(f'"{name}"' for name in columns)
 
 
-def _selections(query: Query) -> tuple[list[tuple[str, list[Any]]], list[Condition]]:
+def _selections(query: RowQuery) -> tuple[list[tuple[str, list[Any]]], list[FieldCondition]]:
     """Return the conditions in CQL, and those that Cassandra cannot decide.
 
     The rows are those of all returned statements together.
     """
     where, values = ['"_expires" > ?'], [query.now]
-    others: list[Condition] = []
-    alternatives: Condition | None = None
+    others: list[FieldCondition] = []
+    alternatives: FieldCondition | None = None
     for condition in query.conditions:
         value = condition.value
         if condition.operator == "in" and alternatives is None:
@@ -446,7 +448,7 @@ def _selections(query: Query) -> tuple[list[tuple[str, list[Any]]], list[Conditi
     return [(text, [*values, value]) for value in different], others
 
 
-def _is_true(condition: Condition, found: Any) -> bool:
+def _is_true(condition: FieldCondition, found: Any) -> bool:
     """Return whether a stored value fulfils a condition."""
     value = condition.value
     if found is None or value is None:

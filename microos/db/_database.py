@@ -20,7 +20,15 @@ from typing import Any
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos.db import _outbox as outbox
-from microos.db._backend import NEVER, Backend, Fields, Query, Row, Value, Write
+from microos.db._backend import (
+    NEVER,
+    DatabaseBackend,
+    FieldKinds,
+    FieldValue,
+    RowQuery,
+    RowWrite,
+    StoredRow,
+)
 from microos.db._fields import TableFields
 from microos.db._messages import Found, Mode, Schema, Search
 from microos.errors import (
@@ -46,7 +54,7 @@ class Database:
         wall: Returns the time since 1970 [s].
     """
 
-    def __init__(self, name: str, backend: Backend, wall: Callable[[], float]) -> None:
+    def __init__(self, name: str, backend: DatabaseBackend, wall: Callable[[], float]) -> None:
         self.name = name
         self.backend = backend
         self._wall = wall
@@ -55,7 +63,7 @@ class Database:
 
     # Reading.
 
-    def read(self, schema: Schema, id: str) -> Row | None:
+    def read(self, schema: Schema, id: str) -> StoredRow | None:
         """Return a record, or None if there is none."""
         self._table(schema)
         row = self.backend.read(schema.name, id)
@@ -80,9 +88,9 @@ class Database:
         if conditions is None:
             return Found((), "")
         after = _position(search.after, order) if search.after else None
-        query = Query(self.now(), conditions, order, search.reverse, after, search.limit + 1)
+        query = RowQuery(self.now(), conditions, order, search.reverse, after, search.limit + 1)
         found = self.backend.search(schema.name, query)
-        rows: list[Row] = []
+        rows: list[StoredRow] = []
         size = 0
         for row in found[: search.limit]:
             if size > limits.DB_PAGE_BYTES:
@@ -101,7 +109,7 @@ class Database:
         conditions = table.conditions(where)
         if conditions is None:
             return 0
-        return self.backend.count(schema.name, Query(self.now(), conditions))
+        return self.backend.count(schema.name, RowQuery(self.now(), conditions))
 
     # Writing.
 
@@ -144,14 +152,14 @@ class Database:
             self._check(schema, id, present, mode, version)
             before = 0 if found is None else found.version
             new = max(now, before + 1)
-            row = Row(
+            row = StoredRow(
                 id,
                 new,
                 new if present is None else present.created,
                 NEVER if ttl is None else int(min(now + ttl * 1e6, NEVER)),
                 data,
             )
-            writes = [Write(schema.name, row, values, before)]
+            writes = [RowWrite(schema.name, row, values, before)]
             if self.backend.write([*writes, *outbox.writes(schema.name, row, events)]):
                 return new
             found = self.backend.read(schema.name, id)
@@ -193,7 +201,7 @@ class Database:
                     del self._tables[name]
 
     def _check(
-        self, schema: Schema, id: str, present: Row | None, mode: Mode, version: int | None
+        self, schema: Schema, id: str, present: StoredRow | None, mode: Mode, version: int | None
     ) -> None:
         where = f"table {schema.name!r}, record {id!r}"
         if present is None:
@@ -225,7 +233,7 @@ class Database:
 
     # Tables and fields.
 
-    def tables(self) -> Mapping[str, Fields]:
+    def tables(self) -> Mapping[str, FieldKinds]:
         """Return all tables with their fields."""
         return self.backend.tables()
 
@@ -280,7 +288,7 @@ def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:
 _decode_position: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
 
 
-def _position(cursor: str, order: str) -> tuple[Value | None, str]:
+def _position(cursor: str, order: str) -> tuple[FieldValue | None, str]:
     """Return the value and the id in a cursor.
 
     Raises:

@@ -22,7 +22,7 @@ from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
 from microos._security.access import acting_as, actor
 from microos.config._config import Config
-from microos.db._backend import Kind
+from microos.db._backend import FieldKind
 from microos.db._table import Table
 from microos.discovery._discovery import Discovery
 from microos.errors import (
@@ -47,7 +47,7 @@ THREADS = 8
 
 IDEMPOTENT = ("read", "search", "count", "tables")
 
-_tables: Decoder[dict[str, dict[str, Kind]]] = Decoder(dict[str, dict[str, Kind]])
+_tables: Decoder[dict[str, dict[str, FieldKind]]] = Decoder(dict[str, dict[str, FieldKind]])
 
 
 class _Endpoint(msgspec.Struct, frozen=True):
@@ -75,12 +75,7 @@ class ServedBy(msgspec.Struct, frozen=True):
 
 
 class Databases(Handle):
-    """`node.db`.
-
-    Args:
-        name: Of the node.
-        offer: Begins to answer the calls of a service.
-    """
+    """`node.db`."""
 
     def __init__(
         self,
@@ -92,6 +87,12 @@ class Databases(Handle):
         name: str,
         offer: Callable[[Service], None],
     ) -> None:
+        """Called by microos only.
+
+        Args:
+            name: Of the node.
+            offer: Begins to answer the calls of a service.
+        """
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._discovery = discovery
@@ -233,7 +234,7 @@ class Databases(Handle):
 
     async def tables(
         self, database: str, *, timeout: float | None = None
-    ) -> dict[str, dict[str, Kind]]:
+    ) -> dict[str, dict[str, FieldKind]]:
         """Return the tables of a database, with the kinds of their indexed fields."""
         return await self._call(database, "tables", _tables, (), timeout)
 

@@ -18,10 +18,10 @@ import msgspec
 
 from microos._base import limits
 from microos._values import Codec, InvalidValueError
-from microos.db._backend import Condition, Fields, Kind, Value
+from microos.db._backend import FieldCondition, FieldKind, FieldKinds, FieldValue
 from microos.errors import LimitError, RejectedError
 
-TYPES: Mapping[Kind, Any] = {
+TYPES: Mapping[FieldKind, Any] = {
     "text": str,
     "integer": Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)],
     "float": float,
@@ -36,7 +36,7 @@ COMPARISONS = ("lt", "lte", "gt", "gte")
 class TableFields:
     """The indexed fields of one table."""
 
-    def __init__(self, table: str, kinds: Fields) -> None:
+    def __init__(self, table: str, kinds: FieldKinds) -> None:
         self.kinds = kinds
         self._where = f"table {table!r}"
         # The names of the attributes do not matter, and so cannot be wrong.
@@ -45,9 +45,9 @@ class TableFields:
             (attribute, Any if kinds[name] == "text" else TYPES[kinds[name]] | None, None)
             for attribute, name in attributes.items()
         ]
-        self._codec = Codec[Any](msgspec.defstruct("Fields", members, rename=attributes))
+        self._codec = Codec[Any](msgspec.defstruct("FieldKinds", members, rename=attributes))
 
-    def kind(self, field: str) -> Kind:
+    def kind(self, field: str) -> FieldKind:
         """Return the kind of a field.
 
         Raises:
@@ -61,7 +61,7 @@ class TableFields:
             )
         return kind
 
-    def values(self, data: str) -> dict[str, Value]:
+    def values(self, data: str) -> dict[str, FieldValue]:
         """Return the indexed values of a record, without the fields that have none.
 
         Args:
@@ -78,7 +78,7 @@ class TableFields:
             raise RejectedError(
                 f"{self._where}: the record does not fit the fields of the table: {error}"
             ) from error
-        values: dict[str, Value] = {}
+        values: dict[str, FieldValue] = {}
         for field, value in zip(self.kinds, found, strict=True):
             if self.kinds[field] == "text" and not isinstance(value, str | None):
                 if not isinstance(value, UUID | date):  # These are tagged within a union.
@@ -92,7 +92,7 @@ class TableFields:
                 values[field] = value[: limits.DB_TEXT] if isinstance(value, str) else value
         return values
 
-    def conditions(self, where: Mapping[str, Any]) -> tuple[Condition, ...] | None:
+    def conditions(self, where: Mapping[str, Any]) -> tuple[FieldCondition, ...] | None:
         """Return conditions as backends get them, or None if no record can fulfil them.
 
         Args:
@@ -101,16 +101,16 @@ class TableFields:
         Raises:
             RejectedError: A field is not indexed, or a value does not fit it.
         """
-        found: list[Condition] = []
+        found: list[FieldCondition] = []
         for name, value in where.items():
             field, operator = name, "eq"
             if name not in self.kinds and "__" in name:
                 field, _, operator = name.rpartition("__")
             kind = self.kind(field)
             if operator == "eq" and value is None:
-                found.append(Condition(field, "eq", None))
+                found.append(FieldCondition(field, "eq", None))
             elif operator in ("eq", *COMPARISONS):
-                found.append(Condition(field, operator, self._searched(field, value)))
+                found.append(FieldCondition(field, operator, self._searched(field, value)))
             elif operator == "in" and isinstance(value, list):
                 if len(value) > limits.DB_PAGE_MAX:
                     raise LimitError(
@@ -119,13 +119,13 @@ class TableFields:
                     )
                 if not value:
                     return None
-                found.append(Condition(field, "in", [self._searched(field, v) for v in value]))
+                found.append(FieldCondition(field, "in", [self._searched(field, v) for v in value]))
             elif operator == "prefix" and kind == "text":
                 prefix = self._searched(field, value)
-                found.append(Condition(field, "gte", prefix))
+                found.append(FieldCondition(field, "gte", prefix))
                 end = _after_prefix(prefix)
                 if end:
-                    found.append(Condition(field, "lt", end))
+                    found.append(FieldCondition(field, "lt", end))
             else:
                 raise RejectedError(
                     f"{self._where}: {name} is not a valid condition; use {field}, or {field}__ "

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from microos._base import limits
-from microos.db._backend import Kind, Row
+from microos.db._backend import FieldKind, StoredRow
 
 NAME = r"^[A-Za-z][A-Za-z0-9_]*(?!\n)$"
 """Of tables and fields. They become part of SQL statements."""
@@ -24,7 +24,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True):
     """A table, as a program declares it."""
 
     name: Name
-    fields: dict[Name, Kind] | None = None
+    fields: dict[Name, FieldKind] | None = None
     """None: the table exists, and the program does not know its fields."""
 
 
@@ -41,6 +41,6 @@ class Search(msgspec.Struct, frozen=True, array_like=True):
 class Found(msgspec.Struct, frozen=True, array_like=True):
     """One page of the selected rows."""
 
-    rows: tuple[Row, ...]
+    rows: tuple[StoredRow, ...]
     next: str
     """Continues the search as `Search.after`. Empty if there are no more rows."""

@@ -14,7 +14,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from microos._base import limits
 from microos._base.extras import missing_extra
-from microos.db._backend import Kind
+from microos.db._backend import FieldKind
 from microos.db._sql import (
     CONNECT_TIMEOUT,
     IDLE_TIMEOUT,
@@ -47,7 +47,7 @@ SESSION = (
 class MySQL(SqlDatabase):
     """A database on a MySQL or MariaDB server."""
 
-    _types: Mapping[Kind, tuple[str, str]] = {
+    _types: Mapping[FieldKind, tuple[str, str]] = {
         "text": ("varchar", f"({limits.DB_TEXT})"),
         "integer": ("bigint", ""),
         "float": ("double", ""),

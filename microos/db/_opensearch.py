@@ -18,7 +18,7 @@ from typing import Any
 
 from microos._base.extras import missing_extra
 from microos.db._address import parse_address
-from microos.db._backend import Fields, Kind, Query, Row, Write, index_value
+from microos.db._backend import FieldKind, FieldKinds, RowQuery, RowWrite, StoredRow, index_value
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
 try:
@@ -39,9 +39,9 @@ ROW = {
     "_expires": {"type": "long"},
     "_data": {"type": "keyword", "index": False, "doc_values": False},
 }
-"""The fields of a row, in the order of `Row`."""
+"""The fields of a row, in the order of `StoredRow`."""
 
-TYPES: Mapping[Kind, Mapping[str, Any]] = {
+TYPES: Mapping[FieldKind, Mapping[str, Any]] = {
     "text": {"type": "keyword"},
     "integer": {"type": "long"},
     "float": {"type": "double"},
@@ -85,7 +85,7 @@ class OpenSearch:
         self._client = Client(**self._options)
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         if isinstance(error, exceptions.ConnectionError):
             was_connected = not isinstance(error.info, ConnectTimeoutError | NewConnectionError)
             return UncertainError if was_connected else UnavailableError
@@ -97,14 +97,14 @@ class OpenSearch:
         return RejectedError if isinstance(error, exceptions.OpenSearchException) else None
 
     def identify(self, proposed: str) -> str:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         index = f"{self._prefix}_database"
         self._create(index, {})
         self._client.create(index=index, id="id", body={"id": proposed}, ignore=409)
         return str(self._client.get(index=index, id="id")["_source"]["id"])
 
     def time(self) -> float:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         statistics = self._client.nodes.stats(node_id="_local", metric="os")
         (node,) = statistics["nodes"].values()
         return float(node["timestamp"]) / 1000
@@ -125,9 +125,9 @@ class OpenSearch:
             if error.error != "resource_already_exists_exception":
                 raise
 
-    def tables(self) -> Mapping[str, Fields]:
-        """See `Backend`."""
-        found: dict[str, dict[str, Kind]] = {}
+    def tables(self) -> Mapping[str, FieldKinds]:
+        """See `DatabaseBackend`."""
+        found: dict[str, dict[str, FieldKind]] = {}
         for index in self._client.indices.get_mapping(index=f"{self._prefix}*").values():
             mappings = index["mappings"]
             if "_meta" in mappings:
@@ -138,8 +138,8 @@ class OpenSearch:
                 }
         return found
 
-    def prepare(self, table: str, fields: Fields) -> None:
-        """See `Backend`."""
+    def prepare(self, table: str, fields: FieldKinds) -> None:
+        """See `DatabaseBackend`."""
         index = self._index(table)
         self._create(index, {"_meta": {"table": table}, "properties": ROW})
         properties = {name: TYPES[kind] for name, kind in fields.items()}
@@ -149,8 +149,8 @@ class OpenSearch:
         """Return the index of a table. Its name cannot have capital letters."""
         return self._prefix + re.sub("[A-Z]", lambda letter: f"{letter[0].lower()}-", table)
 
-    def read(self, table: str, id: str) -> Row | None:
-        """See `Backend`."""
+    def read(self, table: str, id: str) -> StoredRow | None:
+        """See `DatabaseBackend`."""
         found = self._find(table, id)
         return _row(found) if found else None
 
@@ -159,8 +159,8 @@ class OpenSearch:
         found = self._client.get(index=self._index(table), id=_hash(id), ignore=404)
         return found if found.get("found") else None
 
-    def write(self, writes: Sequence[Write]) -> bool:
-        """See `Backend`."""
+    def write(self, writes: Sequence[RowWrite]) -> bool:
+        """See `DatabaseBackend`."""
         (write,) = writes
         fields = {name: index_value(value) for name, value in write.fields.items()}
         row = write.row
@@ -182,7 +182,7 @@ class OpenSearch:
         return "error" not in result
 
     def delete(self, table: str, id: str, version: int) -> bool:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         condition = self._position(table, id, version)
         if not condition:
             return False
@@ -198,8 +198,8 @@ class OpenSearch:
             return {}
         return {"if_seq_no": found["_seq_no"], "if_primary_term": found["_primary_term"]}
 
-    def search(self, table: str, query: Query) -> Sequence[Row]:
-        """See `Backend`."""
+    def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
+        """See `DatabaseBackend`."""
         keys = [query.order, "_key"] if query.order else ["_key"]
         selected = _selected(query)
         if query.order:
@@ -220,14 +220,14 @@ class OpenSearch:
         hits: list[Any] = self._client.search(index=index, body=body)["hits"]["hits"]
         return hits
 
-    def count(self, table: str, query: Query) -> int:
-        """See `Backend`."""
+    def count(self, table: str, query: RowQuery) -> int:
+        """See `DatabaseBackend`."""
         index = self._index(table)
         self._client.indices.refresh(index=index)
         return int(self._client.count(index=index, body={"query": _selected(query)})["count"])
 
     def purge(self, table: str, now: int) -> bool:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         body = {
             "query": {"range": {"_expires": {"lte": now}}},
             "size": PURGED,
@@ -249,7 +249,7 @@ class OpenSearch:
         return len(deletes) == PURGED
 
     def close(self) -> None:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         # urllib3 closes the connections of a client that is not used any more.
         self._client = Client(**self._options)
 
@@ -258,11 +258,11 @@ def _hash(id: str) -> str:
     return sha256(id.encode()).hexdigest()
 
 
-def _row(document: Any) -> Row:
-    return Row(*(document["_source"][name] for name in ROW))
+def _row(document: Any) -> StoredRow:
+    return StoredRow(*(document["_source"][name] for name in ROW))
 
 
-def _selected(query: Query) -> dict[str, Any]:
+def _selected(query: RowQuery) -> dict[str, Any]:
     """Return the conditions in the query language of OpenSearch."""
     required: list[Any] = [{"range": {"_expires": {"gt": query.now}}}]
     excluded = []

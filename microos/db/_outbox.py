@@ -26,7 +26,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.hashing import u64
-from microos.db._backend import NEVER, Row, Write
+from microos.db._backend import NEVER, RowWrite, StoredRow
 from microos.db._messages import Schema, Search
 from microos.errors import LimitError, UncertainError
 from microos.event._events import TIMEOUT, Events
@@ -49,14 +49,14 @@ WRITE_TIME = 60.0
 _decode = msgspec.json.Decoder(bytes).decode
 
 
-def writes(table: str, row: Row, events: Sequence[Record]) -> Iterator[Write]:
+def writes(table: str, row: StoredRow, events: Sequence[Record]) -> Iterator[RowWrite]:
     """Yield the writes that store events together with a record."""
     writer = u64(f"{table}/{row.id}".encode())
     for number, event in enumerate(events):
         # Sorted by time. The id is also that of the event, so it must never be used twice.
         id = f"{row.version:016x}-{writer:016x}-{number}"
         data = msgspec.json.encode(encode(event)).decode()
-        yield Write(SCHEMA.name, Row(id, row.version, row.version, NEVER, data), {}, 0)
+        yield RowWrite(SCHEMA.name, StoredRow(id, row.version, row.version, NEVER, data), {}, 0)
 
 
 async def publish_events(

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from microos._base.extras import missing_extra
-from microos.db._backend import NEVER, Kind
+from microos.db._backend import NEVER, FieldKind
 from microos.db._sql import (
     CONNECT_TIMEOUT,
     IDLE_TIMEOUT,
@@ -33,7 +33,7 @@ except ImportError as error:
 class PostgreSQL(SqlDatabase):
     """A database on a PostgreSQL server."""
 
-    _types: Mapping[Kind, tuple[str, str]] = {
+    _types: Mapping[FieldKind, tuple[str, str]] = {
         "text": ("text", 'COLLATE "C"'),
         "integer": ("bigint", ""),
         "float": ("double precision", ""),

@@ -28,7 +28,7 @@ from microos._cluster.statistics import QueueStatistics
 from microos._telemetry.log_record import text_of
 from microos.config._config import Config
 from microos.config._value import Value
-from microos.db._backend import Kind, Row, open_backend
+from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database
 from microos.db._messages import Data, Found, Id, Mode, Schema, Search
 from microos.db._outbox import INTERVAL as OUTBOX_INTERVAL
@@ -326,7 +326,7 @@ class ServedDatabase:
 class DatabaseService(Service):
     """The service of a database. Its handlers run in the node's own thread."""
 
-    is_reserved = True
+    _is_reserved = True
     _passes_errors_through = True
 
 
@@ -362,7 +362,7 @@ def service_of(served: ServedDatabase, publish_events: Callable[[], Awaitable[No
             )
 
     @service.rpc(idempotent=True, internal=True, public=True)
-    async def read(schema: Schema, id: Id) -> Row | None:
+    async def read(schema: Schema, id: Id) -> StoredRow | None:
         require(f"db.read/{served.name}.{schema.name}")
         return await served.use(lambda database: database.read(schema, id))
 
@@ -377,7 +377,7 @@ def service_of(served: ServedDatabase, publish_events: Callable[[], Awaitable[No
         return await served.use(lambda database: database.count(schema, where))
 
     @service.rpc(idempotent=True, internal=True, public=True)
-    async def tables() -> dict[str, dict[str, Kind]]:
+    async def tables() -> dict[str, dict[str, FieldKind]]:
         found = await served.use(Database.tables)
         return {name: dict(fields) for name, fields in found.items() if may_read(name)}
 

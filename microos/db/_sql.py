@@ -14,7 +14,15 @@ from queue import LifoQueue
 from time import monotonic
 from typing import Any
 
-from microos.db._backend import NEVER, Condition, Fields, Kind, Query, Row, Write
+from microos.db._backend import (
+    NEVER,
+    FieldCondition,
+    FieldKind,
+    FieldKinds,
+    RowQuery,
+    RowWrite,
+    StoredRow,
+)
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
 CONNECT_TIMEOUT = 5
@@ -63,7 +71,7 @@ class SqlDatabase:
     blocks = True
     has_transactions = True
 
-    _types: Mapping[Kind, tuple[str, str]]
+    _types: Mapping[FieldKind, tuple[str, str]]
     """For each kind, the type as the database lists it, and the rest of the declaration."""
     _list_columns: str
     """A statement that returns table, name and type of all columns, in their order."""
@@ -154,7 +162,7 @@ class SqlDatabase:
         cursor.execute(statement.replace("?", "%s"), values)
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
-        """See `Backend`. All writes are transactions, so only a failed commit is uncertain."""
+        """See `DatabaseBackend`. All writes are transactions, so only a failed commit is uncertain."""
         if isinstance(error, _CommitError):
             return UncertainError
         driver = self._driver
@@ -164,7 +172,7 @@ class SqlDatabase:
         return RejectedError if isinstance(error, driver.Error) else None
 
     def close(self) -> None:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         pool, self._idle = self._idle, self._new_pool()
         for connection, _ in [pool.get() for _ in range(pool.qsize())]:
             if connection is not None:
@@ -174,7 +182,7 @@ class SqlDatabase:
     # Tables.
 
     def identify(self, proposed: str) -> str:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         try:
             row = self.read(DATABASE, "id")
         except self._no_table:
@@ -182,27 +190,27 @@ class SqlDatabase:
             row = None
         if row is None:
             # Another node may be faster.
-            self.write([Write(DATABASE, Row("id", 1, 0, NEVER, proposed), {}, 0)])
+            self.write([RowWrite(DATABASE, StoredRow("id", 1, 0, NEVER, proposed), {}, 0)])
             row = self.read(DATABASE, "id")
             assert row is not None
         return row.data
 
     def time(self) -> float | None:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         with self._cursor() as cursor:
             cursor.execute(self._read_time)
             (time,) = cursor.fetchone()
         return float(time)
 
-    def tables(self) -> Mapping[str, Fields]:
-        """See `Backend`."""
+    def tables(self) -> Mapping[str, FieldKinds]:
+        """See `DatabaseBackend`."""
         found = self._tables()
         found.pop(DATABASE, None)
         return found
 
-    def _tables(self) -> dict[str, Fields]:
+    def _tables(self) -> dict[str, FieldKinds]:
         kinds = {type: kind for kind, (type, _) in self._types.items()}
-        found: dict[str, dict[str, Kind]] = {}
+        found: dict[str, dict[str, FieldKind]] = {}
         with self._cursor() as cursor:
             cursor.execute(self._list_columns)
             for table, column, type in cursor:
@@ -212,8 +220,8 @@ class SqlDatabase:
                     found[table][column] = kinds[type]
         return dict(found)
 
-    def prepare(self, table: str, fields: Fields) -> None:
-        """See `Backend`."""
+    def prepare(self, table: str, fields: FieldKinds) -> None:
+        """See `DatabaseBackend`."""
         while True:
             known = self._tables().get(table)
             new = {name: kind for name, kind in fields.items() if name not in (known or {})}
@@ -243,16 +251,16 @@ class SqlDatabase:
 
     # Rows.
 
-    def read(self, table: str, id: str) -> Row | None:
-        """See `Backend`."""
+    def read(self, table: str, id: str) -> StoredRow | None:
+        """See `DatabaseBackend`."""
         with self._cursor() as cursor:
             statement = f'SELECT {COLUMNS} FROM "{table}" WHERE _id = ?'
             self._execute(cursor, statement, (id,), prepare=True)
             row = cursor.fetchone()
-        return None if row is None else Row(*row)
+        return None if row is None else StoredRow(*row)
 
-    def write(self, writes: Sequence[Write]) -> bool:
-        """See `Backend`."""
+    def write(self, writes: Sequence[RowWrite]) -> bool:
+        """See `DatabaseBackend`."""
         try:
             with self._transaction() as cursor:
                 for write in writes:
@@ -261,7 +269,7 @@ class SqlDatabase:
             return False
         return True
 
-    def _write(self, cursor: Any, write: Write) -> None:
+    def _write(self, cursor: Any, write: RowWrite) -> None:
         row = write.row
         # The new row has no value in columns that other nodes have added meanwhile.
         if write.version and not self._delete(cursor, write.table, row.id, write.version):
@@ -272,7 +280,7 @@ class SqlDatabase:
         self._execute(cursor, statement, values)
 
     def delete(self, table: str, id: str, version: int) -> bool:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         with self._transaction() as cursor:
             return self._delete(cursor, table, id, version)
 
@@ -283,12 +291,12 @@ class SqlDatabase:
         return bool(cursor.rowcount)
 
     def remove(self, table: str, ids: Sequence[str]) -> None:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         with self._transaction() as cursor:
             self._execute(cursor, f'DELETE FROM "{table}" WHERE _id IN ({_marks(ids)})', ids)
 
-    def search(self, table: str, query: Query) -> Sequence[Row]:
-        """See `Backend`."""
+    def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
+        """See `DatabaseBackend`."""
         where, values = _where(query.conditions, query.now)
         direction, sign = ("DESC", "<") if query.reverse else ("ASC", ">")
         order, field = f"_id {direction}", f'"{query.order}"'
@@ -307,10 +315,10 @@ class SqlDatabase:
         statement = f'SELECT {COLUMNS} FROM "{table}" WHERE {where} ORDER BY {order} LIMIT ?'
         with self._cursor() as cursor:
             self._execute(cursor, statement, (*values, query.limit))
-            return [Row(*row) for row in cursor]
+            return [StoredRow(*row) for row in cursor]
 
-    def count(self, table: str, query: Query) -> int:
-        """See `Backend`."""
+    def count(self, table: str, query: RowQuery) -> int:
+        """See `DatabaseBackend`."""
         where, values = _where(query.conditions, query.now)
         with self._cursor() as cursor:
             self._execute(cursor, f'SELECT COUNT(*) FROM "{table}" WHERE {where}', values)
@@ -318,7 +326,7 @@ class SqlDatabase:
         return int(count)
 
     def purge(self, table: str, now: int) -> bool:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
         # The first condition selects the partial index of SQLite and PostgreSQL.
         expired = f'FROM "{table}" WHERE _expires < {NEVER} AND _expires <= ?'
         with self._transaction() as cursor:
@@ -334,7 +342,7 @@ def _marks(values: Sequence[Any]) -> str:
     return ", ".join("?" * len(values))
 
 
-def _where(conditions: Sequence[Condition], now: int) -> tuple[str, list[Any]]:
+def _where(conditions: Sequence[FieldCondition], now: int) -> tuple[str, list[Any]]:
     """Return the conditions as SQL, and the values of its parameters."""
     parts, values = ["_expires > ?"], [now]
     for condition in conditions:

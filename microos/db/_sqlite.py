@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
 
-from microos.db._backend import NEVER, Kind
+from microos.db._backend import NEVER, FieldKind
 from microos.db._sql import SqlDatabase
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
@@ -30,7 +30,7 @@ class Sqlite(SqlDatabase):
     """A database in a file or in memory."""
 
     # SQLite stores times as texts.
-    _types: Mapping[Kind, tuple[str, str]] = {
+    _types: Mapping[FieldKind, tuple[str, str]] = {
         "text": ("TEXT", ""),
         "integer": ("INTEGER", ""),
         "float": ("REAL", ""),
@@ -73,7 +73,7 @@ class Sqlite(SqlDatabase):
         return connection
 
     def identify(self, proposed: str) -> str:
-        """See `Backend`. Notice a file that was deleted or replaced."""
+        """See `DatabaseBackend`. Notice a file that was deleted or replaced."""
         if self._present_file() != self._file:
             self.close()  # Open connections would use the old file for ever.
         id = super().identify(proposed)
@@ -81,7 +81,7 @@ class Sqlite(SqlDatabase):
         return id
 
     def time(self) -> None:
-        """See `Backend`."""
+        """See `DatabaseBackend`."""
 
     def _present_file(self) -> tuple[int, int] | None:
         try:
@@ -110,7 +110,7 @@ class Sqlite(SqlDatabase):
         cursor.execute(statement, [_stored(value) for value in values])
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
-        """See `Backend`. A transaction that has failed is always rolled back."""
+        """See `DatabaseBackend`. A transaction that has failed is always rolled back."""
         # A wrong statement is an `OperationalError`, like a full disk.
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_ERROR:
             return RejectedError

@@ -24,7 +24,7 @@ from microos._base.codec import Decoder, type_name
 from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._values import UNTYPED, Codec, InvalidValueError, codec_of
 from microos._values.shapes import Shape, members_of
-from microos.db._backend import NEVER, Kind, Row
+from microos.db._backend import NEVER, FieldKind, StoredRow
 from microos.db._messages import NAME, Found, Mode, Schema, Search
 from microos.errors import LimitError, RejectedError, require_seconds, require_text
 from microos.event._events import Events
@@ -37,7 +37,7 @@ T = TypeVar("T")
 Call = Callable[..., Any]
 """Calls an endpoint of the database: (function, decoder of the result, arguments, timeout)."""
 
-_row: Decoder[Row | None] = Decoder(Row | None)
+_row: Decoder[StoredRow | None] = Decoder(StoredRow | None)
 _integer: Decoder[int] = Decoder(int)
 _nothing: Decoder[None] = Decoder(None)
 _found: Decoder[Found] = Decoder(Found)
@@ -77,6 +77,7 @@ class Table(Handle, Generic[T]):
                 f"underscores, and begins with a letter; found {name!r}"
             )
         self.name = name
+        """The name of the table."""
         self._call = call
         self._events = events
         self._codec: Codec[T] = codec_of(type, f"table {name!r}")
@@ -168,7 +169,7 @@ class Table(Handle, Generic[T]):
         """
         conditions = self._conditions(where)
 
-        async def read_page(after: bytes) -> tuple[list[tuple[str, Row]], bytes, bool]:
+        async def read_page(after: bytes) -> tuple[list[tuple[str, StoredRow]], bytes, bool]:
             search = Search(
                 conditions, self._key(order_by), reverse, after.decode(), limits.DB_PAGE_MAX
             )
@@ -319,7 +320,7 @@ class Table(Handle, Generic[T]):
             )
         return data.decode()
 
-    def _record(self, row: Row) -> Record[T]:
+    def _record(self, row: StoredRow) -> Record[T]:
         try:
             value = self._codec.decode(row.data.encode(), "json")
         except InvalidValueError as error:
@@ -346,9 +347,9 @@ def _is_name(name: str) -> bool:
     return re.match(NAME, name) is not None and len(name) <= limits.DB_NAME_TEXT
 
 
-def fields_of(codec: Codec[Any]) -> dict[str, Kind]:
+def fields_of(codec: Codec[Any]) -> dict[str, FieldKind]:
     """Return the fields of a type by which records can be found, by their names in JSON."""
-    fields: dict[str, Kind] = {}
+    fields: dict[str, FieldKind] = {}
     match members_of(codec.shape):
         case [Shape(kind="record") as record]:
             for key, field in record.fields.items():
@@ -358,7 +359,7 @@ def fields_of(codec: Codec[Any]) -> dict[str, Kind]:
     return fields
 
 
-def _kinds_of(shape: Shape) -> Iterator[Kind | None]:
+def _kinds_of(shape: Shape) -> Iterator[FieldKind | None]:
     """Yield the kinds of a type's values, or None for those that cannot be indexed."""
     classes = [shape.cls]
     if shape.kind == "custom":  # Such as AwareDatetime, EmailStr or HttpUrl.
@@ -371,7 +372,7 @@ def _kinds_of(shape: Shape) -> Iterator[Kind | None]:
         yield next((kind for base, kind in _KINDS.items() if issubclass(cls, base)), None)
 
 
-_KINDS: Mapping[type, Kind] = {
+_KINDS: Mapping[type, FieldKind] = {
     bool: "boolean",
     int: "integer",
     float: "float",

@@ -1,1 +1,30 @@
 """Service discovery: which nodes offer which services."""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos._base.types import Address, BootId, Incarnation, NodeId
+    from microos._base.watch import Watch
+    from microos.discovery._discovery import Change, Changes, Discovery, Heartbeat, Instance
+    from microos.discovery._record import Subscription
+    from microos.gossip.members import Member, State
+
+__all__ = [
+    "Address",
+    "BootId",
+    "Change",
+    "Changes",
+    "Discovery",
+    "Heartbeat",
+    "Incarnation",
+    "Instance",
+    "Member",
+    "NodeId",
+    "State",
+    "Subscription",
+    "Watch",
+]
+
+export_lazily(globals())

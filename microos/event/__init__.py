@@ -1,1 +1,26 @@
 """Transient messages and durable events."""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos.event._events import EventReader, Events, GroupInfo, Topic
+    from microos.event._machine import Retention
+    from microos.event._messages import Message, MessageReader
+    from microos.event._record import Event
+    from microos.event._topic import Start
+
+__all__ = [
+    "Event",
+    "EventReader",
+    "Events",
+    "GroupInfo",
+    "Message",
+    "MessageReader",
+    "Retention",
+    "Start",
+    "Topic",
+]
+
+export_lazily(globals())

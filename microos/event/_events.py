@@ -87,13 +87,14 @@ class GroupInfo(msgspec.Struct, frozen=True):
 
 
 class Events(Handle):
-    """The durable events of the cluster.
-
-    Args:
-        origin: The name of this node's service, or of the node.
-    """
+    """The durable events of the cluster."""
 
     def __init__(self, kernel: Kernel, messages: Messages, *, name: str, origin: str) -> None:
+        """Called by microos only.
+
+        Args:
+            origin: The name of this node's service, or of the node.
+        """
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
@@ -471,6 +472,7 @@ class Topic(Handle, Generic[T]):
 
     def __init__(self, events: Events, name: str, type: Any) -> None:
         self.name = name
+        """The topic, or the pattern that it was opened with."""
         self._events = events
         self._codec: Codec[T] = codec_of(type, f"topic {name!r}")
 

@@ -72,7 +72,7 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
     quotas: dict[str, int] = {}
     """Most bytes of single topics. Further events of such a topic are refused."""
 
-    def changed(self, by: Keep) -> "Retention":
+    def _changed(self, by: Keep) -> "Retention":
         """Return the values after a command."""
         quotas = {topic: size for topic, size in {**self.quotas, **by.quotas}.items() if size}
         return Retention(
@@ -202,7 +202,7 @@ class EventMachine(TypedMachine[Command, Result, _State]):
                 case Publish():
                     return self._publish(command, stamp, events)
                 case Keep():
-                    self.keep = self.keep.changed(command)
+                    self.keep = self.keep._changed(command)
                 case Pause(is_paused) if is_paused != self.is_paused:
                     events.append(EventsRefused() if is_paused else EventsAccepted())
                     self.is_paused = is_paused

@@ -1,1 +1,22 @@
-"""The HTTP interface of a node (extra `http`)."""
+"""HTTP integration: the node's web application, authentication middleware and client adapters."""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos.http._application import create as create_app
+    from microos.http._client import HttpxTransport
+    from microos.http._identity import AsgiAuthMiddleware, WsgiAuthMiddleware, requires
+    from microos.http._session import RequestsAdapter
+
+__all__ = [
+    "AsgiAuthMiddleware",
+    "HttpxTransport",
+    "RequestsAdapter",
+    "WsgiAuthMiddleware",
+    "create_app",
+    "requires",
+]
+
+export_lazily(globals())

@@ -1,7 +1,7 @@
 """The HTTP application of a node: health for Kubernetes, metrics for Prometheus, logins, an API.
 
-    from microos.http import application
-    app.mount("/microos", application.create())          in FastAPI or Starlette
+    from microos.http import create_app
+    app.mount("/microos", create_app())          in FastAPI or Starlette
 
 `microos-node --http HOST:PORT` serves it as well.
 

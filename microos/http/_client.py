@@ -1,6 +1,6 @@
 """Let httpx find services by name, and choose among their instances like calls.
 
-    client = httpx.Client(transport=Transport(node))            or httpx.AsyncClient
+    client = httpx.Client(transport=HttpxTransport(node))            or httpx.AsyncClient
     client.get("http://billing/invoices")
 
 `_attempts.py` has the rules. Each request carries the trace. Requests to other hosts are sent as
@@ -18,7 +18,7 @@ from microos.http._attempts import IDEMPOTENT, attempts, is_service
 from microos.trace import headers
 
 
-class Transport(httpx.BaseTransport, httpx.AsyncBaseTransport):
+class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
     """A transport for `httpx.Client` and `httpx.AsyncClient`.
 
     Args:

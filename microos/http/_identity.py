@@ -3,9 +3,9 @@
     @app.get("/orders")                                                       FastAPI
     async def orders(user: Annotated[Identity, Depends(requires("orders:read"))]): ...
 
-    app.add_middleware(AsgiIdentity)                                          Starlette
-    app.wsgi_app = WsgiIdentity(app.wsgi_app)                                 Flask
-    application = WsgiIdentity(application)                                   Django, in wsgi.py
+    app.add_middleware(AsgiAuthMiddleware)                                    Starlette
+    app.wsgi_app = WsgiAuthMiddleware(app.wsgi_app)                           Flask
+    application = WsgiAuthMiddleware(application)                             Django, in wsgi.py
 
 The node checks the token by itself. Calls that the request makes carry the token, so the handlers
 of other services see the same account. The identity ends with the request, which includes a
@@ -25,7 +25,7 @@ from typing import Any
 import msgspec
 
 from microos import blocking
-from microos._security.access import Identity, _acting, acting_as, user
+from microos._security.access import Identity, _acting, acting_as
 from microos.errors import UnauthorizedError
 from microos.trace._web import AsgiApp, Message, Receive, Send, WsgiApp, hide_from_server
 
@@ -37,11 +37,6 @@ CHALLENGES = {
 """Status and error code of a refusal, by its reason."""
 
 JSON = b"application/json"
-
-
-def current_identity() -> Identity | None:
-    """Return the account of the running request or handler; None without a valid token."""
-    return user.get()
 
 
 def check(authorization: str, scope: str | None, node: Any = None) -> Identity | None:
@@ -130,8 +125,8 @@ class _RequestBoundary:
     """Keeps an identity from `requires` out of the next request on the same connection.
 
     That request may inherit the context and begin while its predecessor still runs background
-    tasks. A dependency cannot wrap `receive` and `send` as `AsgiIdentity` does, so it puts this
-    middleware in front of the application instead.
+    tasks. A dependency cannot wrap `receive` and `send` as `AsgiAuthMiddleware` does, so it puts
+    this middleware in front of the application instead.
     """
 
     def __init__(self, app: AsgiApp) -> None:
@@ -151,7 +146,7 @@ class _RouteIdentity(acting_as):
     """An identity from `requires`, as opposed to one that outer middleware has set."""
 
 
-class AsgiIdentity:
+class AsgiAuthMiddleware:
     """Middleware for Starlette, FastAPI and other ASGI applications.
 
     Args:
@@ -187,8 +182,8 @@ class AsgiIdentity:
             await self._app(scope, *hide_from_server(_acting, receive, send))
 
 
-class WsgiIdentity:
-    """Middleware for Flask, Django and other WSGI applications. The arguments: `AsgiIdentity`."""
+class WsgiAuthMiddleware:
+    """The same as `AsgiAuthMiddleware`, for Flask, Django and other WSGI applications."""
 
     def __init__(self, app: WsgiApp, scope: str | None = None, node: Any = None) -> None:
         self._app = app
@@ -214,7 +209,7 @@ class WsgiIdentity:
         try:
             return _Response(context.run(self._app, environment, start_response), context, acting)
         except BaseException:
-            acting.end()
+            acting._end()
             raise
 
 
@@ -236,7 +231,7 @@ class _Response:
         try:
             self._context.run(getattr(self._parts, "close", tuple))
         finally:
-            self._acting.end()
+            self._acting._end()
 
 
 def _body(error: UnauthorizedError) -> bytes:

@@ -1,6 +1,6 @@
 """Let requests find services by name, and choose among their instances like calls.
 
-    session.mount("http://", Adapter(node))
+    session.mount("http://", RequestsAdapter(node))
     session.get("http://billing/invoices")
 
 `_attempts.py` has the rules. Each request carries the trace. Requests to other hosts are sent as
@@ -18,7 +18,7 @@ from microos.http._attempts import IDEMPOTENT, attempts, is_service
 from microos.trace import headers
 
 
-class Adapter(BaseAdapter):
+class RequestsAdapter(BaseAdapter):
     """A transport adapter for `requests.Session.mount`.
 
     Args:

@@ -1,1 +1,37 @@
 """The store: typed buckets, replicated in memory or durably through the Raft log."""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos._base.types import Version
+    from microos._node.cached import CacheDecorator, CachedFunction
+    from microos.kv._bucket import Bucket, Item, Level
+    from microos.kv._durable import DurableUsage
+    from microos.kv._iterators import KeyWatch, Scan
+    from microos.kv._kv import Kv, KvStatistics
+    from microos.kv._losses import DataLoss
+    from microos.kv._memcached import MemcachedBuckets
+    from microos.kv._memory import MemoryBuckets
+    from microos.kv._redis import RedisBuckets
+
+__all__ = [
+    "Bucket",
+    "CacheDecorator",
+    "CachedFunction",
+    "DataLoss",
+    "DurableUsage",
+    "Item",
+    "KeyWatch",
+    "Kv",
+    "KvStatistics",
+    "Level",
+    "MemcachedBuckets",
+    "MemoryBuckets",
+    "RedisBuckets",
+    "Scan",
+    "Version",
+]
+
+export_lazily(globals())

@@ -59,6 +59,8 @@ Run = Callable[[Callable[[], R]], Awaitable[R]]
 """Runs a function of the program in the right thread (`handle.Executor`)."""
 
 Level = Literal["one", "quorum"]
+"""A consistency level: how many replicas must respond."""
+
 LEVELS = ("one", "quorum")
 
 TIMEOUT_MAX = 1e9
@@ -100,6 +102,7 @@ class Bucket(Handle, Generic[T]):
                 f"found {name!r}"
             )
         self.name = name
+        """The name of the bucket."""
         self._ttl = _checked_ttl(ttl)
         self._level = _checked_level(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)

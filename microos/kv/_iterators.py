@@ -31,15 +31,7 @@ REREAD_BACKOFF = Backoff(0.005, WATCH_PAUSE)
 
 
 class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
-    """Iterates over the keys and values of a bucket. Made by `Bucket.scan`.
-
-    Args:
-        read_page: Returns the items after a key, the last key of this page, and whether it is the
-            last page.
-        after: Where to begin.
-        decode: Returns the value for a key and its data, or raises `RejectedError`.
-        defers_errors: Whether the first such error is raised only after the remaining items.
-    """
+    """Iterates over the keys and values of a bucket. Made by `Bucket.scan`."""
 
     def __init__(
         self,
@@ -49,6 +41,15 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
         *,
         defers_errors: bool = False,
     ) -> None:
+        """Called by microos only.
+
+        Args:
+            read_page: Returns the items after a key, the last key of this page, and whether it is
+                the last page.
+            after: Where to begin.
+            decode: Returns the value for a key and its data, or raises `RejectedError`.
+            defers_errors: Whether the first such error is raised only after the remaining items.
+        """
         self._read_page = read_page
         self._after = after
         self._decode = decode
@@ -78,14 +79,7 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
 
 
 class KeyWatch(ClosableIterator[S]):
-    """Iterates over the states of a key. Made by `Bucket.watch`.
-
-    Args:
-        read: Returns the present entry.
-        wait_for_newer: Returns the head of the newest known entry, once the key may have changed.
-        pause: Waits for some seconds.
-        state_of: Returns the state that an entry shows to the user.
-    """
+    """Iterates over the states of a key. Made by `Bucket.watch`."""
 
     def __init__(
         self,
@@ -94,6 +88,14 @@ class KeyWatch(ClosableIterator[S]):
         pause: Callable[[float], Awaitable[None]],
         state_of: Callable[[bytes | None], S],
     ) -> None:
+        """Called by microos only.
+
+        Args:
+            read: Returns the present entry.
+            wait_for_newer: Returns the head of the newest entry, once the key may have changed.
+            pause: Waits for some seconds.
+            state_of: Returns the state that an entry shows to the user.
+        """
         self._read = read
         self._wait_for_newer = wait_for_newer
         self._pause = pause

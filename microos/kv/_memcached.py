@@ -1,6 +1,6 @@
 """Buckets on memcached, with the extra `memcached`.
 
-    carts = microos.kv._memcached.Buckets("localhost:11211").bucket("carts", Cart)
+    carts = microos.kv.MemcachedBuckets("localhost:11211").bucket("carts", Cart)
 
 memcached cannot list its keys, so `scan` is refused.
 """
@@ -94,7 +94,7 @@ def _seconds(left: int) -> int:
     return seconds if seconds <= RELATIVE_MAX else int(time.time()) + seconds
 
 
-class Buckets(ServerBuckets):
+class MemcachedBuckets(ServerBuckets):
     """Buckets on one memcached server.
 
     Args:

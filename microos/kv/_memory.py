@@ -1,6 +1,6 @@
 """Buckets in the memory of this process, for tests of programs without a cluster.
 
-carts = microos.kv._memory.Buckets().bucket("carts", Cart)
+carts = microos.kv.MemoryBuckets().bucket("carts", Cart)
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class _Memory(Server):
             return [key for key in self._entries if key.startswith(prefix)]
 
 
-class Buckets(ServerBuckets):
+class MemoryBuckets(ServerBuckets):
     """Buckets in the memory of this process."""
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
 """Buckets on Redis, with the extra `redis`.
 
-carts = microos.kv._redis.Buckets("redis://localhost").bucket("carts", Cart)
+carts = microos.kv.RedisBuckets("redis://localhost").bucket("carts", Cart)
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class _Redis(Server):
         return found
 
 
-class Buckets(ServerBuckets):
+class RedisBuckets(ServerBuckets):
     """Buckets on one Redis server.
 
     Args:

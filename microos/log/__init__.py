@@ -8,7 +8,16 @@
 `log.setup()` writes them for people to standard error, or as ECS JSON to a file.
 """
 
-from microos.log._logger import Logger, context, get
-from microos.log._output import setup
+from typing import TYPE_CHECKING
 
-__all__ = ["Logger", "context", "get", "setup"]
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos.log._logger import Logger, context, get
+    from microos.log._logs import FoundLines, Logs
+    from microos.log._output import setup
+    from microos.log._recent import Line
+
+__all__ = ["FoundLines", "Line", "Logger", "Logs", "context", "get", "setup"]
+
+export_lazily(globals())

@@ -111,13 +111,14 @@ def _begin_of(time: float, length: int) -> int:
 
 
 class History(Handle):
-    """`node.history`.
-
-    Args:
-        statistics: Returns the figures of the node.
-    """
+    """`node.history`."""
 
     def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
+        """Called by microos only.
+
+        Args:
+            statistics: Returns the figures of the node.
+        """
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._statistics = statistics
@@ -132,7 +133,7 @@ class History(Handle):
     async def read(
         self, period: int = 300, *, is_live: bool = False, timeout: float = 0.8
     ) -> Reports:
-        """Ask all nodes for their history. `microos.metrics._traffic.Traffic` adds it up.
+        """Ask all nodes for their history.
 
         Args:
             period: 300, 900, 3600, 21600 or 86400 [s].
@@ -165,7 +166,7 @@ class History(Handle):
         point.cpu += used - self._cpu
         self._sampled, self._cpu = now, used
         for kind in KINDS:
-            durations = self._kernel.telemetry.metrics.find(f"microos_{kind}_duration_seconds")
+            durations = self._kernel.telemetry.metrics._find(f"microos_{kind}_duration_seconds")
             for (*names, outcome), found in durations.take().items():
                 # A cancelled call is neither a success nor an error.
                 if outcome != CANCELLED:

@@ -92,13 +92,14 @@ class ServiceCalls(msgspec.Struct, frozen=True):
 
 
 class Metrics(Handle):
-    """`node.metrics`.
-
-    Args:
-        statistics: Returns the figures of the node.
-    """
+    """`node.metrics`."""
 
     def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
+        """Called by microos only.
+
+        Args:
+            statistics: Returns the figures of the node.
+        """
         self._clock = kernel.runtime.clock
         self._registry = kernel.telemetry.metrics
         self._statistics = statistics
@@ -217,7 +218,7 @@ class Metrics(Handle):
     def _counted(self, name: str) -> Counted:
         families = [
             *process_registry.collect(has_sources=False),
-            *map(process_registry.labelled, [*process_metrics.collect(), *self.collect()]),
+            *map(process_registry._labelled, [*process_metrics.collect(), *self.collect()]),
         ]
         own = next((family for family in families if family.name == name), None)
         alive = {

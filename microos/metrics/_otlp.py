@@ -1,6 +1,6 @@
 """Sends metrics to a collector of OpenTelemetry, with its official exporter.
 
-    with Otlp("http://127.0.0.1:4318"):
+    with OtlpExporter("http://127.0.0.1:4318"):
         ...
 
 All values are totals since the process has started. Our histograms have the buckets of
@@ -29,7 +29,7 @@ try:
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
     from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 except ImportError as error:
-    raise ImportError(missing_extra("microos.metrics._otlp", "otel")) from error
+    raise ImportError(missing_extra("microos.metrics.OtlpExporter", "otel")) from error
 
 RESOURCE = {
     "service.name": "service.name",
@@ -47,7 +47,7 @@ Key = tuple[str, tuple[str, ...]]
 """Name of a metric, and the label values of a series."""
 
 
-class Otlp(Sender):
+class OtlpExporter(Sender):
     """Sends all metrics at intervals, and once more at the end of its block.
 
     The environment variables of OpenTelemetry apply, such as OTEL_EXPORTER_OTLP_HEADERS.
@@ -72,7 +72,7 @@ class Otlp(Sender):
         """Start time [ns] and last value of each counter and histogram."""
         self._sent_at = BEGAN
 
-    def send(self, families: list[Family]) -> None:
+    def _send(self, families: list[Family]) -> None:
         """Send the present totals. The exporter repeats the request and logs its failures."""
         now = time.time_ns()
         metrics = [self._metric(family, now) for family in families if family.samples]
@@ -88,7 +88,7 @@ class Otlp(Sender):
         exporter.export(otel.MetricsData([otel.ResourceMetrics(resource, [data], "")]))
         exporter.shutdown()
 
-    def skip(self, families: list[Family]) -> None:
+    def _skip(self, families: list[Family]) -> None:
         """Do nothing: totals include what was counted before the fork."""
 
     def _metric(self, family: Family, now: int) -> otel.Metric:

@@ -24,21 +24,21 @@ class Sender:
         self._interval = interval
         self._registry = registry
 
-    def send(self, families: list[Family]) -> None:
+    def _send(self, families: list[Family]) -> None:
         """Send the metrics, or raise any exception."""
         raise NotImplementedError
 
-    def skip(self, families: list[Family]) -> None:
+    def _skip(self, families: list[Family]) -> None:
         """Do not send these counts: in a forked process, the parent sends them."""
         raise NotImplementedError
 
     def __enter__(self) -> Self:
         self._sender = PeriodicSender(
             "microos-metrics",
-            lambda: self.send(self._registry.collect()),
+            lambda: self._send(self._registry.collect()),
             self._report_failure,
             interval=self._interval,
-            after_fork=lambda: self.skip(self._registry.collect(has_sources=False)),
+            after_fork=lambda: self._skip(self._registry.collect(has_sources=False)),
         )
         return self
 

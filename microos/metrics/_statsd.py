@@ -1,6 +1,6 @@
 """Sends metrics to statsd daemons, in one of three dialects.
 
-    with Statsd("127.0.0.1:8125", dialect="telegraf", prefix="shop"):
+    with StatsdExporter("127.0.0.1:8125", dialect="telegraf", prefix="shop"):
         ...
 
     statsd       shop.orders.berlin:7|c
@@ -32,6 +32,8 @@ Key = tuple[str, tuple[str, ...]]
 """Name of a metric, and the label values of a series."""
 
 Dialect = Literal["statsd", "dogstatsd", "telegraf"]
+"""The variant of the statsd protocol, which determines how labels are sent."""
+
 
 PACKET_MAX = 1400
 """Fits into one packet of most networks [bytes]."""
@@ -159,7 +161,7 @@ _encoders: dict[tuple[Registry, str, str, str], Encoder] = {}
 """By registry, address, dialect and prefix."""
 
 
-class Statsd(Sender):
+class StatsdExporter(Sender):
     """Sends all metrics at intervals, and once more at the end of its block.
 
     A further block for the same daemon continues where the last one has ended.
@@ -187,7 +189,7 @@ class Statsd(Sender):
         key = (registry, address, dialect, prefix)
         self._encoder = _encoders.setdefault(key, Encoder(dialect, prefix))
 
-    def send(self, families: list[Family]) -> None:
+    def _send(self, families: list[Family]) -> None:
         """Send what has changed."""
         host, port = self._address.host, self._address.port
         family, kind, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
@@ -201,7 +203,7 @@ class Statsd(Sender):
                 raise OSError(fault, os.strerror(fault))
         self._encoder.mark_sent()
 
-    def skip(self, families: list[Family]) -> None:
+    def _skip(self, families: list[Family]) -> None:
         """Never send these counts."""
         for _ in self._encoder.lines(families):
             pass

@@ -1,1 +1,39 @@
 """Health checks, and the health of all services and nodes: `node.monitor`."""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos._cluster.membership.health import Health
+    from microos._cluster.statistics import NodeStatistics, QueueStatistics
+    from microos.monitor._checks import CheckResult
+    from microos.monitor._monitor import (
+        FoundChecks,
+        FoundRefusals,
+        FoundUsage,
+        HandlerUsage,
+        Monitor,
+        NodeHealth,
+        Refusal,
+        ServiceHealth,
+        Usage,
+    )
+
+__all__ = [
+    "CheckResult",
+    "FoundChecks",
+    "FoundRefusals",
+    "FoundUsage",
+    "HandlerUsage",
+    "Health",
+    "Monitor",
+    "NodeHealth",
+    "NodeStatistics",
+    "QueueStatistics",
+    "Refusal",
+    "ServiceHealth",
+    "Usage",
+]
+
+export_lazily(globals())

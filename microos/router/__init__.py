@@ -1,16 +1,39 @@
 """Client-side routing: each caller picks the instance of a call from its own observations."""
 
-from microos.router._middleware import OutgoingCall, compose, middleware
-from microos.router._policy import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos.router._choice import Choice
+    from microos.router._explain import Ranked
+    from microos.router._middleware import OutgoingCall, Proceed, compose, middleware
+    from microos.router._policy import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
+    from microos.router._router import Router
+    from microos.router._routes import Routes, Splits
+    from microos.router._selection import Fallback
+    from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
 
 __all__ = [
     "Breaker",
+    "Choice",
+    "EndpointStatistics",
+    "Fallback",
+    "InstanceStatistics",
     "LeastLoad",
     "OutgoingCall",
     "Policy",
+    "Proceed",
     "Random",
+    "Ranked",
     "Retry",
     "RoundRobin",
+    "Router",
+    "RouterStatistics",
+    "Routes",
+    "Splits",
     "compose",
     "middleware",
 ]
+
+export_lazily(globals())

@@ -405,7 +405,7 @@ def _reported(
     if isinstance(error, MicroosError):
         if streams is None or not streams.have_begun:
             attempt.failed(error, now)
-        if isinstance(error, UncertainError) and error.load is None:
+        if isinstance(error, UncertainError) and error._load is None:
             return _unanswered(call, call.deadline - attempt.since, error)
     elif now >= call.deadline and streams is None:
         attempt.timed_out(now)

@@ -29,12 +29,7 @@ from microos.rpc.messages import Load
 
 
 class Choice:
-    """The best instance for one request. Enter it to begin the request.
-
-    Args:
-        endpoint: `SERVICE.*`, which stands for all requests of programs.
-        earlier: The failed choices of the same request.
-    """
+    """The best instance for one request. Enter it to begin the request."""
 
     def __init__(
         self,
@@ -43,8 +38,15 @@ class Choice:
         clock: Clock,
         earlier: tuple[Choice, ...] = (),
     ) -> None:
+        """Called by microos only.
+
+        Args:
+            endpoint: `SERVICE.*`, which stands for all requests of programs.
+            earlier: The failed choices of the same request.
+        """
         self.instance: Instance = endpoint.view.instances[candidate.node]
-        self.earlier = earlier
+        """The instance to send the request to."""
+        self._earlier = earlier
         self._endpoint = endpoint
         self._candidate = candidate
         self._clock = clock

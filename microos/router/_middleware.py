@@ -113,6 +113,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
 
     @property
     def idempotent(self) -> bool:
+        """Whether the endpoint is declared safe to retry."""
         return self._contract.idempotent
 
     @property
@@ -130,6 +131,8 @@ class OutgoingCall(msgspec.Struct, eq=False):
 
 
 Proceed = Callable[[OutgoingCall], Awaitable[Any]]
+"""The second argument of a middleware, which runs the rest of the chain."""
+
 CallMiddleware = Callable[[OutgoingCall, Proceed], Awaitable[Any]]
 
 

@@ -68,7 +68,7 @@ class Tries:
     def failed(self, node: str, error: MicroosError) -> None:
         """Record the error of an attempt on `node`."""
         self.last = error
-        self.nodes[node] = error.load is not None
+        self.nodes[node] = error._load is not None
         if isinstance(error, UncertainError):
             self._uncertain = error
         elif isinstance(error, RemoteError):
@@ -124,7 +124,7 @@ class Tries:
         cause = root_cause(error)
         # If the callee had too little time, a later attempt has even less.
         timed_out = isinstance(cause, UncertainError) and cause.reason == "deadline"
-        had_no_time = timed_out and error.load is not None
+        had_no_time = timed_out and error._load is not None
         return self._idempotent and isinstance(cause, TRANSIENT) and not had_no_time
 
     def ending(self, error: MicroosError) -> MicroosError:
@@ -177,7 +177,7 @@ def lacks_endpoint(error: MicroosError) -> bool:
     return (
         isinstance(error, RejectedError)
         and error.reason == "unknown_endpoint"
-        and error.load is None
+        and error._load is None
     )
 
 

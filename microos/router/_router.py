@@ -152,7 +152,7 @@ class Router(Handle):
             UnavailableError: `retries`: the policy allows no further retry.
         """
         endpoint, now = self._endpoint(f"{service}.*"), self._clock.now()
-        earlier = () if after is None else (*after.earlier, after)
+        earlier = () if after is None else (*after._earlier, after)
         if after is None:
             endpoint.view.budget.called(now)
         else:

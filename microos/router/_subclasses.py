@@ -24,7 +24,7 @@ from microos.errors import MicroosError, causes, importable_name, is_microos_mod
 from microos.rpc.failure import CAPTURED, RECEIVED
 from microos.rpc.messages import CLASSES_MAX, Subclass
 
-LOCAL = ("load", "_origin", CAPTURED, RECEIVED)
+LOCAL = ("_load", "_origin", CAPTURED, RECEIVED)
 """Attributes that only have a meaning in this process."""
 
 DECLARED, UNDECLARED = b"d", b"u"

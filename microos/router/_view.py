@@ -526,7 +526,7 @@ class Attempt:
             return
         self._is_settled = True
         self._count_for_splits(now, failed=not _has_refused(error))
-        load: Load | None = getattr(error, "load", None)
+        load: Load | None = getattr(error, "_load", None)
         if load is not None:
             self._pool.reported(self._candidate, load, now)
         if lacks_endpoint(error):

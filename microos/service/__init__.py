@@ -1,1 +1,27 @@
 """Services: handlers that are declared at import and served by an open node."""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos.rpc.metadata import Metadata
+    from microos.service._current import Call, current_call
+    from microos.service._remote import Remote, RemoteStream, remote
+    from microos.service._service import Service
+    from microos.service._serving import HandlerCall
+    from microos.service._stream import Stream
+
+__all__ = [
+    "Call",
+    "HandlerCall",
+    "Metadata",
+    "Remote",
+    "RemoteStream",
+    "Service",
+    "Stream",
+    "current_call",
+    "remote",
+]
+
+export_lazily(globals())

@@ -153,4 +153,4 @@ class call_context(HandlerDeadline):
     def _end(self) -> None:
         self.call = None
         if self._acting is not None:
-            self._acting.end()
+            self._acting._end()

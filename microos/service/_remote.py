@@ -33,10 +33,20 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 DECLARATION = "__microos_endpoint__"
-"""The attribute under which a declared handler carries its `Endpoint`."""
+"""The attribute under which a remote or a declared handler carries its contract."""
 
 
-class Remote(TypedContract, Generic[R]):
+class _Declared:
+    def __init__(self, contract: TypedContract) -> None:
+        self.name = contract.name
+        """The endpoint, as `service.function`."""
+        setattr(self, DECLARATION, contract)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name}>"
+
+
+class Remote(_Declared, Generic[R]):
     """An endpoint declared by its caller. Immutable. Made by `remote`."""
 
     def __call__(self, *arguments: Any) -> Coroutine[Any, Any, R]:
@@ -49,7 +59,7 @@ class Remote(TypedContract, Generic[R]):
         return call
 
 
-class RemoteStream(TypedContract, Generic[T]):
+class RemoteStream(_Declared, Generic[T]):
     """A streaming endpoint declared by its caller. Immutable. Made by `remote`."""
 
     def __call__(self, *arguments: Any) -> Stream[T]:
@@ -66,12 +76,12 @@ class Declaration:
     """What `remote` returns without a type: put it above a function."""
 
     def __init__(self, name: str, idempotent: bool, timeout: float | None) -> None:
-        self.name = name
+        self._name = name
         self._idempotent = idempotent
         self._timeout = timeout
 
     def __call__(self, function: F) -> F:
-        return _declared(self.name, function, self._idempotent, self._timeout)
+        return _declared(self._name, function, self._idempotent, self._timeout)
 
 
 @overload
@@ -130,9 +140,9 @@ def remote(
     kind = returns if yields is UNSET else yields
     if types.is_stream(kind):
         raise TypeError(f"{name}: pass the type of the items of a stream: yields=int")
-    if yields is UNSET:
-        return Remote(name, returns, idempotent=idempotent, timeout=timeout)
-    return RemoteStream(name, yields, yields=True, idempotent=idempotent, timeout=timeout)
+    is_stream = yields is not UNSET
+    contract = TypedContract(name, kind, yields=is_stream, idempotent=idempotent, timeout=timeout)
+    return RemoteStream(contract) if is_stream else Remote(contract)
 
 
 def _declared(name: str, function: F, idempotent: bool, timeout: float | None) -> F:
@@ -156,16 +166,14 @@ def contract_of(callee: object) -> TypedContract:
     Raises:
         TypeError: `callee` is neither.
     """
-    if isinstance(callee, TypedContract):
-        return callee
+    declared = getattr(callee, DECLARATION, None)
+    if isinstance(declared, TypedContract):
+        return declared
     if isinstance(callee, Declaration):
         raise TypeError(
-            f'cannot call {callee.name}: microos.remote("{callee.name}") needs the type of the '
+            f'cannot call {callee._name}: microos.remote("{callee._name}") needs the type of the '
             "result as returns=..., or a function below it"
         )
-    declared = getattr(callee, DECLARATION, None)
-    if isinstance(declared, Endpoint):
-        return declared
     raise TypeError(
         f"cannot call {callee!r}: it is neither a remote nor a declared handler; "
         'pass microos.remote("service.function", returns=...), or put @service.rpc above it'

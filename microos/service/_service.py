@@ -97,7 +97,7 @@ class Service:
         ValueError: The name is empty, too long or reserved.
     """
 
-    is_reserved = False
+    _is_reserved = False
     """Whether this is a service of microos itself."""
 
     _passes_errors_through = False
@@ -114,7 +114,7 @@ class Service:
     ) -> None:
         require_text("the name of a service", name)
         require_text("the version of a service", version)
-        if is_internal(name) and not self.is_reserved:
+        if is_internal(name) and not self._is_reserved:
             raise ValueError(
                 f"the service name {name!r} is reserved for microos itself; choose another name"
             )
@@ -123,16 +123,20 @@ class Service:
                 f"a service name has 1..{limits.SERVICE_NAME_TEXT} characters; found {name!r}"
             )
         self.name = name
+        """The name by which callers find the service."""
         self.version = version
+        """The version that this instance announces."""
         self.labels: Mapping[str, str] = MappingProxyType(dict(labels or {}))
+        """The labels that this instance announces."""
         self.adaptive_limit = adaptive_limit
+        """Whether it sheds load when queueing would make calls miss their deadlines."""
         self._endpoints: dict[str, Endpoint] = {}
         self._subscriptions: dict[str, Subscription] = {}
         self._durable: dict[str, DurableSubscription] = {}
         """By function."""
         self._checks: dict[str, Check] = {}
         self._leader_tasks: dict[str, LeaderTask] = {}
-        self.address = Address("", 0)
+        self._address = Address("", 0)
         """Where an external service listens. Empty: at its node."""
 
     @classmethod
@@ -165,22 +169,17 @@ class Service:
         require_text("url", url)
         require_text("health", health)
         service = cls(name, version=version, labels={**(labels or {}), "url": url})
-        service.address = address_of(name, url)
+        service._address = address_of(name, url)
         if health:
             service.check(health_check(f"{url.rstrip('/')}/{health.lstrip('/')}"))
         return service
 
     @property
-    def endpoints(self) -> tuple[Endpoint, ...]:
-        """The endpoints declared so far, in order of declaration."""
-        return tuple(self._endpoints.values())
-
-    @property
-    def uses_threads(self) -> bool:
+    def _uses_threads(self) -> bool:
         """Whether some of its functions run in worker threads."""
-        functions = [endpoint.handler for endpoint in self.endpoints]
-        functions += [check.function for check in self.checks]
-        functions += [task.function for task in self.leader_tasks]
+        functions = [endpoint.handler for endpoint in self._endpoints.values()]
+        functions += [check.function for check in self._checks.values()]
+        functions += [task.function for task in self._leader_tasks.values()]
         return not all(map(is_async, functions))
 
     @overload
@@ -359,12 +358,12 @@ class Service:
         return declare
 
     @property
-    def subscribers(self) -> tuple[tuple[Endpoint, Subscription], ...]:
+    def _subscribers(self) -> tuple[tuple[Endpoint, Subscription], ...]:
         """The handlers of messages declared so far."""
         return tuple((self._endpoints[name], found) for name, found in self._subscriptions.items())
 
     @property
-    def durable_subscribers(self) -> tuple[tuple[Endpoint, DurableSubscription], ...]:
+    def _durable_subscribers(self) -> tuple[tuple[Endpoint, DurableSubscription], ...]:
         """The handlers of durable events declared so far."""
         return tuple((self._endpoints[name], found) for name, found in self._durable.items())
 
@@ -442,11 +441,6 @@ class Service:
 
         return declare if function is None else declare(function)
 
-    @property
-    def checks(self) -> tuple[Check, ...]:
-        """The health checks declared so far."""
-        return tuple(self._checks.values())
-
     def leader_task(self, function: L) -> L:
         """Declare a function that runs on one instance of the service at a time.
 
@@ -488,11 +482,6 @@ class Service:
         self._leader_tasks[name] = LeaderTask(self.name, name, function)
         return function
 
-    @property
-    def leader_tasks(self) -> tuple[LeaderTask, ...]:
-        """The leader tasks declared so far."""
-        return tuple(self._leader_tasks.values())
-
     def _declare(self, endpoint: Endpoint) -> Callable[..., Any]:
         handler = endpoint.handler
         if endpoint.function in self._endpoints:
@@ -518,17 +507,17 @@ def records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:
     """Return the records to announce for these services, without internal endpoints."""
     found: list[ServiceRecord] = []
     for service in services:
-        listed = [endpoint for endpoint in service.endpoints if not endpoint.internal]
+        listed = [endpoint for endpoint in service._endpoints.values() if not endpoint.internal]
         found.append(
             ServiceRecord(
                 service.name,
                 service.version,
-                service.address.port,
+                service._address.port,
                 labels=dict(service.labels),
                 endpoints=tuple(endpoint.function for endpoint in listed),
                 schemas={endpoint.function: endpoint.schema for endpoint in listed},
-                subscriptions=tuple(subscription for _, subscription in service.subscribers),
-                host=service.address.host,
+                subscriptions=tuple(subscription for _, subscription in service._subscribers),
+                host=service._address.host,
             )
         )
     return tuple(found)

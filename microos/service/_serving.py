@@ -88,7 +88,7 @@ class HandlerCall(msgspec.Struct):
     attempt: int
     reply_metadata: dict[str, str]
     """Sent with the answer."""
-    run: Function
+    _run: Function
     """The handler."""
     identity: Identity | None = None
     """The account for which the call is made."""
@@ -153,9 +153,9 @@ def serve_endpoints(
             observe, entropy, settings.remote_traceback, service._passes_errors_through
         )
         load = LoadLimiter(service.name, clock) if service.adaptive_limit else None
-        for endpoint in service.endpoints:
+        for endpoint in service._endpoints.values():
             runner = program if is_async(endpoint.handler) else threads
-            if service.is_reserved:
+            if service._is_reserved:
                 runner = Runner(OwnLoop(), None)
             handler = _bind(
                 endpoint, runner, program.node, boundary, middleware, clock, settings.idle, access
@@ -208,7 +208,7 @@ def _bind(
             call.identity,
         )
         with call_context(runner.node, current):
-            return await call.run(*call.arguments)
+            return await call._run(*call.arguments)
 
     chain = compose(middleware, innermost) if middleware else None
     outer_node = runner.node if chain is None else node
@@ -319,14 +319,14 @@ def _bind(
 
 async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
     """Run a call through its middleware, which may decline it until the handler has started."""
-    handler, has_started = call.run, False
+    handler, has_started = call._run, False
 
     def start(*arguments: Any) -> Awaitable[Any]:
         nonlocal has_started
         has_started = True
         return handler(*arguments)
 
-    call.run = start
+    call._run = start
     try:
         return await chain(call)
     except UnavailableError as error:
@@ -344,7 +344,7 @@ def bind_checks(
         program: Runs `async def` functions.
         threads: Runs `def` functions.
     """
-    checks = [check for service in services for check in service.checks]
+    checks = [check for service in services for check in service._checks.values()]
     return [
         (check, _bind_function(check, program if check.is_async else threads, clock))
         for check in checks
@@ -355,7 +355,7 @@ def bind_leader_tasks(
     services: Iterable[Service], *, program: Runner, threads: Runner, clock: Clock
 ) -> list[BoundLeaderTask]:
     """The same for the leader tasks of these services."""
-    tasks = [task for service in services for task in service.leader_tasks]
+    tasks = [task for service in services for task in service._leader_tasks.values()]
     return [
         (task, _bind_function(task, program if task.is_async else threads, clock)) for task in tasks
     ]

@@ -1,1 +1,15 @@
 """Locks with leases and fencing tokens."""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos._base.types import FencingToken, SessionId
+    from microos._base.watch import Watch
+    from microos.sync._lock import Lease, Lock, Sync
+    from microos.sync._messages import LockOwner
+
+__all__ = ["FencingToken", "Lease", "Lock", "LockOwner", "SessionId", "Sync", "Watch"]
+
+export_lazily(globals())

@@ -80,6 +80,7 @@ class Lease(Handle):
     """A held lock: its fencing token, and whether it is still held."""
 
     name: str
+    """The name of the lock."""
     token: FencingToken
     """Fencing token. Greater than the token of every earlier grant in the cluster."""
 

@@ -10,9 +10,27 @@ With pytest, the fixtures `microos_nodes` and `microos_processes` do the same an
 end with the test.
 """
 
-from microos.testing._daemons import Process, Processes, eventually, processes
-from microos.testing._loopback import nodes
-from microos.testing._sim.cluster import Cluster
-from microos.testing._simulated import cluster
+from typing import TYPE_CHECKING
 
-__all__ = ["Cluster", "Process", "Processes", "cluster", "eventually", "nodes", "processes"]
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos.testing._daemons import Process, Processes, eventually, free_port, processes
+    from microos.testing._loopback import nodes
+    from microos.testing._sim.cluster import Cluster
+    from microos.testing._sim.network import Breakage
+    from microos.testing._simulated import cluster
+
+__all__ = [
+    "Breakage",
+    "Cluster",
+    "Process",
+    "Processes",
+    "cluster",
+    "eventually",
+    "free_port",
+    "nodes",
+    "processes",
+]
+
+export_lazily(globals())

@@ -97,10 +97,14 @@ class Process:
         cluster: str,
     ) -> None:
         self.name = name
+        """The name of the node."""
         self._cluster = cluster
         self.address = f"127.0.0.1:{port}"
+        """`HOST:PORT` on which the node listens."""
         self.data = folder / name
+        """The data directory."""
         self.log = folder / f"{name}.log"
+        """The file that receives standard output and standard error."""
         self._arguments = arguments
         self._environment = environment
         self._process: subprocess.Popen[bytes] | None = None
@@ -115,9 +119,10 @@ class Process:
         assert not self.is_running, f"{self.name} runs already"
         options = ["--name", self.name, "--bind", self.address, *self._arguments]
         with self.log.open("ab") as log:
-            self._process = self._spawn([*options, "--data-dir", self.data, *arguments], log)
+            self._process = self.spawn([*options, "--data-dir", self.data, *arguments], log)
 
-    def _spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
+    def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
+        """Create the process for `start`. Override it to run your own application instead."""
         return subprocess.Popen(
             [PROGRAM, *options],
             env={**os.environ, **self._environment},
@@ -128,10 +133,12 @@ class Process:
 
     @property
     def is_running(self) -> bool:
+        """Whether the process has started and not yet exited."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def pid(self) -> int:
+        """The process id of the latest start."""
         assert self._process is not None
         return self._process.pid
 
@@ -170,16 +177,23 @@ class Process:
 
     # Requests.
 
-    def client(self, timeout: float = 5.0) -> Client:
+    def _client(self, timeout: float = 5.0) -> Client:
         """Return a control connection, which is a context manager."""
         return Client(self.address, cluster=self._cluster, timeout=timeout)
 
     def ask(self, operation: str, /, *, timeout: float = 5.0, **arguments: Any) -> Any:
         """Send one request over a new connection and return the answer."""
-        with self.client(timeout) as client:
+        with self._client(timeout) as client:
             return client.call(operation, **arguments)
 
+    @contextmanager
+    def stream(self, operation: str, /, **arguments: Any) -> Iterator[Iterator[Any]]:
+        """Run a streaming admin operation, such as `kv.scan`, until the block ends."""
+        with self._client() as client, client.stream(operation, **arguments) as items:
+            yield items
+
     def status(self) -> dict[str, Any]:
+        """Return what `microos status --json` prints."""
         found: dict[str, Any] = self.ask("status")
         return found
 
@@ -188,9 +202,11 @@ class Process:
         return {member["name"]: member["state"] for member in self.ask("members")}
 
     def services(self) -> list[str]:
+        """Return the names of the services that this node knows."""
         return [found["service"] for found in self.ask("services")]
 
     def ring(self) -> dict[str, Any]:
+        """Return what `microos ring --json` prints."""
         found: dict[str, Any] = self.ask("ring")
         return found
 
@@ -209,18 +225,20 @@ class Process:
         return found
 
     def log_text(self) -> str:
+        """Return everything that the process has logged so far."""
         return self.log.read_text(encoding="utf-8") if self.log.exists() else ""
 
 
 class Processes:
     """The nodes of one cluster. Leaving the `with` block kills them."""
 
-    kind: ClassVar[type[Process]] = Process
+    _kind: ClassVar[type[Process]] = Process
     cluster: ClassVar[str] = "local"
     """The label of the cluster."""
 
     def __init__(self, folder: Path, **environment: str) -> None:
         self.folder = folder
+        """Holds the data directories and log files."""
         self._environment = {**QUICK, **environment}
         self._nodes: dict[str, Process] = {}
 
@@ -240,10 +258,12 @@ class Processes:
 
     @property
     def all(self) -> tuple[Process, ...]:
+        """All nodes, in order of creation."""
         return tuple(self._nodes.values())
 
     @property
     def running(self) -> tuple[Process, ...]:
+        """The nodes whose processes are running."""
         return tuple(node for node in self.all if node.is_running)
 
     @property
@@ -273,7 +293,7 @@ class Processes:
     def add(self, name: str, port: int, join: str, *more: str) -> Process:
         """Create another node without starting it."""
         arguments = ["--cluster", self.cluster, "--join", join, *more]
-        node = self.kind(name, port, self.folder, arguments, self._environment, self.cluster)
+        node = self._kind(name, port, self.folder, arguments, self._environment, self.cluster)
         self._nodes[name] = node
         return node
 
@@ -317,6 +337,7 @@ class Processes:
         return eventually(agreed, "all running nodes agree on a leader") or self.all[0]
 
     def followers(self) -> tuple[Process, ...]:
+        """Return the running nodes other than the leader."""
         leader = self.leader()
         return tuple(node for node in self.running if node is not leader)
 

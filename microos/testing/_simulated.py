@@ -39,7 +39,7 @@ def cluster(
         TypeError: A service has `def` functions. They run in threads, which have no virtual time.
     """
     for service in services:
-        if service.uses_threads:
+        if service._uses_threads:
             raise TypeError(
                 f"service {service.name!r} has `def` functions, which cannot run on virtual time; "
                 "define them with `async def`, or use microos.testing.nodes"
@@ -59,7 +59,7 @@ def cluster(
                     settings=settings,
                     services=lambda _: services,
                     platform_events=True,
-                ).run(scenario, timeout)
+                )._run(scenario, timeout)
             except Exception as error:
                 error.add_note(f"simulated cluster of {size} nodes, seed {seed}")
                 raise

@@ -1,9 +1,38 @@
 """Records what happens for one request, on all nodes that take part in it.
 
-with microos.span("checkout", order=order.id) as span:
-    span.event("paid")
+    with microos.span("checkout", order=order.id) as span:
+        span.event("paid")
+
+`node.trace` searches the stored traces.
 """
 
-from microos._telemetry.span_recorder import OpenSpan, headers, span
+from typing import TYPE_CHECKING
 
-__all__ = ["OpenSpan", "headers", "span"]
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos._telemetry.span import Span, SpanEvent
+    from microos._telemetry.span_recorder import OpenSpan, headers, span
+    from microos.trace._otel import bridge_opentelemetry
+    from microos.trace._traces import FoundTraces, Trace, Traces, TraceSummary
+    from microos.trace._tree import SpanRow, span_tree
+    from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware
+
+__all__ = [
+    "AsgiTracingMiddleware",
+    "FoundTraces",
+    "OpenSpan",
+    "Span",
+    "SpanEvent",
+    "SpanRow",
+    "Trace",
+    "TraceSummary",
+    "Traces",
+    "WsgiTracingMiddleware",
+    "bridge_opentelemetry",
+    "headers",
+    "span",
+    "span_tree",
+]
+
+export_lazily(globals())

@@ -1,7 +1,7 @@
 """Connects traces with OpenTelemetry (extra `otel`).
 
     from microos.trace import otel
-    otel.join()
+    otel.bridge_opentelemetry()
 
 Afterwards, the spans of all its instrumentation in this process, such as for FastAPI or SQLAlchemy,
 belong to the same traces as those of microos, and `microos trace` shows them.
@@ -15,7 +15,7 @@ from typing import Any
 
 from microos._base.extras import missing_extra
 from microos._telemetry import span_recorder as recorder
-from microos._telemetry.span import Event, Span
+from microos._telemetry.span import Span, SpanEvent
 from microos._telemetry.span_recorder import OpenSpan
 from microos._telemetry.trace_context import SAMPLED, Parent
 
@@ -28,7 +28,7 @@ try:
     from opentelemetry.sdk.trace.export import SpanExportResult
     from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags
 except ImportError as error:
-    raise ImportError(missing_extra("microos.trace._otel", "otel")) from error
+    raise ImportError(missing_extra("the OpenTelemetry bridge", "otel")) from error
 
 KINDS = {
     "call": SpanKind.CLIENT,
@@ -39,7 +39,7 @@ KINDS = {
 }
 
 
-def join(provider: TracerProvider | None = None) -> None:
+def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
     """Let OpenTelemetry and microos record one trace. Call it once, when the program starts.
 
     Args:
@@ -96,7 +96,7 @@ class _Processor(SpanProcessor):
         ours._id = found.span_id
         ours._began -= (span.end_time - span.start_time) / 1e9
         ours._trace.ahead = span.start_time / 1e9 - ours._began
-        ours._events = tuple(Event(event.timestamp / 1e9, event.name) for event in span.events)
+        ours._events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:
             ours.error = span.status.description or "error"
             ours.keep()

@@ -158,16 +158,17 @@ _decode_query: Decoder[Query] = Decoder(Query)
 
 
 class Traces(Handle):
-    """`node.trace`.
-
-    Args:
-        name: Of this node.
-        service: The first service of this node, or an empty text.
-    """
+    """`node.trace`."""
 
     def __init__(
         self, kernel: Kernel, kv: Kv, settings: TraceSettings, name: str, service: str
     ) -> None:
+        """Called by microos only.
+
+        Args:
+            name: Of this node.
+            service: The first service of this node, or an empty text.
+        """
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._recorder = kernel.telemetry.recorder

@@ -9,7 +9,7 @@ import msgspec
 from microos._telemetry.span import Span
 
 
-class Row(msgspec.Struct, frozen=True):
+class SpanRow(msgspec.Struct, frozen=True):
     """A span at its place in the tree."""
 
     span: Span
@@ -19,7 +19,7 @@ class Row(msgspec.Struct, frozen=True):
     """Time since the first span began [s]. Clocks of nodes differ, so this may be an estimate."""
 
 
-def rows_of(spans: Sequence[Span]) -> list[Row]:
+def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
     """Return the spans of one trace, each followed by its children.
 
     If the clocks of two nodes differ, a span may seem to begin before its caller or to end after
@@ -30,13 +30,13 @@ def rows_of(spans: Sequence[Span]) -> list[Row]:
     for span in sorted(spans, key=lambda span: span.time, reverse=True):
         children.setdefault(span.parent if span.parent in known else "", []).append(span)
     first = min(children.get("", spans), key=lambda span: span.time, default=None)
-    rows: list[Row] = []
+    rows: list[SpanRow] = []
     # The next one is the last: (span, depth, how far its clock is ahead of that of the first [s]).
     todo = [(span, 0, 0.0) for span in children.pop("", ())]
     while todo:
         span, depth, ahead = todo.pop()
         assert first is not None
-        rows.append(Row(span, depth, span.time - ahead - first.time))
+        rows.append(SpanRow(span, depth, span.time - ahead - first.time))
         below = children.pop(span.id, ())
         todo += [(child, depth + 1, _ahead(child, span, ahead)) for child in below]
     return rows

@@ -1,8 +1,10 @@
 """Middleware of web frameworks: each HTTP request becomes a span in the trace of its client.
 
-app.add_middleware(AsgiTraces)              FastAPI, Starlette
-app.wsgi_app = WsgiTraces(app.wsgi_app)     Flask
-application = WsgiTraces(application)       Django, in wsgi.py
+    app.add_middleware(AsgiTracingMiddleware)              FastAPI, Starlette
+    app.wsgi_app = WsgiTracingMiddleware(app.wsgi_app)     Flask
+    application = WsgiTracingMiddleware(application)       Django, in wsgi.py
+
+A request that carries a `traceparent` header continues that trace.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ def _answered(found: OpenSpan, status: int) -> None:
         found.keep()
 
 
-class AsgiTraces:
+class AsgiTracingMiddleware:
     """Middleware for FastAPI, Starlette and other ASGI applications."""
 
     def __init__(self, app: AsgiApp) -> None:
@@ -102,7 +104,7 @@ class AsgiTraces:
                     found.name = f"{method} {route}"
 
 
-class WsgiTraces:
+class WsgiTracingMiddleware:
     """Middleware for Flask, Django and other WSGI applications."""
 
     def __init__(self, app: WsgiApp) -> None:

@@ -95,7 +95,7 @@ async def ask(cluster: Cluster, token: str, disk: MemoryDisk | None = None) -> s
         network=cluster.outside_host(),
         disk=(disk or MemoryDisk()).attach(),
     )
-    settings = Settings.local(join_token=token).with_token()
+    settings = Settings.local(join_token=token)._with_token()
     try:
         await obtain(runtime, settings, NodeId("ff" * 16), "stranger", Address("10.0.9.9", 1))
     except (UnauthorizedError, UnavailableError) as error:

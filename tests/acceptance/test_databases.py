@@ -13,7 +13,7 @@ import trio
 from microos._base import limits
 from microos._security.keyring import key_text
 from microos.db import _backend as backend
-from microos.db._backend import Query
+from microos.db._backend import RowQuery
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -187,9 +187,9 @@ def test_a_node_whose_clock_is_wrong_keeps_to_the_clock_of_the_database(server: 
         for number in range(10):  # Both nodes write and read some.
             await orders.create(f"o-{number}", Order("ann", number), ttl=60.0)
         await cluster.sleep(50.0)
-        assert await orders.count() == server.rows.count("orders", Query(0)) == 10
+        assert await orders.count() == server.rows.count("orders", RowQuery(0)) == 10
         await cluster.sleep(20.0)
-        assert await orders.count() == server.rows.count("orders", Query(0)) == 0
+        assert await orders.count() == server.rows.count("orders", RowQuery(0)) == 0
 
     run_cluster(scenario, 3, seed=1)
 

@@ -52,7 +52,7 @@ from _pytest.assertion.rewrite import rewrite_asserts
 
 import microos
 from microos import aio, blocking
-from microos._security.keyring import key_text
+from microos.auth import generate_secret
 
 T = TypeVar("T")
 
@@ -63,7 +63,7 @@ PATIENCE = 60.0
 """Seconds to wait for anything that must happen. Only a failing test waits this long."""
 
 SETTINGS = microos.Settings.local(
-    secret=key_text(b"a" * 32),
+    secret=generate_secret(),
     # No node fails in these tests, so a slow machine must not look like a failure.
     gossip={"suspicion_factor": 100.0, "exchange_timeout": PATIENCE, "gossip_interval": 0.01},
     raft={"heartbeat_interval": 0.03},

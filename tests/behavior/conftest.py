@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.behavior.app import PATIENCE, App, make_app, run
+from tests.behavior.app import App, make_app, run
 
 
 @pytest.fixture(
@@ -21,13 +21,7 @@ from tests.behavior.app import PATIENCE, App, make_app, run
         for role in ("client", "member")
     ]
 )
-def app(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> App:
-    # These delays batch the rebalancing of large stores. They would add a second to each join and
-    # each departure of a member.
-    monkeypatch.setattr("microos.kv._driver.REPORT_GAP", 0.02)
-    monkeypatch.setattr("microos.ring.planner.SETTLE_GAP", 0.02)
-    # `open` stops waiting for the cluster after two seconds, which a busy machine can exceed.
-    monkeypatch.setattr("microos._node.open.CONNECT_TIMEOUT", PATIENCE)
+def app(request: pytest.FixtureRequest, short_delays: None) -> App:
     return make_app(*request.param)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import microos
 from microos import Node, Service, UnauthorizedError
-from microos._security.access import acting_as
+from microos.auth import acting_as
 from tests.behavior.app import PATIENCE, App
 
 

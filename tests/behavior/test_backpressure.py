@@ -11,10 +11,12 @@ import pytest
 from pydantic import BaseModel
 
 from microos import Node, Service, blocking
-from microos._base import limits
 from tests.behavior.app import PATIENCE, App
 
-PAGE = "x" * 30 * limits.KIB
+RPC_CALLS_MAX = 1024
+"""The number of calls that a node can have in flight."""
+
+PAGE = "x" * 30 * 1024
 
 
 class Document(BaseModel):
@@ -89,7 +91,7 @@ async def test_idle_event_readers_leave_the_store_config_and_locks_unaffected(ap
         pytest.skip("each waiting reader would need a thread")
     node = await app.open()
     topic = node.event.topic("order.placed", int)
-    count = limits.RPC_CALLS_MAX + 100
+    count = RPC_CALLS_MAX + 100
     idle: list[None] = []
 
     async def read() -> None:

@@ -10,8 +10,8 @@ import pydantic
 import pytest
 
 import microos
-from microos.service import _current as current
 from tests.behavior.app import App
+from tests.current_node import forget_open_nodes
 
 SERIAL = count()
 
@@ -28,7 +28,7 @@ class Account(User):
 
 async def open_current_node(app: App) -> None:
     """Open a node, and hide the fixture's hub from `current_node`."""
-    current.nodes.clear()
+    forget_open_nodes()
     await app.open()
 
 

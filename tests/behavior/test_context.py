@@ -10,7 +10,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos._security.access import Identity, acting_as, user
+from microos.auth import Identity, acting_as, current_identity
 from tests.behavior.app import PATIENCE, App
 
 tenant = ContextVar("tenant", default="none")
@@ -101,7 +101,7 @@ async def test_a_task_that_outlives_its_request_has_no_identity_and_no_call(app:
         inherited.append(copy_context())
         assert await node.call(whoami) == "ann"
 
-    assert [context.run(user.get) for context in inherited] == [None, None]
+    assert [context.run(current_identity) for context in inherited] == [None, None]
     with pytest.raises(RuntimeError, match="no handler is running"):
         inherited[1].run(microos.current_call)
     assert await node.call(whoami) == "nobody"

@@ -11,9 +11,14 @@ import pytest
 from pydantic import BaseModel
 
 from microos import ConflictError, LimitError, NoQuorumError, RejectedError
-from microos._base import limits
-from microos.kv._bucket import Item
+from microos.kv import Item
 from tests.behavior.app import App
+
+KV_BUCKET_TEXT = 128
+"""The longest bucket name, in bytes."""
+
+KV_KEY_MAX = 1024
+"""The longest key, in bytes."""
 
 either_kind = pytest.mark.parametrize("durable", [False, True], ids=["in memory", "durable"])
 
@@ -126,11 +131,11 @@ async def test_invalid_names_and_keys_are_rejected(app: App) -> None:
     operations: list[Any] = [things.get, things.read, things.exists, things.delete]
     operations += [lambda key: things.put(key, 1), lambda key: things.update(key, int, initial=0)]
 
-    for name in ("", "a\0b", "x" * (limits.KV_BUCKET_TEXT + 1), "ü" * 65):
+    for name in ("", "a\0b", "x" * (KV_BUCKET_TEXT + 1), "ü" * 65):
         with pytest.raises(ValueError, match="bucket name"):
             kv.bucket(name)
     for operation in operations:
-        for key in ("", b"", "x" * (limits.KV_KEY_MAX + 1), "ü" * 513):
+        for key in ("", b"", "x" * (KV_KEY_MAX + 1), "ü" * 513):
             with pytest.raises(LimitError, match="a key of the store has 1 to 1024 bytes, found"):
                 await operation(key)
         for other in (5, None, ("a", 1)):

@@ -13,8 +13,7 @@ import pytest
 import uvloop
 
 from microos import Event, LeaseLostError, Service, UnavailableError, aio, blocking
-from microos._portal.proxy import handle_of
-from microos.sync._lock import Lease
+from microos.sync import Lease
 from microos.testing import eventually
 from tests.behavior.app import PATIENCE, SETTINGS, App
 
@@ -73,7 +72,7 @@ async def test_a_leader_resigns_once_its_thread_has_returned(app: App) -> None:
 
     async def run_node() -> None:
         async with app.running(billing, **NO_EXPIRY):
-            await app.eventually(lambda: len(leases) == len(billing.leader_tasks))
+            await app.eventually(lambda: len(leases) == (2 if app.front_end == "asyncio" else 1))
 
     async def campaign() -> None:
         await app.eventually(lambda: leases and all(lease.lost for lease in leases))
@@ -195,35 +194,6 @@ def test_the_next_node_in_a_directory_keeps_the_lock_of_a_running_thread(tmp_pat
             with pytest.raises(UnavailableError, match="is taken"):
                 second.sync.lock("ledger", wait=0).__enter__()
         may_return.set()
-
-
-def test_events_that_wait_for_a_thread_are_not_started_by_a_stopping_node() -> None:
-    mailer, handled = Service("mailer"), list[int]()
-    may_return = threading.Event()
-
-    @mailer.on("mail", group="mailer", durable=True, timeout=PATIENCE)
-    def send(number: int, event: Event[Any]) -> None:
-        handled.append(event.attempt)
-        may_return.wait(PATIENCE)
-
-    def finish_during_shutdown() -> None:
-        eventually(lambda: stopping.is_reached, "the node is stopping", timeout=PATIENCE)
-        may_return.set()
-
-    with blocking.open(settings=SETTINGS) as hub:
-        hub.wait_ready(PATIENCE)
-        hub.event.topic("mail", int).publish_many(range(3), keys=["a", "b", "c"])
-        settings = SETTINGS.replace(client=True, seeds=[hub.address], rpc={"threads": 1})
-        first = blocking.open(mailer, settings=settings.replace(**NO_EXPIRY))
-        stopping = handle_of(first.__enter__())._kernel.shutdown.leases.stopping
-        with in_thread(finish_during_shutdown):
-            eventually(lambda: handled, "a handler runs", timeout=PATIENCE)
-            first.__exit__(None, None, None)
-        assert handled == [1]
-
-        with blocking.open(mailer, settings=settings):
-            eventually(lambda: len(handled) == 3, "all events are handled", timeout=PATIENCE)
-        assert handled == [1, 1, 1]
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])

@@ -3,28 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
 from functools import partial
 from uuid import uuid4
 
 import pytest
 
 from microos import Service, log
-from microos.log import _output as output
 from tests.behavior.app import PATIENCE, App
-
-
-@pytest.fixture
-def configured_logging() -> Iterator[None]:
-    root = logging.getLogger()
-    level = root.level
-    log.setup(console=False)
-    yield
-    assert output._handler is not None
-    root.removeHandler(output._handler)
-    root.setLevel(level)
-    output._handler.close()
-    output._handler = None
 
 
 @pytest.mark.usefixtures("configured_logging")

@@ -9,8 +9,10 @@ from pydantic import BaseModel
 
 import microos
 from microos import RejectedError, Service
-from microos._base import limits
 from tests.behavior.app import App
+
+RPC_CHUNK = 65536
+"""Larger bodies are sent in several frames."""
 
 MANY = 100
 
@@ -26,7 +28,7 @@ async def lines(count: int) -> AsyncIterator[Line]:
 
 async def test_streams_flow_in_both_directions(app: App) -> None:
     feed = Service("feed")
-    sizes = [0, 1, limits.RPC_CHUNK, limits.MIB, 16 * limits.MIB]
+    sizes = [0, 1, RPC_CHUNK, 2**20, 16 * 2**20]
 
     @feed.rpc
     async def export(count: int) -> AsyncIterator[Line]:
@@ -55,7 +57,7 @@ async def test_streams_flow_in_both_directions(app: App) -> None:
 
 
 async def test_a_streaming_endpoint_takes_long_arguments(app: App) -> None:
-    feed, text = Service("feed"), "x" * (2 * limits.RPC_CHUNK)
+    feed, text = Service("feed"), "x" * (2 * RPC_CHUNK)
 
     @feed.rpc
     async def repeat(text: str) -> AsyncIterator[str]:

@@ -22,7 +22,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.db._backend import NEVER, Fields, Row, Write, open_backend
+from microos.db._backend import NEVER, FieldKinds, RowWrite, StoredRow, open_backend
 from microos.db._database import Database
 from microos.db._messages import Found, Schema, Search
 from microos.errors import ConflictError, LimitError, RejectedError
@@ -180,7 +180,7 @@ def test_concurrent_changes_are_not_lost(database: Database) -> None:
     assert database.count(schema, {"n": 50}) == 1
 
 
-FIELDS: Fields = {
+FIELDS: FieldKinds = {
     "text": "text",
     "integer": "integer",
     "float": "float",
@@ -271,7 +271,12 @@ def test_paging_finds_each_remaining_record_once(
         size, records = (100, 1000) if database.backend.has_transactions else (1, 200)
         for first in range(0, records, size):
             writes = [
-                Write("pages", Row(f"{i:03}", 1, 1, NEVER, f'{{"n":{i // 7}}}'), {"n": i // 7}, 0)
+                RowWrite(
+                    "pages",
+                    StoredRow(f"{i:03}", 1, 1, NEVER, f'{{"n":{i // 7}}}'),
+                    {"n": i // 7},
+                    0,
+                )
                 for i in range(first, first + size)
             ]
             assert database.backend.write(writes)
@@ -379,9 +384,9 @@ def test_several_writes_are_made_together_or_not_at_all(database: Database) -> N
     schema = Schema("together", {})
     version = put(database, schema, "a", {})
 
-    def writes(version: int) -> list[Write]:
+    def writes(version: int) -> list[RowWrite]:
         return [
-            Write("together", Row(id, version + 1, 1, NEVER, "{}"), {}, old)
+            RowWrite("together", StoredRow(id, version + 1, 1, NEVER, "{}"), {}, old)
             for id, old in (("b", 0), ("a", version))
         ]
 

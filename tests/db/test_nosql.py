@@ -14,7 +14,7 @@ import pytest
 from microos._security.keyring import key_text
 from microos.db import _cassandra as cassandra_module
 from microos.db import _service as service
-from microos.db._backend import Backend, open_backend
+from microos.db._backend import DatabaseBackend, open_backend
 from microos.db._cassandra import Cassandra
 from microos.db._database import Database
 from microos.db._messages import Schema, Search
@@ -32,11 +32,11 @@ class Order:
 
 
 @pytest.fixture
-def backends(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Backend]]:
+def backends(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[DatabaseBackend]]:
     """The backends that simulated nodes have opened."""
-    opened: list[Backend] = []
+    opened: list[DatabaseBackend] = []
 
-    def open_for_node(url: str, threads: int) -> Backend:
+    def open_for_node(url: str, threads: int) -> DatabaseBackend:
         backend = open_backend(url, threads)
         backend.blocks = False  # Simulated time does not wait for other threads.
         opened.append(backend)
@@ -57,7 +57,7 @@ def backends(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Backend]]:
     ],
 )
 def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
-    kind: str, request: pytest.FixtureRequest, backends: list[Backend]
+    kind: str, request: pytest.FixtureRequest, backends: list[DatabaseBackend]
 ) -> None:
     server = request.getfixturevalue(kind)
     relay = Relay(urlsplit(server).port or 0)

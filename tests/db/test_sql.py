@@ -21,7 +21,7 @@ import trio
 from microos._base import limits
 from microos._security.keyring import key_text
 from microos.db import _service as service
-from microos.db._backend import NEVER, Backend, Row, Write, open_backend
+from microos.db._backend import NEVER, DatabaseBackend, RowWrite, StoredRow, open_backend
 from microos.db._database import Database
 from microos.db._messages import Schema, Search
 from microos.db._mysql import MySQL
@@ -158,7 +158,7 @@ def test_a_restarted_server_is_used_without_an_error(
     server: Server, backend: PostgreSQL | MySQL
 ) -> None:
     def write(id: str) -> bool:
-        return backend.write([Write("restarts", Row(id, 1, 1, NEVER, "{}"), {}, 0)])
+        return backend.write([RowWrite("restarts", StoredRow(id, 1, 1, NEVER, "{}"), {}, 0)])
 
     def fails_as(expected: type[Exception], *, begun: bool) -> None:
         """Lose the connection during a transaction."""
@@ -203,7 +203,7 @@ def test_nodes_can_add_fields_to_one_table_at_the_same_time(server: Server) -> N
 
     assert backends[0].tables()["wide"] == dict.fromkeys(names, "text")
     values = dict.fromkeys(names, "🙂" * limits.DB_TEXT)
-    assert backends[0].write([Write("wide", Row("a", 1, 1, NEVER, "{}"), values, 0)])
+    assert backends[0].write([RowWrite("wide", StoredRow("a", 1, 1, NEVER, "{}"), values, 0)])
     for backend in backends:
         backend.close()
 
@@ -237,7 +237,7 @@ def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
 ) -> None:
     stack = ExitStack()
 
-    def opened(url: str, threads: int) -> Backend:
+    def opened(url: str, threads: int) -> DatabaseBackend:
         found = open_backend(url, threads)
         found.blocks = False  # Simulated time does not wait for other threads.
         stack.callback(found.close)  # A crashed node does not close it.

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from microos.db._backend import NEVER, Row, Write
+from microos.db._backend import NEVER, RowWrite, StoredRow
 from microos.db._database import Database
 from microos.db._messages import Schema, Search
 from microos.db._sqlite import Sqlite
@@ -153,7 +153,7 @@ def test_writes_of_one_node_never_wait_for_the_file(
     backend.prepare("orders", {})
 
     def write(number: int) -> bool:
-        return backend.write([Write("orders", Row(f"{number}", 1, 1, NEVER, "{}"), {}, 0)])
+        return backend.write([RowWrite("orders", StoredRow(f"{number}", 1, 1, NEVER, "{}"), {}, 0)])
 
     with ThreadPoolExecutor(8) as pool:
         assert all(pool.map(write, range(100)))

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from microos.db._backend import Fields, Query, Row, Value, Write
+from microos.db._backend import FieldKinds, FieldValue, RowQuery, RowWrite, StoredRow
 from microos.errors import MicroosError
 
 OPERATORS = {
@@ -16,7 +16,7 @@ OPERATORS = {
     "gte": operator.ge,
     "in": lambda value, values: value in values,
 }
-Rows = dict[str, tuple[Row, Mapping[str, Value]]]
+Rows = dict[str, tuple[StoredRow, Mapping[str, FieldValue]]]
 
 
 class Dictionary:
@@ -41,21 +41,21 @@ class Dictionary:
     def time(self) -> float | None:
         return None
 
-    def tables(self) -> Mapping[str, Fields]:
+    def tables(self) -> Mapping[str, FieldKinds]:
         return dict(self._fields)
 
-    def prepare(self, table: str, fields: Fields) -> None:
+    def prepare(self, table: str, fields: FieldKinds) -> None:
         self._rows.setdefault(table, {})
         self._fields.setdefault(table, {}).update(fields)
 
-    def read(self, table: str, id: str) -> Row | None:
+    def read(self, table: str, id: str) -> StoredRow | None:
         return self._rows[table][id][0] if id in self._rows[table] else None
 
     def _has(self, table: str, id: str, version: int) -> bool:
         row = self.read(table, id)
         return version == (0 if row is None else row.version)
 
-    def write(self, writes: Sequence[Write]) -> bool:
+    def write(self, writes: Sequence[RowWrite]) -> bool:
         with self._lock:
             if not all(self._has(write.table, write.row.id, write.version) for write in writes):
                 return False
@@ -72,8 +72,8 @@ class Dictionary:
             for id in ids:
                 self._rows[table].pop(id, None)
 
-    def _select(self, table: str, query: Query) -> Rows:
-        def fits(row: Row, fields: Mapping[str, Value]) -> bool:
+    def _select(self, table: str, query: RowQuery) -> Rows:
+        def fits(row: StoredRow, fields: Mapping[str, FieldValue]) -> bool:
             for each in query.conditions:
                 value = fields.get(each.field)
                 if each.operator != "eq" and value is None:
@@ -85,8 +85,8 @@ class Dictionary:
         with self._lock:
             return {id: found for id, found in self._rows[table].items() if fits(*found)}
 
-    def search(self, table: str, query: Query) -> Sequence[Row]:
-        found: list[tuple[Any, str, Row]] = []
+    def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
+        found: list[tuple[Any, str, StoredRow]] = []
         for id, (row, fields) in self._select(table, query).items():
             value: Any = fields.get(query.order) if query.order else ""
             if value is not None:
@@ -97,7 +97,7 @@ class Dictionary:
             found = [f for f in found if (f[:2] < after if query.reverse else f[:2] > after)]
         return [row for _, _, row in found[: query.limit]]
 
-    def count(self, table: str, query: Query) -> int:
+    def count(self, table: str, query: RowQuery) -> int:
         return len(self._select(table, query))
 
     def purge(self, table: str, now: int) -> bool:

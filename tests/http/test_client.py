@@ -19,8 +19,8 @@ import microos
 from microos import testing
 from microos.errors import NoMemberError
 from microos.http._attempts import is_service
-from microos.http._client import Transport
-from microos.http._session import Adapter
+from microos.http._client import HttpxTransport
+from microos.http._session import RequestsAdapter
 from microos.trace import headers
 from tests.proc.processes import free_port
 
@@ -96,12 +96,12 @@ def announce(nodes: list[Any], ports: list[int]) -> None:
 
 
 def with_httpx(node: Any) -> Any:
-    return httpx.Client(transport=Transport(node))
+    return httpx.Client(transport=HttpxTransport(node))
 
 
 def with_requests(node: Any) -> Any:
     session = requests.Session()
-    session.mount("http://", Adapter(node))
+    session.mount("http://", RequestsAdapter(node))
     return session
 
 
@@ -177,7 +177,7 @@ def test_a_program_with_asyncio_uses_the_router_for_its_requests(ports: list[int
     async def main() -> None:
         async with testing.nodes(3) as nodes:
             await asyncio.to_thread(announce, nodes, ports)
-            async with httpx.AsyncClient(transport=Transport(nodes[0])) as client:
+            async with httpx.AsyncClient(transport=HttpxTransport(nodes[0])) as client:
                 answers = [await client.get("http://billing/") for _ in range(10)]
             assert {answer.json()["name"] for answer in answers} == {"good"}
 

@@ -29,8 +29,13 @@ from microos import blocking
 from microos._base.limits import KEY_SIZE
 from microos._security.access import Identity, acting_as
 from microos._security.keyring import key_text
-from microos.http._identity import AsgiIdentity, WsgiIdentity, current_identity, requires
-from microos.trace._web import AsgiTraces
+from microos.auth import current_identity
+from microos.http._identity import (
+    AsgiAuthMiddleware,
+    WsgiAuthMiddleware,
+    requires,
+)
+from microos.trace._web import AsgiTracingMiddleware
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -88,7 +93,7 @@ def fastapi_application() -> Get:
 
 def starlette_application() -> Get:
     app = FastAPI()
-    app.add_middleware(AsgiIdentity, scope="stock:write")
+    app.add_middleware(AsgiAuthMiddleware, scope="stock:write")
 
     @app.get("/take")
     def _take() -> str:
@@ -145,7 +150,7 @@ def django_application() -> Get:
 
 
 def through_wsgi(app: Any) -> Get:
-    client = Client(WsgiIdentity(app, "stock:write"))
+    client = Client(WsgiAuthMiddleware(app, "stock:write"))
 
     def get(path: str, headers: Headers) -> tuple[int, str, str]:
         if path == "/open":  # The thread is free for requests of other applications.
@@ -183,7 +188,7 @@ def test_without_a_scope_the_middleware_only_checks_tokens_that_are_sent(
     tokens: dict[str, Headers],
 ) -> None:
     app = FastAPI()
-    app.add_middleware(AsgiIdentity)
+    app.add_middleware(AsgiAuthMiddleware)
 
     @app.get("/")
     async def show() -> str:
@@ -201,7 +206,7 @@ def test_without_a_scope_the_middleware_only_checks_tokens_that_are_sent(
 
 def test_a_websocket_needs_a_token_as_well(tokens: dict[str, Headers]) -> None:
     app = FastAPI()
-    app.add_middleware(AsgiIdentity, scope="")
+    app.add_middleware(AsgiAuthMiddleware, scope="")
 
     @app.websocket("/")
     async def greet(socket: WebSocket) -> None:
@@ -221,7 +226,7 @@ def test_a_websocket_needs_a_token_as_well(tokens: dict[str, Headers]) -> None:
 def test_the_account_is_forgotten_after_the_request(tokens: dict[str, Headers]) -> None:
     async def ask() -> Identity | None:
         # This client runs the application in its own task.
-        transport = httpx.ASGITransport(AsgiIdentity(FastAPI()))
+        transport = httpx.ASGITransport(AsgiAuthMiddleware(FastAPI()))
         async with httpx.AsyncClient(transport=transport, base_url="http://shop") as client:
             await client.get("/", headers=tokens["bob"])
         return current_identity()
@@ -244,8 +249,8 @@ def test_the_next_request_on_a_connection_inherits_nothing(
     second_has_run = asyncio.Event()
     ann = blocking.current_node().auth.verify(tokens["ann"]["Authorization"].split()[1])
     if how == "middleware":
-        app.add_middleware(AsgiIdentity)
-    app.add_middleware(AsgiTraces)
+        app.add_middleware(AsgiAuthMiddleware)
+    app.add_middleware(AsgiTracingMiddleware)
 
     async def in_background() -> None:
         await second_has_run.wait()
@@ -297,7 +302,7 @@ def test_a_wsgi_thread_keeps_no_identity_even_if_the_response_is_not_closed(
     app = Flask("shop")
     app.get("/")(lambda: Response(greeted()))
 
-    response = Client(WsgiIdentity(app)).get("/", headers=tokens["ann"])
+    response = Client(WsgiAuthMiddleware(app)).get("/", headers=tokens["ann"])
 
     assert current_identity() is None
     assert response.text == '"ann: ann took a book"'

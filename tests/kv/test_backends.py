@@ -123,14 +123,14 @@ def test_durable_buckets_conform(client: bool) -> None:
 
 
 async def test_buckets_in_memory_conform() -> None:
-    await conform(memory.Buckets().bucket)
+    await conform(memory.MemoryBuckets().bucket)
 
 
 async def test_a_scan_reads_a_limited_number_of_values_at_a_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "KV_TOGETHER_MAX", 10)
-    buckets = memory.Buckets()
+    buckets = memory.MemoryBuckets()
     names = {f"{n:02}": n for n in range(25)}
     await buckets.bucket("things", int).put_many(names)
     read, sizes = buckets._server.read, []
@@ -168,7 +168,7 @@ def running(name: str) -> Iterator[int]:
 @pytest.mark.srv
 async def test_buckets_on_redis_conform() -> None:
     with running("redis") as port:
-        buckets = redis.Buckets(f"redis://127.0.0.1:{port}")
+        buckets = redis.RedisBuckets(f"redis://127.0.0.1:{port}")
         await conform(buckets.bucket)
         # The server removes this value later than it expires.
         things, expired = buckets.bucket("things", int), _entry(_next_version(), encode(1), 1)
@@ -184,7 +184,7 @@ async def test_buckets_on_redis_conform() -> None:
 @pytest.mark.srv
 async def test_buckets_on_memcached_conform() -> None:
     with running("memcached") as port:
-        buckets = memcached.Buckets(f"127.0.0.1:{port}")
+        buckets = memcached.MemcachedBuckets(f"127.0.0.1:{port}")
         await conform(buckets.bucket, scans=False)
         with pytest.raises(RejectedError, match="memcached cannot list its keys"):
             await anext(buckets.bucket("things").scan())
@@ -199,7 +199,7 @@ async def fail_without_a_server(buckets: ServerBuckets) -> None:
 
 
 def test_buckets_work_in_asyncio_and_in_threads() -> None:
-    buckets = memory.Buckets()
+    buckets = memory.MemoryBuckets()
     asyncio.run(conform(buckets.bucket))
     counters = buckets.blocking_bucket("counters", int)
 

@@ -381,17 +381,17 @@ def test_the_end_of_a_process_writes_everything_but_does_not_wait_for_ever(tmp_p
 import os, socket
 from microos import log, metrics
 from microos._telemetry.background_sender import flush
-from microos.metrics._otlp import Otlp
-from microos.metrics._statsd import Statsd
+from microos.metrics._otlp import OtlpExporter
+from microos.metrics._statsd import StatsdExporter
 os.environ["OTEL_EXPORTER_OTLP_TIMEOUT"] = "1000"
 silent = socket.create_server(("127.0.0.1", 0))
-with Otlp(f"http://127.0.0.1:{{silent.getsockname()[1]}}"): pass
+with OtlpExporter(f"http://127.0.0.1:{{silent.getsockname()[1]}}"): pass
 os.mkfifo({str(tmp_path / "pipe")!r})
 reader = os.open({str(tmp_path / "pipe")!r}, os.O_RDWR)  # Nothing is ever read.
 daemon = socket.socket(type=socket.SOCK_DGRAM)
 daemon.bind(("127.0.0.1", 0))
 orders = metrics.Counter("orders", "Orders placed.")
-sender = Statsd(f"127.0.0.1:{{daemon.getsockname()[1]}}")
+sender = StatsdExporter(f"127.0.0.1:{{daemon.getsockname()[1]}}")
 with sender:
     orders.inc(3)
 sender.__exit__(None, None, None)

@@ -11,9 +11,9 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as read_plain
 
 from microos.metrics import Counter, Histogram, Registry
-from microos.metrics._otlp import Otlp
+from microos.metrics._otlp import OtlpExporter
 from microos.metrics._prometheus import OPENMETRICS, PLAIN, text_of
-from microos.metrics._statsd import Statsd
+from microos.metrics._statsd import StatsdExporter
 from tests.metrics.test_otlp import Collector, collector
 from tests.metrics.test_statsd import Daemon
 
@@ -38,7 +38,7 @@ def of_text(
 
 
 def of_otlp(registry: Registry, fill: Callable[[], None], collector: Collector) -> Totals:
-    with Otlp(collector.url, registry=registry):
+    with OtlpExporter(collector.url, registry=registry):
         fill()
     found = collector.last()
     (orders,) = found["orders"].sum.data_points
@@ -49,7 +49,7 @@ def of_otlp(registry: Registry, fill: Callable[[], None], collector: Collector) 
 def of_statsd(registry: Registry, fill: Callable[[], None], collector: Collector) -> Totals:
     daemon = Daemon()
     try:
-        with Statsd(f"127.0.0.1:{daemon.port}", registry=registry):
+        with StatsdExporter(f"127.0.0.1:{daemon.port}", registry=registry):
             fill()
         return dict(daemon.read())
     finally:

@@ -14,7 +14,7 @@ from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportM
 
 from microos._telemetry.identity import identity
 from microos.metrics import Counter, Gauge, Histogram, Registry
-from microos.metrics._otlp import Otlp
+from microos.metrics._otlp import OtlpExporter
 from microos.testing import eventually
 
 
@@ -69,7 +69,7 @@ def test_the_official_protocol_reads_all_values(
     values = [0.0, 1e-9, 0.1, 0.1, 0.25, 1.0, 7.3, 1e6]
     for value in values:
         took.observe(value)
-    with Otlp(collector.url, registry=registry):
+    with OtlpExporter(collector.url, registry=registry):
         orders.labels("berlin").inc(7)
 
     ((path, request),) = collector.requests
@@ -105,7 +105,7 @@ def test_totals_have_a_new_start_after_a_reset(collector: Collector) -> None:
         return collector.last()["orders"].sum.data_points[0] if collector.requests else None
 
     orders.inc(5)
-    with Otlp(collector.url, interval=0.01, registry=registry):
+    with OtlpExporter(collector.url, interval=0.01, registry=registry):
         before = eventually(point, "it is sent at intervals")
         orders.reset()
         orders.inc(3)

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from microos.metrics import Counter, Gauge, Histogram, Registry
-from microos.metrics._statsd import PACKET_MAX, Dialect, Encoder, Statsd, packets
+from microos.metrics._statsd import PACKET_MAX, Dialect, Encoder, StatsdExporter, packets
 from microos.testing import eventually
 from tests.proc.processes import free_port
 from tests.servers.programs import program
@@ -150,8 +150,8 @@ def test_every_daemon_ends_with_all_totals(registry: Registry, daemons: list[Dae
     first, second = daemons
 
     with (
-        Statsd(f"127.0.0.1:{first.port}", interval=0.01, registry=registry),
-        Statsd(f"127.0.0.1:{second.port}", interval=60.0, registry=registry),
+        StatsdExporter(f"127.0.0.1:{first.port}", interval=0.01, registry=registry),
+        StatsdExporter(f"127.0.0.1:{second.port}", interval=60.0, registry=registry),
     ):
         for number in range(3000):
             orders.labels(f"shop-{number % 100}").inc()
@@ -170,7 +170,7 @@ def test_a_daemon_that_is_away_gets_everything_later(
     daemon.close()
     orders = Counter("orders", "Orders placed.", registry=registry)
 
-    with Statsd(f"127.0.0.1:{port}", interval=0.01, registry=registry):
+    with StatsdExporter(f"127.0.0.1:{port}", interval=0.01, registry=registry):
         orders.inc(3)
         eventually(lambda: "cannot send metrics" in caplog.text, "the failure is reported")
         orders.inc(4)
@@ -186,7 +186,7 @@ def test_nothing_is_sent_twice_by_further_blocks_or_by_children(
     orders = Counter("orders", "Orders placed.", ["path"], registry=registry)
     orders.labels("/a b").inc(5)
     for _ in range(3):
-        with Statsd(f"127.0.0.1:{daemons[0].port}", registry=registry) as running:
+        with StatsdExporter(f"127.0.0.1:{daemons[0].port}", registry=registry) as running:
             orders.labels("/a_b").inc(10)  # It gets the same name as the other series.
             if os.fork() == 0:
                 orders.labels("/a b").inc(100)
@@ -204,14 +204,14 @@ def test_names_that_cannot_be_resolved_stop_nothing(
         raise socket.gaierror(-2, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", fail)
-    with Statsd("statsd.invalid:8125", registry=registry):
+    with StatsdExporter("statsd.invalid:8125", registry=registry):
         pass
     assert "cannot send metrics to statsd.invalid:8125: Name or service not known" in caplog.text
 
 
 def test_an_unknown_dialect_is_named() -> None:
     with pytest.raises(ValueError, match="unknown dialect 'graphite'; use one of statsd, dog"):
-        Statsd("127.0.0.1:8125", dialect="graphite")  # type: ignore[arg-type]
+        StatsdExporter("127.0.0.1:8125", dialect="graphite")  # type: ignore[arg-type]
 
 
 @pytest.mark.srv
@@ -246,7 +246,7 @@ def test_a_real_statsd_ends_with_the_same_totals(registry: Registry, tmp_path: P
             orders = Counter("orders", "Orders placed.", ["shop"], registry=registry)
             took = Histogram("took", "Duration.", registry=registry)
             room = Gauge("temperature", "Of the room.", registry=registry)
-            with Statsd(f"127.0.0.1:{port}", interval=0.05, registry=registry):
+            with StatsdExporter(f"127.0.0.1:{port}", interval=0.05, registry=registry):
                 for number in range(1000):
                     orders.labels(f"shop {number % 10}").inc(0.5)
                     took.observe(number / 1000)

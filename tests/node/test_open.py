@@ -109,7 +109,7 @@ def test_the_result_of_an_event_handler_is_ignored() -> None:
     @mails.on("order.placed", group="mail", durable=True)
     async def mail(order: str, event: microos.Event[str]) -> None: ...
 
-    [(endpoint, _)] = mails.durable_subscribers
+    [(endpoint, _)] = mails._durable_subscribers
     assert endpoint.result(5) == b""
 
 

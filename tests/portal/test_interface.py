@@ -17,7 +17,7 @@ import trio
 import blocking_stub
 import microos
 from microos import aio, blocking
-from microos._base.handle import HANDLES, Handle
+from microos._base.handle import Handle
 from microos._portal.event_loop import AsyncioBridge
 from microos._portal.portal import Portal
 from microos._portal.threads import ThreadBridge
@@ -29,13 +29,7 @@ tenant: ContextVar[str] = ContextVar("tenant", default="")
 
 def handle_classes() -> dict[str, type[Handle]]:
     """Return all classes that programs use, by name."""
-    modules = ["microos." + name.removesuffix(".py").replace("/", ".") for name in HANDLES]
-    classes = [
-        getattr(__import__(m, fromlist=["_"]), c)
-        for m, names in zip(modules, HANDLES.values(), strict=True)
-        for c in names
-    ]
-    return {each.__name__: each for each in classes}
+    return {each.__name__: each for each in blocking_stub.handles()}
 
 
 def stub_signatures() -> dict[tuple[str, str], list[str]]:
@@ -54,7 +48,7 @@ def public_methods() -> Iterator[tuple[str, str]]:
     for name, kind in handle_classes().items():
         for method, function in vars(kind).items():
             is_public = not method.startswith("_") and inspect.isfunction(function)
-            if is_public and method not in blocking_stub.INTERNAL.get(name, ()):
+            if is_public:
                 yield name, method
 
 
@@ -63,7 +57,6 @@ def test_each_door_has_each_method_with_the_same_parameters(name: str, method: s
     kind = handle_classes()[name]
     wanted = inspect.signature(getattr(kind, method)).replace(return_annotation=None)
     handle = kind.__new__(kind)
-    vars(handle)["_token"] = None  # Read by `Stream.__del__`.
 
     async def bridges() -> None:
         portal = Portal(lambda task: False)
@@ -297,7 +290,6 @@ def test_context_reaches_handlers_of_asyncio_programs(handler: Any) -> None:
 
 
 def test_classes_for_type_hints_exist_at_run_time() -> None:
-    for names in HANDLES.values():
-        for name in names:
-            assert isinstance(getattr(blocking, name), type)
-    assert not hasattr(blocking, "Buckets")
+    for name in handle_classes().keys() - {"ClosableIterator"}:
+        assert isinstance(getattr(blocking, name), type)
+    assert not hasattr(blocking, "RedisBuckets")

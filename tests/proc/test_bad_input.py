@@ -331,14 +331,14 @@ def refusal(node: Process) -> MicroosError | None:
 class FullLog(Process):
     """A node whose standard output and error are on a full disk."""
 
-    def _spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
+    def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
         with open("/dev/full", "wb") as full:
-            return super()._spawn(options, full)
+            return super().spawn(options, full)
 
 
 def test_node_that_cannot_log_keeps_working_and_counts_dropped_lines(tmp_path: Path) -> None:
     class Nodes(Processes):
-        kind = FullLog
+        _kind = FullLog
 
     with Nodes(tmp_path) as nodes:
         [node] = nodes.form(1)

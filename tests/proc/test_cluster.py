@@ -36,7 +36,7 @@ def held(
 ) -> Iterator[int]:
     """Hold a lock or a leadership on `node` while the block runs; yield the fencing token."""
     ask: dict[str, Any] = {"name": name, "ttl": ttl, "wait": wait, "elect": elect}
-    with node.client() as client, client.stream("lock", **ask) as grants:
+    with node._client() as client, client.stream("lock", **ask) as grants:
         yield int(next(grants)["token"])
 
 
@@ -126,7 +126,7 @@ def test_config_watch_on_every_node_sees_a_write(cluster: Processes) -> None:
     with ExitStack() as stack:
         watches = []
         for node in cluster.all:
-            client = stack.enter_context(node.client())
+            client = stack.enter_context(node._client())
             watches.append(stack.enter_context(client.stream("config.watch", path="seen")))
             next(watches[-1])
 
@@ -158,7 +158,7 @@ def test_lock_never_has_two_owners(cluster: Processes) -> None:
 def test_waiter_gets_the_lock_of_a_killed_owner(cluster: Processes, *, elect: bool) -> None:
     owner, successor, *_ = cluster.followers()
     with ExitStack() as stack:
-        client = stack.enter_context(owner.client())
+        client = stack.enter_context(owner._client())
         ask: dict[str, Any] = {"name": "inherited", "ttl": TTL, "wait": 30.0, "elect": elect}
         first = next(client.stream("lock", **ask))["token"]
         began = time.monotonic()
@@ -308,7 +308,7 @@ def test_suspended_nodes_agree_with_the_others_when_they_resume(cluster: Process
     cluster.wait_until_formed()
 
     def has_all(node: Process) -> bool:
-        with node.client() as client, client.stream("event.chain", key="o-1") as events:
+        with node._client() as client, client.stream("event.chain", key="o-1") as events:
             values = [event["value"] for event in events]
         numbers = [each["number"] for each in node.ask("policy.list")["rules"]]
         meanwhile = node.read("meanwhile", latest=False)["value"]
@@ -321,7 +321,7 @@ def test_suspended_nodes_agree_with_the_others_when_they_resume(cluster: Process
 
 def test_committed_config_and_locks_survive_a_crash_of_all_nodes(cluster: Processes) -> None:
     version = cluster.all[0].set("durable", {"yes": True})
-    with cluster.all[0].client() as client:
+    with cluster.all[0]._client() as client:
         before = next(client.stream("lock", name="durable", ttl=TTL, wait=30.0))["token"]
         for node in cluster.all:
             node.kill()
@@ -346,7 +346,7 @@ def test_committed_config_and_locks_survive_a_crash_of_all_nodes(cluster: Proces
 
 def test_lock_is_released_when_its_client_disconnects(cluster: Processes) -> None:
     owner, successor, *_ = cluster.all
-    client = owner.client()
+    client = owner._client()
     first = next(client.stream("lock", name="dropped", ttl=60.0, wait=30.0))["token"]
 
     client.close()
@@ -361,7 +361,7 @@ def test_leave_command_ends_the_node_and_removes_its_vote(cluster: Processes) ->
 
     def leave() -> bool:
         """Let the node leave. It refuses that while the store lacks copies."""
-        with leaver.client() as client:
+        with leaver._client() as client:
             try:
                 return bool(next(client.stream("leave")) == {"node": leaver.name})
             except RejectedError:

@@ -42,7 +42,7 @@ RATE = 20
 class Worker(Process):
     """A node that runs `tests/proc/worker.py`."""
 
-    def _spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
+    def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
             [sys.executable, "-m", "tests.proc.worker", *options],
             env={**os.environ, **self._environment},
@@ -82,7 +82,7 @@ class Worker(Process):
 class Workers(Processes):
     """A cluster of workers."""
 
-    kind: ClassVar[type[Process]] = Worker
+    _kind: ClassVar[type[Process]] = Worker
 
     @property
     def workers(self) -> tuple[Worker, ...]:

@@ -63,7 +63,7 @@ def raises(make: Callable[[], MicroosError], load: Load | None = None) -> Script
     async def script(sent: Sent) -> Answer:
         await trio.sleep(0.001)
         error = make()
-        error.load = load
+        error._load = load
         raise error
 
     return script

@@ -69,7 +69,7 @@ class Shop:
 
 def refused(load: Load | None = None) -> UnavailableError:
     error = UnavailableError("refused", reason="connection_refused")
-    error.load = load
+    error._load = load
     return error
 
 
@@ -84,7 +84,7 @@ def test_tried_instances_are_avoided_while_there_are_others() -> None:
 def test_keys_without_a_quorum_do_not_block_the_calls_for_other_keys() -> None:
     shop = Shop(2, breaker=Breaker(consecutive=1))
     error = NoQuorumError("no majority of the 3 owners of slot 7 has answered")
-    error.load = IDLE  # Raised by the handler.
+    error._load = IDLE  # Raised by the handler.
     shop.attempt(0, error)
 
     assert {shop.choose() for _ in range(50)} == {1}  # It may be cut off from the others.
@@ -115,7 +115,7 @@ def test_an_instance_whose_circuit_closes_gets_its_calls_back_slowly(count: int)
 def test_errors_report_the_queue_too() -> None:
     shop = Shop(3)
     no = RejectedError("no")
-    no.load = Load(8, 1)
+    no._load = Load(8, 1)
 
     shop.attempt(0, no)
     shop.attempt(1, refused(Load(6, 1)))

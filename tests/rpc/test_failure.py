@@ -89,7 +89,7 @@ def test_a_users_subclass_arrives_as_itself() -> None:
 
 
 def naming(*names: str) -> Failure:
-    subclass = Subclass(list(names), {"shelf": b"u\x07", "load": b"u\x01", "add_note": b"u\x01"})
+    subclass = Subclass(list(names), {"shelf": b"u\x07", "_load": b"u\x01", "add_note": b"u\x01"})
     return Failure(1, None, "RejectedError", "stock", "none left", subclass=subclass)
 
 
@@ -100,7 +100,7 @@ def test_a_class_that_is_not_imported_arrives_as_its_nearest_base_and_is_forward
 
     assert "this" not in sys.modules
     assert type(arrived) is OutOfStock
-    assert (str(arrived), vars(arrived)["shelf"], arrived.load) == ("none left", 7, None)
+    assert (str(arrived), vars(arrived)["shelf"], arrived._load) == ("none left", 7, None)
     assert callable(arrived.add_note)
     capture(arrived)
     assert failure_of(1, arrived, None).subclass == sent.subclass

@@ -64,4 +64,4 @@ def test_external_service_needs_an_http_url(url: str) -> None:
 
 
 def test_external_service_without_a_port_uses_that_of_its_scheme() -> None:
-    assert microos.Service.external("billing", "https://billing").address.port == 443
+    assert microos.Service.external("billing", "https://billing")._address.port == 443

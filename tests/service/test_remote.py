@@ -45,7 +45,7 @@ def test_an_invalid_callee_is_refused_with_advice(callee: object) -> None:
 
 
 def test_arguments_are_encoded_as_a_messagepack_array() -> None:
-    body = charge.encode(("o1", Order("o1", "visa", 2), 3))
+    body = contract_of(charge).encode(("o1", Order("o1", "visa", 2), 3))
 
     assert msgspec.msgpack.decode(body) == [
         "o1",
@@ -66,7 +66,7 @@ def test_arguments_are_encoded_as_a_messagepack_array() -> None:
     ],
 )
 def test_types_that_msgspec_supports_can_be_arguments(value: object, kind: Any) -> None:
-    (back,) = codec_of(tuple[kind], "test").decode(charge.encode((value,)))
+    (back,) = codec_of(tuple[kind], "test").decode(contract_of(charge).encode((value,)))
 
     assert back == value
 
@@ -80,12 +80,12 @@ def endless() -> list[Any]:
 @pytest.mark.parametrize("value", [threading.Lock(), 1j, 2**70, "\ud800", endless(), object()])
 def test_an_argument_that_cannot_be_encoded_is_refused(value: object) -> None:
     with pytest.raises(TypeError, match=r"payments\.charge: cannot encode the value"):
-        charge.encode((value,))
+        contract_of(charge).encode((value,))
 
 
 def test_an_answer_of_another_type_names_both_declarations() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
-        charge.decode(msgspec.msgpack.encode({"order_id": 1}))
+        contract_of(charge).decode(msgspec.msgpack.encode({"order_id": 1}))
 
     assert str(caught.value) == (
         "payments.charge: this caller declares the result as Receipt, but the handler returned "

@@ -30,7 +30,7 @@ def declared(name: str = "orders") -> Service:
 
 
 def test_endpoints_have_the_declared_options() -> None:
-    place, repair = declared().endpoints
+    place, repair = declared()._endpoints.values()
 
     assert (place.name, place.timeout) == ("orders.place", None)
     assert not (place.idempotent or place.internal)
@@ -100,7 +100,7 @@ def test_internal_endpoints_are_not_announced() -> None:
 
     assert (record.name, record.version, record.labels) == ("orders", "1.4.0", {"tier": "core"})
     assert record.endpoints == ("place",)
-    assert record.schemas == {"place": service.endpoints[0].schema}
+    assert record.schemas == {"place": service._endpoints["place"].schema}
     assert decode_record(msgspec.msgpack.encode((record,))) == (record,)
 
 
@@ -154,7 +154,7 @@ def test_invalid_checks_are_refused_when_declared() -> None:
             service.check(**options)
     with pytest.raises(TypeError, match="every must be a number of seconds, found str '5'"):
         service.check(every="5")  # type: ignore[call-overload]
-    assert [check.name for check in service.checks] == ["database"]
+    assert [check.name for check in service._checks.values()] == ["database"]
 
 
 def test_invalid_leader_tasks_are_refused_when_declared() -> None:
@@ -174,5 +174,5 @@ def test_invalid_leader_tasks_are_refused_when_declared() -> None:
         service.leader_task(None)  # type: ignore[type-var]
     with pytest.raises(TypeError, match=r"the leader task shop\.numbers yields"):
         service.leader_task(numbers)
-    assert [task.title for task in service.leader_tasks] == ["shop.audit"]
-    assert service.uses_threads
+    assert [task.title for task in service._leader_tasks.values()] == ["shop.audit"]
+    assert service._uses_threads

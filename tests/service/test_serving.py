@@ -335,4 +335,4 @@ def test_two_services_of_one_name_are_refused() -> None:
 
 
 def test_the_contract_of_a_handler_is_its_endpoint() -> None:
-    assert contract_of(echo) is shop.endpoints[0]
+    assert contract_of(echo) is shop._endpoints["echo"]

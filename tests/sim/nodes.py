@@ -335,9 +335,9 @@ class NodesWorld(Layer):
         if config.zones:
             settings = settings.replace(ring={"zone": config.zones[machine.number]})
         if machine.is_client:
-            settings = settings.for_client({}).replace(bind=settings.bind)
+            settings = settings._for_client({}).replace(bind=settings.bind)
         # The simulated addresses are outside loopback, which `Settings` refuses without a secret.
-        faults = [fault for fault in settings.faults() if not fault.startswith("bind: ")]
+        faults = [fault for fault in settings._faults() if not fault.startswith("bind: ")]
         assert not faults, faults
         return settings
 

@@ -40,6 +40,10 @@ class Cluster(engine.Cluster):
 
     def __init__(self, nodes: int, **options: Any) -> None:
         super().__init__(nodes, **options)
+        self.world, self.machines, self.departed = self._world, self._machines, self._departed
+        self.rules, self.hub, self.seeds = self._rules, self._hub, self._seeds
+        self.zones, self.is_whole = self._zones, self._is_whole
+        self.notes: list[Note] = []
         self.checks = ClusterChecks(self.world, self.settings.gossip, self.machines, self.departed)
 
     @property
@@ -84,7 +88,7 @@ class Cluster(engine.Cluster):
         return packets
 
     def _record(self, note: Note) -> None:
-        super()._record(note)
+        self.notes.append(note)
         self.checks.note(note)
 
     def run(
@@ -96,7 +100,7 @@ class Cluster(engine.Cluster):
             await scenario(cluster)
             self.checks.end()
 
-        super().run(checked, within)
+        self._run(checked, within)
 
 
 def run_cluster(

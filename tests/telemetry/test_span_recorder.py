@@ -21,7 +21,7 @@ from microos._telemetry.span import Span
 from microos._telemetry.span_recorder import BLOCK, Recorder, current_span, recorders
 from microos._telemetry.trace_context import Parent
 from microos.errors import RejectedError
-from microos.trace._tree import rows_of
+from microos.trace._tree import span_tree
 from tests.spans import new_recorder
 
 
@@ -152,7 +152,7 @@ def test_spans_are_shown_within_their_callers(ahead: float, begin: float, durati
         made("step", "handler", "b", 100.0 + begin + ahead + duration / 4, duration / 2),
     ]
 
-    call, handler, step = rows_of(spans)
+    call, handler, step = span_tree(spans)
 
     assert [row.depth for row in (call, handler, step)] == [0, 1, 2]
     assert [row.span for row in (call, handler, step)] == spans
@@ -164,8 +164,8 @@ def test_deep_and_impossible_trees_are_shown() -> None:
     deep = [made(str(n), str(n - 1), "a", float(n), 1.0) for n in range(1, 5000)]
     cycle = [made("x", "y", "a", 1.0, 1.0), made("y", "x", "a", 1.0, 1.0)]
 
-    assert [row.depth for row in rows_of([made("0", "", "a", 0.0, 1.0), *deep])] == [*range(5000)]
-    assert rows_of(cycle) == []
+    assert [row.depth for row in span_tree([made("0", "", "a", 0.0, 1.0), *deep])] == [*range(5000)]
+    assert span_tree(cycle) == []
 
 
 def test_the_most_important_spans_of_a_long_trace_are_read() -> None:
@@ -196,8 +196,8 @@ def test_names_with_invalid_characters_can_be_sent() -> None:
 def test_a_trace_without_its_first_span_is_shown() -> None:
     orphans = [made("b", "gone", "b", 2.0, 1.0), made("c", "gone", "c", 1.0, 1.0)]
 
-    assert [(row.span.id, row.depth) for row in rows_of(orphans)] == [("c", 0), ("b", 0)]
-    assert rows_of([]) == []
+    assert [(row.span.id, row.depth) for row in span_tree(orphans)] == [("c", 0), ("b", 0)]
+    assert span_tree([]) == []
 
 
 def test_a_block_may_end_in_another_context() -> None:

@@ -22,7 +22,7 @@ from opentelemetry.trace import get_current_span
 import microos
 from microos import blocking
 from microos._telemetry import span_recorder as recorder
-from microos._telemetry.span import Event, Span
+from microos._telemetry.span import Span, SpanEvent
 from microos.settings import TraceSettings
 from microos.trace import _otel as otel
 from microos.trace._export import ATTEMPTS_MAX, ExportFailed, exporters_of, start_exporter
@@ -110,7 +110,7 @@ SPANS = [
     Span(
         *("ab" * 16, "01" * 8, "server", "POST /orders", "web-1", "web", BEGIN, 0.5),
         fields={"user": "ann", "count": 7},
-        events=[Event(BEGIN + 0.25, "begun")],
+        events=[SpanEvent(BEGIN + 0.25, "begun")],
     ),
     Span(
         *("ab" * 16, "02" * 8, "client", "stock.take", "web-1", "web", BEGIN + 0.25, 0.25),
@@ -136,7 +136,7 @@ def of_zipkin(body: bytes) -> list[Span]:
             parent=span.parentId or "",
             error=span.tags.pop("error", ""),
             fields=span.tags,
-            events=[Event(note.timestamp / 1e6, note.value) for note in span.annotations],
+            events=[SpanEvent(note.timestamp / 1e6, note.value) for note in span.annotations],
         )
         for span in msgspec.json.decode(body, type=list[ZipkinSpan])
     ]
@@ -157,7 +157,7 @@ def of_otlp(body: bytes) -> list[Span]:
             parent=span.parent_span_id.hex(),
             error=span.status.message,
             fields=_texts(span.attributes),
-            events=[Event(_seconds(event.time_unix_nano), event.name) for event in span.events],
+            events=[SpanEvent(_seconds(event.time_unix_nano), event.name) for event in span.events],
         )
         for each in ExportTraceServiceRequest.FromString(body).resource_spans
         for resource in [_texts(each.resource.attributes)]
@@ -269,7 +269,7 @@ def test_an_opentelemetry_collector_receives_a_failed_trace(server: Server) -> N
 def test_spans_of_opentelemetry_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recorder, "joined", None)
     provider = TracerProvider()
-    otel.join(provider)
+    otel.bridge_opentelemetry(provider)
     tracer = provider.get_tracer("tests")
 
     with blocking.open(shop, settings=microos.Settings.local()) as node:

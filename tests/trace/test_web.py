@@ -11,7 +11,7 @@ from starlette.testclient import TestClient
 
 from microos import trace
 from microos._telemetry.span_recorder import Recorder, own_work, recorders
-from microos.trace._web import AsgiTraces, WsgiTraces
+from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware
 from tests.spans import new_recorder
 
 PARENT = {"traceparent": f"00-{'12' * 16}-{'34' * 8}-01"}
@@ -33,7 +33,7 @@ def recorded(recorder: Recorder) -> list[tuple[str, str, dict[str, object]]]:
 
 def test_requests_to_fastapi_are_spans(recorder: Recorder) -> None:
     app = FastAPI()
-    app.add_middleware(AsgiTraces)
+    app.add_middleware(AsgiTracingMiddleware)
 
     @app.get("/orders/{id}")
     def order(id: int) -> str:
@@ -54,7 +54,7 @@ def test_requests_to_fastapi_are_spans(recorder: Recorder) -> None:
 
 def test_requests_for_own_work_are_not_listed(recorder: Recorder) -> None:
     app = FastAPI()
-    app.add_middleware(AsgiTraces)
+    app.add_middleware(AsgiTracingMiddleware)
 
     @app.get("/microos")
     def read() -> None:
@@ -69,7 +69,7 @@ def test_requests_for_own_work_are_not_listed(recorder: Recorder) -> None:
 
 def test_requests_to_flask_are_spans(recorder: Recorder) -> None:
     app = Flask("shop")
-    app.wsgi_app = WsgiTraces(app.wsgi_app)  # type: ignore[method-assign, assignment]
+    app.wsgi_app = WsgiTracingMiddleware(app.wsgi_app)  # type: ignore[method-assign, assignment]
 
     @app.get("/orders/<int:id>")
     def order(id: int) -> str:

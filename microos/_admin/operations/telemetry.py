@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from microos.log._logs import FoundLines
     from microos.metrics._traffic import Reports
     from microos.trace._traces import FoundTraces
-    from microos.trace._tree import Row
+    from microos.trace._tree import SpanRow
 
 GROUPS["log"] = "Change what the programs of the cluster log."
 
@@ -67,7 +67,7 @@ class MetricTotal(Struct, kw_only=True):
 
 class TraceTree(Struct):
     id: str
-    spans: list[Row]
+    spans: list[SpanRow]
     missing: tuple[str, ...]
 
 
@@ -249,7 +249,7 @@ async def read_trace(node: Node, id: str, *, timeout: float) -> TraceTree:
     Example:
         microos trace 4bf92f3577b34da6a3ce929d0e0e4736
     """
-    from microos.trace._tree import rows_of
+    from microos.trace._tree import span_tree
 
     trace = await node.trace.read(id, timeout=timeout / 2)
-    return TraceTree(trace.id, rows_of(trace.spans), trace.missing)
+    return TraceTree(trace.id, span_tree(trace.spans), trace.missing)

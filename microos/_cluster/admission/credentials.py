@@ -96,10 +96,10 @@ async def obtain(
     data = await read_small(runtime.disk, FILE)
     saved = Credentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
     if saved.cluster.number:
-        if settings.secret is not None and not settings.uses_tokens:
+        if settings.secret is not None and not settings._uses_tokens:
             raise _mode_mismatch("with join tokens", "remove the secret")
         return saved
-    if not settings.uses_tokens:
+    if not settings._uses_tokens:
         return None
     if is_member:
         raise _mode_mismatch("without join tokens", "remove bootstrap=tokens or the join token")

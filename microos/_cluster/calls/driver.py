@@ -191,7 +191,7 @@ class Calls:
                 token=token,
             )
         except MicroosError as error:
-            error.load = None
+            error._load = None
             done(error)
             return do_nothing
         peer.waiting[id] = PendingCall(done, fail_if_peer_dead)
@@ -432,7 +432,7 @@ class Calls:
                 self._queue_timeouts += event.was_queued
                 pending = peer.waiting.pop(event.id, None)
                 if pending is not None:
-                    event.error.load = event.load
+                    event.error._load = event.load
                     pending.done(event.error)
             case CallSent():
                 peer.on_sent.pop(event.id, do_nothing)()

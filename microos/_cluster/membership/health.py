@@ -31,6 +31,8 @@ Phase = Literal["starting", "ready", "draining"]
 PHASES: tuple[Phase, ...] = ("starting", "ready", "draining")
 
 Health = Literal["passing", "warning", "critical"]
+"""The result of a health check."""
+
 HEALTH: tuple[Health, ...] = ("passing", "warning", "critical")
 """From the best to the worst."""
 

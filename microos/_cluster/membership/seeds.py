@@ -114,7 +114,7 @@ class Seeds:
                 return ""
             case "refused":
                 return "nothing listens there"
-            case "reset" if self._settings.secret or self._settings.uses_tokens:
+            case "reset" if self._settings.secret or self._settings._uses_tokens:
                 return "the node there has no cluster secret, or it is not a microos node"
             case "reset":
                 return "closes the connection"

@@ -68,7 +68,7 @@ class Sharing:
     def observer_settings(self) -> Settings:
         """Return the settings of a worker's own node while a sibling holds the directory."""
         settings = self.member_settings
-        return settings.on_any_port().replace(
+        return settings._on_any_port().replace(
             seeds=(), data_dir=None, leave_on_stop=False, raft={"observer": True}
         )
 

@@ -1,6 +1,6 @@
 """Runs a written scenario against a cluster of real nodes on virtual time.
 
-    Cluster(5, seed=7).run(scenario)
+    Cluster(5, seed=7)._run(scenario)
 
 starts the nodes and awaits `scenario(cluster)`. It fails if the scenario or a node raises. Only the
 clock, the random numbers, the sockets and the files are simulated. `cluster[0]` is the same `Node`
@@ -75,14 +75,14 @@ class Wires(SimulatedNetwork):
             tap(kind, sender, receiver, data)
 
 
-class Member(NodeMachine):
+class ClusterMachine(NodeMachine):
     """A machine of a `Cluster`."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
-        line = Line(cluster.world, offset=(number + 1) * SECOND)
-        super().__init__(cluster.world, number, line)
+        line = Line(cluster._world, offset=(number + 1) * SECOND)
+        super().__init__(cluster._world, number, line)
         self.cluster = cluster
-        self.sync_ns = cluster.sync_ns
+        self.sync_ns = cluster._sync_ns
         """Mean duration of an fsync [ns]."""
         self.opened = trio.Event()
         self.stop = trio.Event()
@@ -98,17 +98,17 @@ class Member(NodeMachine):
         own = {
             "name": self.name,
             "bind": f"{self.ip}:{PORT}",
-            "seeds": self.cluster.seeds,
+            "seeds": self.cluster._seeds,
             # Any path selects the simulated disk. With None the node keeps its data in memory.
             "data_dir": Path(self.name),
         }
         settings = self.cluster.settings
-        if self.cluster.zones:
-            own["ring"] = replace(settings.ring, zone=self.cluster.zones[self.number])
+        if self.cluster._zones:
+            own["ring"] = replace(settings.ring, zone=self.cluster._zones[self.number])
         return replace(settings, **{**own, **self.changes})
 
     def observe(self, boot: int, source: str, what: object) -> None:
-        world = self.cluster.world
+        world = self.cluster._world
         kind = type(what).__name__
         world.sometimes(f"{source}.{kind}")
         world.trace("note", self.name, kind)
@@ -119,10 +119,10 @@ class Member(NodeMachine):
         """Run a node until `stop` is set or the process is killed."""
         runtime = self.runtime(process, partial(self.observe, process.boot))
         cluster = self.cluster
-        services = cluster.services(self.number)
+        services = cluster._services(self.number)
         process.application.front_end = self.front_end
         async with open_in_runtime(
-            runtime, self.settings(), services, cluster.middleware, process.application.attach
+            runtime, self.settings(), services, cluster._middleware, process.application.attach
         ) as node:
             self.node = node
             self.opened.set()
@@ -133,18 +133,7 @@ class Member(NodeMachine):
 class Cluster:
     """A simulated cluster, with methods that start, stop and disturb its nodes.
 
-    Args:
-        nodes: Number of machines.
-        seed: Determines the whole run.
-        settings: Settings of every node except name and addresses. Default: `Settings.local()`.
-        seeds: The first machines, this many, are the seed nodes.
-        weather: Latency, loss and corruption of the network.
-        sync_ns: Mean duration of an fsync [ns].
-        first: Number of machines that start at once; default all. `start` starts the others.
-        services: Return the services of a machine, by its number. Called at each start.
-        middleware: Middleware of every node.
-        platform_events: Whether the nodes publish events such as `microos.member.died`.
-        zones: The zone of each machine. Its regions are `DISTANCE` apart.
+    A test receives it from the `cluster` decorator. `nodes[0]` is the node on the first machine.
     """
 
     def __init__(
@@ -162,29 +151,44 @@ class Cluster:
         platform_events: bool = False,
         zones: Sequence[str] = (),
     ) -> None:
-        self.world = World(seed)
+        """Create the machines.
+
+        Args:
+            nodes: Number of machines.
+            seed: Determines the whole run.
+            settings: Settings of every node except name and addresses. Default: `Settings.local()`.
+            seeds: The first machines, this many, are the seed nodes.
+            weather: Latency, loss and corruption of the network.
+            sync_ns: Mean duration of an fsync [ns].
+            first: Number of machines that start at once; default all. `start` starts the others.
+            services: Return the services of a machine, by its number. Called at each start.
+            middleware: Middleware of every node.
+            platform_events: Whether the nodes publish events such as `microos.member.died`.
+            zones: The zone of each machine. Its regions are `DISTANCE` apart.
+        """
+        self._world = World(seed)
         settings = settings or Settings.local()
         self.settings = settings.replace(event={"platform": platform_events})
-        self.sync_ns = sync_ns
-        self.services = services
-        self.middleware = middleware
-        self.zones = zones
-        sealed = self.settings.secret is not None or self.settings.uses_tokens
-        self.rules = Wires(self.world, weather or Weather(rare=False), sealed=sealed)
-        self.hub = MemoryNetwork(self.rules)
-        self.notes: list[Note] = []
-        self.machines = [Member(self, number) for number in range(nodes)]
-        self.rules.separate({f"n{number}": zone for number, zone in enumerate(zones)}, DISTANCE)
-        self.seeds = tuple(f"{m.ip}:{PORT}" for m in self.machines[:seeds])
-        self.departed: dict[str, None] = {}
+        """The settings that all nodes share."""
+        self._sync_ns = sync_ns
+        self._services = services
+        self._middleware = middleware
+        self._zones = zones
+        sealed = self.settings.secret is not None or self.settings._uses_tokens
+        self._rules = Wires(self._world, weather or Weather(rare=False), sealed=sealed)
+        self._hub = MemoryNetwork(self._rules)
+        self._machines = [ClusterMachine(self, number) for number in range(nodes)]
+        self._rules.separate({f"n{number}": zone for number, zone in enumerate(zones)}, DISTANCE)
+        self._seeds = tuple(f"{m.ip}:{PORT}" for m in self._machines[:seeds])
+        self._departed: dict[str, None] = {}
         """The ids of the nodes that left cleanly and haven't returned."""
-        self.error: Exception | None = None
+        self._error: Exception | None = None
         self._first = nodes if first is None else first
         self._nursery: trio.Nursery | None = None
 
     # Running.
 
-    def run(
+    def _run(
         self, scenario: Callable[[Cluster], Awaitable[None]], within: float = SCENARIO_TIMEOUT
     ) -> None:
         """Start the nodes and run the scenario to its end.
@@ -193,50 +197,50 @@ class Cluster:
             AssertionError: A node failed, or the scenario took longer than `within`
                 [s of world time].
         """
-        self.world.at(int(within * SECOND), lambda: self._too_long(within))
-        simulate(self.world, lambda: self._main(scenario))
-        if self.error is not None:
-            raise self.error
-        if self.world.failure is not None:
-            raise AssertionError(f"seed {self.world.seed}: {self.world.failure}")
+        self._world.at(int(within * SECOND), lambda: self._too_long(within))
+        simulate(self._world, lambda: self._main(scenario))
+        if self._error is not None:
+            raise self._error
+        if self._world.failure is not None:
+            raise AssertionError(f"seed {self._world.seed}: {self._world.failure}")
 
     def _record(self, note: Note) -> None:
-        self.notes.append(note)
+        """Receive an observation of a node. The checkers of microos's own tests override this."""
 
     def _too_long(self, within: float) -> None:
-        self.world.fail("liveness", "scenario", f"the scenario did not end within {within:g} s")
+        self._world.fail("liveness", "scenario", f"the scenario did not end within {within:g} s")
 
     async def _main(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            for machine in self.machines[: self._first]:
+            for machine in self._machines[: self._first]:
                 self._boot(machine)
             try:
                 await scenario(self)
             except Exception as error:
-                self.error = error
+                self._error = error
             nursery.cancel_scope.cancel()
 
-    def _boot(self, machine: Member) -> None:
+    def _boot(self, machine: ClusterMachine) -> None:
         assert self._nursery is not None
         machine.opened = trio.Event()
         machine.stop = trio.Event()
-        self._nursery.start_soon(machine.begin(self.hub).run, machine.live)
+        self._nursery.start_soon(machine.begin(self._hub).run, machine.live)
 
     def __getitem__(self, number: int) -> Node:
-        node = self.machines[number].node
+        node = self._machines[number].node
         assert node is not None, f"n{number} has not opened yet"
         return node
 
     @property
     def nodes(self) -> list[Node]:
         """All running nodes, by machine number."""
-        return [m.node for m in self.machines if m.running and m.node is not None]
+        return [m.node for m in self._machines if m.running and m.node is not None]
 
     @property
     def now(self) -> float:
         """World time [s]."""
-        return self.world.now / SECOND
+        return self._world.now / SECOND
 
     def start_soon(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a task beside the scenario."""
@@ -246,7 +250,7 @@ class Cluster:
     async def sleep(self, seconds: float) -> None:
         """Sleep in world time [s]."""
         lot = trio.lowlevel.ParkingLot()
-        timer = self.world.at(self.world.now + int(seconds * SECOND), lot.unpark_all)
+        timer = self._world.at(self._world.now + int(seconds * SECOND), lot.unpark_all)
         try:
             await lot.park()
         finally:
@@ -268,12 +272,12 @@ class Cluster:
         return self.now - begun
 
     async def ready(self, within: float = 30.0) -> None:
-        """Wait until `is_whole` is true."""
-        await self.wait_until(self.is_whole, within, "the cluster was whole")
+        """Wait until every running node is ready, has a leader and sees all others alive."""
+        await self.wait_until(self._is_whole, within, "the cluster was whole")
 
-    def is_whole(self) -> bool:
+    def _is_whole(self) -> bool:
         """Return whether every running node is ready, has a leader and sees all others alive."""
-        running = [m for m in self.machines if m.running]
+        running = [m for m in self._machines if m.running]
         return all(
             m.node is not None
             and m.node._kernel.readiness.is_ready  # Cheap, and false for most of the wait.
@@ -285,7 +289,8 @@ class Cluster:
 
     @property
     def seed(self) -> int:
-        return self.world.seed
+        """The seed that determines this run."""
+        return self._world.seed
 
     def leader(self) -> int:
         """Return the machine number of the Raft leader.
@@ -295,7 +300,7 @@ class Cluster:
         """
         leaders = [
             m.number
-            for m in self.machines
+            for m in self._machines
             if m.running and m.node is not None and m.node.statistics().role == "leader"
         ]
         assert leaders, "no running node is leader"
@@ -310,26 +315,26 @@ class Cluster:
             silent: The machine fails, so peers see neither a reset nor a refusal.
             power: The machine loses power, so writes without fsync are lost or torn.
         """
-        machine = self.machines[number]
+        machine = self._machines[number]
         assert machine.process is not None
         machine.process.crash(silent=silent)
         if power:
-            machine.platter.crash(self.world.random(f"{machine.name}/{machine.boot}/crash"))
+            machine.platter.crash(self._world.random(f"{machine.name}/{machine.boot}/crash"))
         else:
             machine.platter.kill()
 
     def start(self, number: int, **changes: Any) -> None:
         """Start the node of a machine, with changed settings if any are given."""
-        machine = self.machines[number]
+        machine = self._machines[number]
         assert not machine.running
         machine.changes.update(changes)
         if machine.node is not None:
-            self.departed.pop(machine.node.id, None)
+            self._departed.pop(machine.node.id, None)
         self._boot(machine)
 
     def restart(self, number: int, *, disk: bool = True) -> None:
         """Start a process again, with its old disk or an empty one."""
-        machine = self.machines[number]
+        machine = self._machines[number]
         assert not machine.running
         if not (disk and machine.settings().data_dir):
             machine.platter = MemoryDisk()
@@ -344,8 +349,8 @@ class Cluster:
         await self._end(number, self[number]._kernel.shutdown.stop)
 
     async def _end(self, number: int, way: Callable[[], Awaitable[None]]) -> None:
-        machine = self.machines[number]
-        self.departed[self[number].id] = None
+        machine = self._machines[number]
+        self._departed[self[number].id] = None
         await way()
         machine.stop.set()
         await self.wait_until(lambda: not machine.running, 10.0, "the process ended")
@@ -357,9 +362,9 @@ class Cluster:
             ValueError: There is no node with such a number.
         """
         for number in chain(*groups):
-            if number not in range(len(self.machines)):
+            if number not in range(len(self._machines)):
                 raise ValueError(
-                    f"partition: expected numbers of nodes below {len(self.machines)}, "
+                    f"partition: expected numbers of nodes below {len(self._machines)}, "
                     f"found {number!r}"
                 )
         for group in groups:
@@ -367,7 +372,7 @@ class Cluster:
                 if group is not other:
                     for a in group:
                         for b in other:
-                            self.rules.cut(f"n{a}", f"n{b}")
+                            self._rules.cut(f"n{a}", f"n{b}")
 
     def break_link(self, a: int, b: int, how: Breakage = "drop") -> None:
         """Break the link between two nodes, until `heal`.
@@ -377,16 +382,16 @@ class Cluster:
                 `inbound` only those from `b` to `a`. `reset` also resets the connection and refuses
                 new ones, as a rejecting firewall does.
         """
-        self.rules.break_link(self.hub, f"n{a}", f"n{b}", how)
+        self._rules.break_link(self._hub, f"n{a}", f"n{b}", how)
 
     def heal(self) -> None:
         """Restore all cut links."""
-        self.hub.rejected.clear()
-        self.rules.calm(self.rules.weather)
+        self._hub.rejected.clear()
+        self._rules.calm(self._rules.weather)
 
     def weather(self, *, loss: float = 0.0, latency: float = 0.001) -> None:
         """Set the packet loss (0 to 1) and the mean one-way latency [s] of every link."""
-        self.rules.weather = Weather(
+        self._rules.weather = Weather(
             loss_ppm=int(loss * 1_000_000), latency_mean_ns=int(latency * SECOND), rare=False
         )
 
@@ -407,7 +412,7 @@ class Cluster:
             stalled: Every operation hangs.
             sync: Mean duration of an fsync [s].
         """
-        machine = self.machines[number]
+        machine = self._machines[number]
         if full is not None:
             machine.platter.full = full
         if broken is not None:
@@ -419,11 +424,11 @@ class Cluster:
 
     def pause(self, number: int, seconds: float) -> None:
         """Pause a process for `seconds`."""
-        process = self.machines[number].process
+        process = self._machines[number].process
         assert process is not None
         process.gate.pause()
-        self.world.at(self.world.now + int(seconds * SECOND), process.gate.resume)
+        self._world.at(self._world.now + int(seconds * SECOND), process.gate.resume)
 
     def shift_wall_clock(self, number: int, seconds: float) -> None:
         """Move the wall clock of a machine by `seconds`."""
-        self.machines[number].line.wall_offset += int(seconds * SECOND)
+        self._machines[number].line.wall_offset += int(seconds * SECOND)

@@ -26,6 +26,8 @@ COPIES, FLIP, LOSS, LATENCY, CHUNK, BIAS = range(6)
 """Salts, which make the random decisions about one packet independent of each other."""
 
 Breakage = Literal["drop", "outbound", "inbound", "reset"]
+"""How a link fails; see `Cluster.break_link`."""
+
 BREAKAGES: tuple[Breakage, ...] = get_args(Breakage)
 
 

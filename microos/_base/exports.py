@@ -1,0 +1,76 @@
+"""Lazy exports (PEP 562), so that importing a package loads neither trio nor an optional library.
+
+A public package lists its API as ordinary imports under `if TYPE_CHECKING:`, where type checkers,
+editors and the documentation find it, and then calls `export_lazily(globals())`. Each of those
+imports runs when its name is first used.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from types import CodeType
+from typing import Any
+
+
+def export_lazily(namespace: dict[str, Any]) -> None:
+    """Give the calling package a `__getattr__` and a `__dir__` for the names in its `__all__`."""
+    code, package = sys._getframe(1).f_code, namespace["__name__"]
+
+    def __getattr__(name: str) -> object:
+        if name not in namespace["__all__"]:
+            # As in any package, `microos.kv` works after `import microos.kv`. Here it also works
+            # without, so that it never depends on what happens to have been imported.
+            if package == "microos" and name in PUBLIC_MODULES:
+                return import_module(f"microos.{name}")
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        module, original = _imports(code)[name]
+        try:
+            value = getattr(import_module(module), original)
+        except ImportError as error:
+            return _unavailable(f"{package}.{name}", error)
+        namespace[name] = value
+        return value
+
+    namespace["__getattr__"] = __getattr__
+    namespace["__dir__"] = lambda: [*namespace["__all__"], *(n for n in namespace if n[:2] == "__")]
+
+
+PUBLIC_MODULES = (
+    *("aio", "blocking", "errors", "settings", "service", "http", "testing"),
+    *("auth", "config", "db", "discovery", "event", "kv"),
+    *("log", "metrics", "monitor", "router", "sync", "trace"),
+)
+
+
+def _imports(code: CodeType) -> dict[str, tuple[str, str]]:
+    """Return the module and original name of everything that `code` imports with `from`."""
+    # Bytecode rather than source, because frozen applications ship without the latter.
+    from dis import get_instructions
+
+    found, module, original = {}, "", ""
+    for instruction in get_instructions(code):
+        if instruction.opname == "IMPORT_NAME":
+            module = instruction.argval
+        elif instruction.opname == "IMPORT_FROM":
+            original = instruction.argval
+        elif instruction.opname == "STORE_NAME" and original:
+            found[instruction.argval], original = (module, original), ""
+    return found
+
+
+def _unavailable(name: str, error: ImportError) -> object:
+    """Return a stand-in that names the missing extra when it is called.
+
+    Raising immediately would break `import *` and `help()` for the rest of the package.
+    """
+    from microos._base.extras import extra_of, missing_extra
+
+    extra = extra_of(error)
+    if extra is None:
+        raise error
+
+    def fail(*_: object, **__: object) -> None:
+        raise ImportError(missing_extra(name, extra)) from error
+
+    return type(name.rpartition(".")[2], (), {"__new__": fail, "__init_subclass__": fail})
