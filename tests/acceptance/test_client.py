@@ -407,7 +407,7 @@ USED_BY = {"event": {"discovery"}, "router": {"discovery"}}
 def test_a_package_loads_no_other_package(package: str) -> None:
     main = {"event": "messages", "sync": "lock"}.get(package, package)
     code = (
-        f"import importlib, sys; importlib.import_module('microos.{package}.{main}')\n"
+        f"import importlib, sys; importlib.import_module('microos.{package}._{main}')\n"
         "print(*{name.split('.')[1] for name in sys.modules if name.startswith('microos.')})"
     )
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
@@ -427,7 +427,7 @@ def test_logs_and_metrics_need_no_node() -> None:
     )
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
 
-    needed = "errors fields identity limits log log_record metrics settings trace types"
+    needed = "_base _telemetry errors log metrics settings"
     assert set(ended.stdout.split()) == set(needed.split())
 
 

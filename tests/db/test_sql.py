@@ -340,7 +340,7 @@ def test_the_certificate_of_mysql_is_checked(
 
 @pytest.mark.parametrize(("kind", "driver"), [("postgresql", "psycopg"), ("mysql", "pymysql")])
 def test_a_missing_driver_is_named(kind: str, driver: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, f"microos.db.{kind}", raising=False)
+    monkeypatch.delitem(sys.modules, f"microos.db._{kind}", raising=False)
     monkeypatch.setitem(sys.modules, driver, None)
     with pytest.raises(ImportError, match=f"the `{kind}` extra; run pip install"):
         open_backend(f"{kind}://db/shop", 1)
