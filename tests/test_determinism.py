@@ -46,10 +46,6 @@ EXEMPT = {
     "db/_sqlite.py": ("*", "the type of times; real files"),
     "db/_workers.py": ("*", "threads; the simulator uses databases that do not block"),
     "db/_database.py": ("*", "a lock between threads; uncontended in the simulator"),
-    **dict.fromkeys(
-        ("_admin/http_actions.py", "_admin/http_api.py", "_admin/http_view.py"),
-        ("*", "requests of real clients"),
-    ),
     "http/": ("*", "a server for real clients"),
     "config/_sources.py": ("*", "real files and servers, in threads"),
     "log/_levels.py": ("*", "the loggers of the process; unused in the simulator"),

@@ -70,7 +70,6 @@ OPTIONAL = (
     *(
         "microos._cli.",
         "microos.http.",
-        "microos._admin.http_",
         "microos.metrics._otlp",
         "microos.testing._pytest_plugin",
     ),

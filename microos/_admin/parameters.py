@@ -12,6 +12,9 @@ from msgspec import Meta
 
 from microos._base import limits
 
+PAGE_SIZE = 50
+"""The number of keys or records in one page of the HTTP API."""
+
 WAIT_MAX = 1e9
 """The longest timeout or TTL, in seconds."""
 

@@ -93,6 +93,14 @@ class Operation:
     """Whether a lost response leaves the outcome uncertain. By default the scope decides."""
     binary: bool = False
     """Whether the control socket sends results as they are, rather than converted for JSON."""
+    local: bool = False
+    """Whether it reads only this node's replica, which HTTP responses state in their `meta`."""
+    is_absent: Callable[[Any], bool] = lambda result: result is None
+    """Returns whether a result means that nothing was found, which HTTP reports as 404."""
+    readers: int = 8
+    """The number of HTTP clients that can read its stream concurrently."""
+    cloudevents: bool = False
+    """Whether HTTP carries its events as CloudEvents (`http/_events.py`), without an envelope."""
 
     @property
     def is_stream(self) -> bool:
@@ -208,6 +216,19 @@ class Caller:
     """An event that the operation wants to be set in place of being cancelled by the client."""
     after_response: Callable[[], None] | None = None
     """A function that the operation wants to be called once its response has been sent."""
+    sends_json: bool = False
+    """Whether the transport encodes results as JSON rather than MessagePack."""
+    headers: Mapping[str, str] = field(default_factory=dict)
+    """The headers of an HTTP request, which may continue a trace."""
+    missing: tuple[str, ...] | None = None
+    """The nodes that didn't respond to the operation, if its result doesn't name them itself."""
+    started: Callable[[], Awaitable[None]] | None = None
+    """Set by a transport that needs `confirm_start`."""
+
+    async def confirm_start(self) -> None:
+        """Tell the client that a stream misses nothing from now on, even if it has no item yet."""
+        if self.started is not None:
+            await self.started()
 
     async def authorize(self, operation: Operation, arguments: Arguments) -> Identity | None:
         """Return the account that the token names, or raise UnauthorizedError."""
@@ -234,6 +255,11 @@ def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], 
         return function
 
     return register
+
+
+def view(name: str, http: str, **options: Any) -> Callable[[Function], Function]:
+    """Register an operation that has an HTTP route but no command."""
+    return operation(name, http=http, command=None, **options)
 
 
 @cache

@@ -27,8 +27,7 @@ from base64 import b64decode
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import partial
-from itertools import groupby
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -38,77 +37,28 @@ from cloudevents.core.exceptions import CloudEventValidationError
 from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, CloudEvent
 
-from microos._admin.http_view import Source
+from microos._admin.operations.event import NewEvent
 from microos._admin.output import plain
-from microos._base import limits
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order
 from microos._telemetry.trace_context import header_of
-from microos.errors import UnavailableError, UncertainError
 from microos.event._record import Event, media_type
 from microos.event._topic import check_own_topic
-from microos.trace import span
 
 EVENT = JSONFormat.CONTENT_TYPE
 BATCH = "application/cloudevents-batch+json"
 JSON = "application/json"
 
-BODY_MAX = 2 * limits.MIB
-"""Of a request. An event of 1 MiB in base64 fits."""
-
-LIMIT = 100
-"""Most events in an answer, by default."""
-
 _NEVER_EMPTY = {*REQUIRED_ATTRIBUTES, *OPTIONAL_ATTRIBUTES}
 _other = re.compile("[^a-z0-9]")
 
 
-class Received(NamedTuple):
-    """An event of a request, as it is published."""
-
-    topic: str
-    content_type: str
-    trace: str
-    value: Any
-    key: str
-    id: str
-    metadata: dict[str, str]
-
-
-def publish(node: Any, headers: Mapping[str, str], body: bytes) -> None:
-    """Publish the events of a request, in binary, structured or batched mode.
-
-    Args:
-        node: Of `microos.blocking`.
-        headers: With names in lower case.
+def parse(headers: Mapping[str, str], body: bytes) -> list[NewEvent]:
+    """Return the events of a request in binary, structured or batched mode.
 
     Raises:
-        ValueError: An event is invalid. None was published.
-        MicroosError: As `Topic.publish_many`. Some may have been published. It is safe to repeat
-            the request, because the events have ids.
+        ValueError: If an event is invalid. The message starts with the name of the attribute.
     """
-    received = [_received(event) for event in _parse(headers, body)]
-    # Events of one kind that follow each other are stored together.
-    published = 0
-    for (topic, content_type, trace), group in groupby(received, lambda event: event[:3]):
-        events = list(group)
-        try:
-            with span("cloudevents", parent={"traceparent": trace} if trace else headers):
-                node.event.topic(topic).publish_many(
-                    [event.value for event in events],
-                    keys=[event.key for event in events],
-                    ids=[event.id for event in events],
-                    metadata=[event.metadata for event in events],
-                    content_type=content_type,
-                )
-        except UnavailableError as error:
-            if not published:
-                raise
-            raise UncertainError(
-                f"only the first {published} of {len(received)} events were published: {error}; "
-                "repeat the request",
-                reason="interrupted",
-            ) from error
-        published += len(events)
+    return [_received(event) for event in _parse(headers, body)]
 
 
 class _StrictFormat(JSONFormat):
@@ -121,11 +71,6 @@ _FORMAT = _StrictFormat()
 
 
 def _parse(headers: Mapping[str, str], body: bytes) -> list[BaseCloudEvent]:
-    """Return the validated events of a request.
-
-    Raises:
-        ValueError: If an event is invalid. The message starts with the name of the attribute.
-    """
     kind = media_type(headers.get("content-type", ""))
     if kind in (EVENT, BATCH):
         found = _from_json("the body", body)
@@ -171,7 +116,11 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
     if " " in present["source"]:
         raise ValueError(f"source: expected a URI reference, found {present['source']!r}")
     if "time" in present:
-        _seconds("time", present["time"])
+        try:
+            datetime.fromisoformat(present["time"])
+        except ValueError as error:
+            example, time = "2026-12-31T18:00:00Z", present["time"]
+            raise ValueError(f"time: expected {example}, found {time!r}") from error
     try:
         return _create(present, data)
     except CloudEventValidationError as error:
@@ -187,8 +136,8 @@ def _create(attributes: dict[str, str], data: Any) -> CloudEvent:
     return event
 
 
-def _received(event: BaseCloudEvent) -> Received:
-    """Convert a CloudEvent to the arguments of `publish_many`."""
+def _received(event: BaseCloudEvent) -> NewEvent:
+    """Convert a CloudEvent to the form in which it is published."""
     metadata = dict(event.get_attributes())
     _, id, topic = (metadata.pop(name) for name in ("specversion", "id", "type"))
     content_type = metadata.pop("datacontenttype", "")
@@ -196,7 +145,7 @@ def _received(event: BaseCloudEvent) -> Received:
         check_own_topic(topic)
     except ValueError as error:
         raise ValueError(f"type: {error}") from error
-    return Received(
+    return NewEvent(
         topic,
         "" if media_type(content_type) == JSON else content_type,
         metadata.get("traceparent", ""),
@@ -239,81 +188,7 @@ def _from_json(name: str, data: bytes) -> Any:
         raise ValueError(f"{name}: expected JSON: {error}") from error
 
 
-def _seconds(name: str, text: str) -> float:
-    """Return a time as seconds since 1970."""
-    try:
-        return datetime.fromisoformat(text).timestamp()
-    except ValueError as error:
-        raise ValueError(f"{name}: expected 2026-12-31T18:00:00Z, found {text!r}") from error
-
-
-class EventTail:
-    """The events from now on, or after a position. `read` returns those since its last call.
-
-    Args:
-        query: `topic`, `key`, and `after` as in `sequence`.
-    """
-
-    INTERVAL = 0.5
-    """Time between two calls of `read` [s]."""
-
-    def __init__(self, source: Source, query: Mapping[str, str]) -> None:
-        self._find = source.find
-        self._query = dict(query)
-        if "after" not in query:
-            self._query["after"] = str(_newest(source.find(), query.get("topic", "**")))
-
-    def read(self) -> list[dict[str, Any]]:
-        node = self._find()
-        newest = _newest(node)
-        events = _found(node, self._query)
-        if events or newest > int(self._query["after"]):  # Do not search the same events again.
-            self._query["after"] = str(events[-1].position if events else newest)
-        return [_cloud_event(event, node.cluster) for event in events]
-
-
-def _newest(node: Any, topic: str = "**") -> int:
-    """Return the position of the newest event; 0 if there is none."""
-    return next((e.position for e in node.event.search(topic, limit=1, reverse=True)), 0)
-
-
-def read(node: Any, query: Mapping[str, str]) -> bytes:
-    """Return events as a batch.
-
-    Args:
-        node: Of `microos.blocking`.
-        query: `topic`, `key`, `since` as in `time`, `after` as in `sequence`, `limit`.
-
-    Raises:
-        ValueError: The query is invalid.
-    """
-    return msgspec.json.encode([_cloud_event(each, node.cluster) for each in _found(node, query)])
-
-
-def _found(node: Any, query: Mapping[str, str]) -> list[Event[Any]]:
-    """Return the events that a query selects.
-
-    Raises:
-        ValueError: The query is invalid.
-    """
-    numbers = {"after": 0, "limit": LIMIT}
-    for name, text in query.items():
-        if name in numbers:
-            if not text.isdecimal():
-                raise ValueError(f"{name}: expected a number, found {text!r}")
-            numbers[name] = int(text)
-        elif name not in ("topic", "key", "since"):
-            raise ValueError(f"{name}: expected topic, key, since, after or limit")
-    found: list[Event[Any]] = node.event.search(
-        query.get("topic", "**"),
-        key=query.get("key", ""),
-        since=_seconds("since", query["since"]) if "since" in query else 0.0,
-        **numbers,
-    )
-    return found
-
-
-def _cloud_event(event: Event[Any], cluster: str) -> dict[str, Any]:
+def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
     """Return an event in the JSON format."""
     time = datetime.fromtimestamp(event.time, UTC).isoformat(timespec="milliseconds")
     found: dict[str, Any] = {

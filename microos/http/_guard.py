@@ -1,7 +1,7 @@
 """Decides who may use the HTTP API: accounts, and programs on this machine with the node's token.
 
 A request with the access token of an account may come from anywhere. It needs the scope of the
-command of `microos` that does the same (`COMMANDS`). The token of the node can only read:
+admin operation that it runs (`HttpCaller` in `_endpoint.py`). The token of the node can only read:
 
     attack                                            stopped by
     another machine connects                          the addresses of the connection
@@ -24,94 +24,77 @@ import ipaddress
 from base64 import b64decode
 from binascii import Error
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from hmac import compare_digest
 from typing import Any
+from urllib.parse import quote
 
-from microos._admin.http_actions import ACTIONS
-from microos._admin.registry import operations
+from starlette.concurrency import run_in_threadpool
+from starlette.types import ASGIApp, Receive, Scope, Send
+
 from microos._base.types import parse_address
-from microos._security.access import Actor
-from microos.errors import UnauthorizedError
+from microos._telemetry.span_recorder import own_work
+from microos.errors import MicroosError, UnauthorizedError
+from microos.http._responses import error_response
 
-COMMANDS = {
-    "": "status",
-    "access": "audit",
-    "changes": "status",
-    "cluster": "status",
-    "config": "config.history",
-    "databases": "db.search",
-    "events": "event.search",
-    "locks": "locks",
-    "logs": "logs",
-    "metrics": "history",
-    "nodes": "members",
-    "openapi.json": "services",
-    "overview": "history",
-    "raft": "status",
-    "ring": "ring",
-    "service-map": "history",
-    "services": "services",
-    "store": "kv.get",
-    "streams": "event.search",
-    "traces": "traces",
-}
-"""The command that shows the same, by the first part of a path."""
-
-CHANGES = {("POST", "events"): "event.publish"} | {
-    (method, path.split("/")[1]): action.command for (method, path), action in ACTIONS.items()
-}
-"""The command that does the same as a request with another method than GET."""
+TOKEN = "microos.token"
+"""The key of the ASGI scope that holds the account's token, or "" for the token of the node."""
 
 FORWARDED = (b"forwarded", b"via", b"x-real-ip")
 """Headers that only proxies add, with all that begin with `x-forwarded-`."""
 
 
-def actor_of(scope: Mapping[str, Any], find: Callable[[], Any]) -> Actor:
-    """Return the account for which a request runs. Call it in a thread.
+class Guard:
+    """ASGI middleware that rejects every request that isn't authenticated.
 
     Args:
-        scope: Of the ASGI request.
         find: Returns a node of `microos.blocking`.
-
-    Raises:
-        UnauthorizedError: The request is not allowed.
     """
-    kind, token = _credentials_of(scope)
-    path = scope["path"].removeprefix(scope["root_path"])
-    command = command_of(scope.get("method", ""), path)
-    needed = operations()[command].scope
-    if kind == "bearer" and b"." in token:
-        fault = _fault_of_page(scope)
-        if fault:
+
+    def __init__(self, app: ASGIApp, find: Callable[[], Any]) -> None:
+        self._app = app
+        self._find = find
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            scope[TOKEN] = await run_in_threadpool(self._authenticate, scope)
+        except (MicroosError, RuntimeError, ImportError) as error:
+            response = error_response(error)
+            if response.status_code == 401:
+                response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
+            await response(scope, receive, send)
+            return
+        # Names may contain a slash, so the routes see the path before `%2F` is decoded.
+        root, raw = scope["root_path"], scope["raw_path"].decode("ascii")
+        scope["path"] = root + raw[len(quote(root)) :]
+        with own_work() if scope.get("method") == "GET" else nullcontext():
+            await self._app(scope, receive, send)
+
+    def _authenticate(self, scope: Scope) -> str:
+        kind, token = _credentials_of(scope)
+        is_account = kind == "bearer" and b"." in token
+        if fault := _fault_of_page(scope) if is_account else _fault_of_source(scope):
             raise UnauthorizedError(fault)
-        # The trace of a call names the account.
-        changes = path if needed.endswith(":write") and command != "call" else ""
-        admit = find()._auth.admit
-        return Actor(admit(token.decode("latin-1"), command, needed, changes=changes))
-    fault = _fault_of_source(scope)
-    if fault:
-        raise UnauthorizedError(fault)
-    node = find()
-    if not node.http_token or not compare_digest(token, node.http_token.encode()):
-        raise UnauthorizedError(
-            "the API needs the token of the node; open the URL that `microos console` prints",
-            reason="unauthenticated",
-        )
-    if not needed.endswith(":read"):
+        node = self._find()
+        if is_account:
+            node.auth.verify(token.decode("latin-1"))
+            return token.decode("latin-1")
+        if not node.http_token or not compare_digest(token, node.http_token.encode()):
+            raise UnauthorizedError(
+                "the API needs the token of the node; open the URL that `microos console` prints",
+                reason="unauthenticated",
+            )
+        return ""
+
+
+def check_scope(account_token: str, scope: str) -> None:
+    """Raise UnauthorizedError if a request without an account needs more than a read scope."""
+    if not account_token and not scope.endswith(":read"):
         raise UnauthorizedError(
             "the token of the node can only read; send that of an account with the scope "
-            f"{needed!r} as `Authorization: Bearer TOKEN` (`microos account create NAME --scope "
-            f"{needed}`, `microos token issue NAME`)"
+            f"{scope!r} as `Authorization: Bearer TOKEN` (`microos account create NAME --scope "
+            f"{scope}`, `microos token issue NAME`)"
         )
-    return Actor(None)
-
-
-def command_of(method: str, path: str) -> str:
-    """Return the command of `microos` that does what a request asks for."""
-    part = "".join(path.split("/")[1:2])
-    found = CHANGES.get((method, part)) or COMMANDS.get(part)
-    return found or "status"  # Other paths do not exist.
 
 
 def _fault_of_page(scope: Mapping[str, Any]) -> str:

@@ -41,7 +41,6 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
 
-from microos._admin.http_answers import Answer
 from microos._security.access import ADMIN, ADMIN_READ
 from microos.auth._messages import Account
 from microos.auth._tokens import claims_of
@@ -55,6 +54,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.http._identity import printable
+from microos.http._responses import RawResponse
 
 PARAMETERS_MAX = 50
 """Parameters of a request."""
@@ -150,7 +150,7 @@ class AuthorizationServer:
     def __init__(self, find: Callable[[], Any]) -> None:
         self._find = find
         metadata = ("GET", partial(self._answer, self._metadata))
-        self.paths: dict[str, tuple[str, Callable[[Request], Answer]]] = {
+        self.paths: dict[str, tuple[str, Callable[[Request], RawResponse]]] = {
             "/oauth/authorize": ("GET POST", self._authorize),
             "/oauth/token": ("POST", partial(self._answer, self._token)),
             "/oauth/introspect": ("POST", partial(self._answer, self._introspect)),
@@ -165,7 +165,7 @@ class AuthorizationServer:
 
     def _answer(
         self, function: Callable[[Request, Mapping[str, str]], Any], request: Request
-    ) -> Answer:
+    ) -> RawResponse:
         """Answer a program with the result of a function, or with its error."""
         try:
             return _json(function(request, _form(request)))
@@ -283,7 +283,7 @@ class AuthorizationServer:
 
     # For browsers.
 
-    def _authorize(self, request: Request) -> Answer:
+    def _authorize(self, request: Request) -> RawResponse:
         try:
             return self._log_in(request, _form(request))
         except (MicroosError, RuntimeError) as error:
@@ -293,7 +293,7 @@ class AuthorizationServer:
             text = "<p>You cannot log in at the moment. Try again later.</p>"
             return _page("Try again later", text, 503)
 
-    def _log_in(self, request: Request, form: Mapping[str, str]) -> Answer:
+    def _log_in(self, request: Request, form: Mapping[str, str]) -> RawResponse:
         """Show the login page, or return to the program."""
         auth, query = self._find().auth, _parameters(request.query)
         client, redirect = _account(auth, query.get("client_id", "")), query.get("redirect_uri", "")
@@ -305,12 +305,12 @@ class AuthorizationServer:
                 "developers to compare client_id and redirect_uri with its account",
             )
 
-        def back(**answer: str) -> Answer:
+        def back(**answer: str) -> RawResponse:
             if "state" in query:
                 answer["state"] = query["state"]
             answer["iss"] = self._issuer(request)
             url = f"{redirect}{'&' if '?' in redirect else '?'}{urlencode(answer)}"
-            return Answer(303, {**PAGE_HEADERS, "Location": quote(url, safe=URL_SIGNS)})
+            return RawResponse(303, {**PAGE_HEADERS, "Location": quote(url, safe=URL_SIGNS)})
 
         scopes = query["scope"].split() if "scope" in query else list(client.scopes)
         try:
@@ -375,10 +375,10 @@ def _check_login(query: Mapping[str, str], client: Account, scopes: Iterable[str
         )
 
 
-def _page(title: str, content: str, status: int, cookie: str = "") -> Answer:
+def _page(title: str, content: str, status: int, cookie: str = "") -> RawResponse:
     page = PAGE.format(title=title, style=STYLE, content=content)
     more = {"Set-Cookie": cookie} if cookie else {}
-    return Answer(status, PAGE_HEADERS | more, page.encode())
+    return RawResponse(status, PAGE_HEADERS | more, page.encode())
 
 
 # Requests and answers.
@@ -440,11 +440,11 @@ def _refused(code: str, why: str) -> RejectedError:
     return RejectedError(why, reason=code)
 
 
-def _json(content: Any, status: int = 200, **headers: str) -> Answer:
-    return Answer(status, HEADERS | headers, msgspec.json.encode(content))
+def _json(content: Any, status: int = 200, **headers: str) -> RawResponse:
+    return RawResponse(status, HEADERS | headers, msgspec.json.encode(content))
 
 
-def _failure(error: Exception) -> Answer:
+def _failure(error: Exception) -> RawResponse:
     """Return an error as OAuth describes it."""
     headers, code, status = {}, "server_error", 500
     if isinstance(error, RejectedError):

@@ -1,7 +1,7 @@
-"""Describes the HTTP API as an OpenAPI document, for generators of clients.
+"""Generates the OpenAPI document of the HTTP API from the declarations of the admin operations.
 
-It is made from the tables of the requests, and from the services that run at the moment: the body
-of `POST /calls` is one of their endpoints, with the types of its parameters.
+It also describes the services that are running: the body of `POST /calls` is one of their
+endpoints, with the types of its parameters.
 
 Source: OpenAPI 3.1.1, whose schemas are JSON Schema 2020-12.
 """
@@ -9,192 +9,199 @@ Source: OpenAPI 3.1.1, whose schemas are JSON Schema 2020-12.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from importlib.metadata import version
-from typing import Any
+from typing import Any, get_origin
 
 import msgspec
+import msgspec.inspect
 
-from microos._admin.http_actions import ACTIONS
-from microos._admin.http_answers import KINDS, STATUSES, Error, Meta
-from microos._admin.http_api import schemas_of
-from microos._admin.registry import operations
+from microos._admin.operations.service_statistics import signature_of
+from microos._admin.parameters import UnixTime
 from microos._base.fields import docstrings
+from microos._node.node import Node
+from microos.http._endpoint import ETAG, HttpBinding
 from microos.http._events import BATCH, EVENT, JSON
-from microos.http._guard import command_of
-from microos.metrics._traffic import PERIODS
+from microos.http._responses import KINDS, STATUSES, RequestFailure, ResponseMeta
+
+Schema = dict[str, Any]
 
 REF = "#/components/schemas/{name}"
+STRING = {"type": "string"}
 
-REFUSALS = sorted({status for *_, status in KINDS} | {*STATUSES.values()} | {405, 412})
-"""The statuses of errors."""
-
-TEXT = {"type": "string"}
-
-SPAN = {"span": {"enum": list(PERIODS), "default": 900}}
-"""The period of figures and charts [s]."""
-
-LINES = {
-    "level": {"enum": ["debug", "info", "warn", "error"]},
-    **dict.fromkeys(("service", "node", "trace", "text"), TEXT),
+ERROR_RESPONSES = {
+    str(status): {"$ref": "#/components/responses/error"}
+    for status in sorted({status for *_, status in KINDS} | {*STATUSES.values(), 405, 412})
 }
 
-QUERIES: dict[str, dict[str, Any]] = {
-    "/databases/{name}/{table}": {"id": TEXT, "after": TEXT},
-    "/events": {
-        "topic": TEXT,
-        "key": TEXT,
-        "since": {"type": "string", "format": "date-time"},
-        **{name: {"type": "integer", "minimum": 0} for name in ("after", "limit")},
-    },
-    "/events/tail": {"topic": TEXT, "key": TEXT, "after": {"type": "integer", "minimum": 0}},
-    "/logs": LINES | SPAN,
-    "/logs/tail": LINES | {"after": {"type": "integer", "minimum": 0}},
-    "/store/{bucket}": {"prefix": TEXT, "after": TEXT},
-    "/traces": {
-        "service": TEXT,
-        "text": TEXT,
-        "min_ms": {"type": "number"},
-        "errors": {**TEXT, "description": "1 or true: only failed ones"},
-        **SPAN,
-    },
+WRITE_CONDITIONS = {
+    "If-Match": {**STRING, "pattern": rf"^(\*|{ETAG})$"},
+    "If-None-Match": {"const": "*"},
 }
-"""The queries of some paths. All others have `SPAN`."""
-
-TAG = r'"[0-9]{1,38}"'
-CONDITIONS = (
-    {"If-Match": {**TEXT, "pattern": rf"^(\*|{TAG})$"}, "If-None-Match": {"const": "*"}},
-    {"If-None-Match": TEXT},
-)
-"""The headers of requests that change a version, and of those that read it."""
 
 CLOUD_EVENT = {
     "type": "object",
     "properties": {
         "specversion": {"const": "1.0"},
-        **{name: {"type": "string", "minLength": 1} for name in ("id", "source", "type")},
+        **{name: {**STRING, "minLength": 1} for name in ("id", "source", "type")},
         "data": {},
     },
     "required": ["specversion", "id", "source", "type"],
 }
 
-Schema = dict[str, Any]
+
+async def endpoint_schemas(node: Node) -> dict[str, Schema]:
+    """Return the schemas of the running endpoints, except those that take a stream."""
+    discovery = node.discovery
+    return {
+        f"{service}.{function}": schema
+        for service in discovery.services()
+        for function in discovery.endpoints(service)
+        if (schema := discovery.schema(service, function)) is not None and "takes" not in schema
+    }
 
 
-def document(node: Any, url: str, paths: Collection[str], streams: Iterable[str]) -> Schema:
-    """Return the document.
-
-    Args:
-        node: Of `microos.blocking`.
-        url: The path of the API.
-        paths: Those that return data in JSON.
-        streams: Those that return server-sent events.
-    """
-    types = [Error, Meta, *(kind for a in ACTIONS.values() for kind in (a.body, a.result) if kind)]
-    (error, meta, *_), schemas = msgspec.json.schema_components(types, ref_template=REF)
-    for kind in types:
-        if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
-            for name, text in docstrings(kind):
-                schemas[kind.__name__]["properties"][name]["description"] = text
-    _add_endpoints(schemas, node.discovery)
-
-    paths: dict[str, dict[str, Any]] = {}
-
-    def add(method: str, path: str, success: Schema, summary: str = "", body: Any = None) -> None:
-        names = re.findall(r"{(\w+)", path)
-        command = command_of(method, path)
-        query = QUERIES.get(path, SPAN) if method == "GET" else {}
-        has_versions = path in paths and ("PUT", path) in ACTIONS
-        conditions = CONDITIONS[method == "GET"] if has_versions else {}
-        paths.setdefault(re.sub(r":\w+}", "}", path), {})[method.lower()] = {
-            "summary": summary or f"The same as `microos {command.replace('.', ' ')}`.",
-            "operationId": f"{method.lower()}{re.sub(r'[^a-z]+', '_', path).rstrip('_')}",
-            "security": [{"token": [operations()[command].scope]}],
-            "parameters": [
-                *({"name": n, "in": "path", "required": True, "schema": TEXT} for n in names),
-                *({"name": n, "in": "query", "schema": schema} for n, schema in query.items()),
-                *({"name": n, "in": "header", "schema": s} for n, s in conditions.items()),
-            ],
-            **({"requestBody": {"required": True, "content": body}} if body else {}),
-            "responses": success
-            | {str(status): {"$ref": "#/components/responses/error"} for status in REFUSALS},
+def document(
+    bindings: Sequence[HttpBinding], endpoints: Mapping[str, Schema], cluster: str, url: str
+) -> Schema:
+    """Return the document for an API whose base path is `url`."""
+    results = [each.operation.result for each in bindings]
+    types = [RequestFailure, ResponseMeta, *results]
+    (error, meta, *returned), schemas = msgspec.json.schema_components(types, ref_template=REF)
+    for struct in {*_structs(msgspec.inspect.multi_type_info(types))}:
+        properties = schemas.get(struct.__name__, {}).get("properties", {})
+        for name, description in _field_descriptions(struct):
+            properties.get(name, {})["description"] = description
+    paths: dict[str, Schema] = {}
+    for binding, result in zip(bindings, returned, strict=True):
+        operation = binding.operation
+        paths.setdefault(re.sub(r":\w+}", "}", binding.path), {})[binding.method.lower()] = {
+            "operationId": operation.name.replace(".", "_"),
+            "summary": operation.description.partition("\n")[0],
+            "security": [{"token": [operation.scope]}],
+            **_request(binding, schemas),
+            "responses": _success(binding, result, meta) | ERROR_RESPONSES,
         }
-
-    def data(schema: Schema) -> Schema:
-        answer = {"type": "object", "properties": {"meta": meta, "data": schema}}
-        content = {JSON: {"schema": {**answer, "required": ["meta", "data"]}}}
-        return {"200": {"description": "Done.", "content": content}}
-
-    for path in paths:
-        same = {"304": {"description": "The version is that of `If-None-Match`."}}
-        add("GET", path, data({}) | (same if ("PUT", path) in ACTIONS else {}))
-    for path in streams:
-        content = {"text/event-stream": {"schema": TEXT}}
-        add("GET", path, {"200": {"description": "Server-sent events.", "content": content}})
-    for (method, path), action in ACTIONS.items():
-        summary = (action.function.__doc__ or "").partition("\n")[0]
-        body = action.body and {JSON: {"schema": _schema_of(action.body)}}
-        add(method, path, data(_schema_of(action.result)), summary, body)
-    events = {"type": "array", "items": CLOUD_EVENT}
-    found = {"description": "Events.", "content": {BATCH: {"schema": events}}}
-    add("GET", "/events", {"200": found}, "Read durable events.")
-    sent = {EVENT: {"schema": CLOUD_EVENT}, BATCH: {"schema": events}}
-    stored = {"204": {"description": "The events are stored."}}
-    add("POST", "/events", stored, "Publish durable events.", sent)
-    failed = {"type": "object", "properties": {"error": error}, "required": ["error"]}
+    _add_endpoints(schemas, endpoints)
+    failure = _response("The request failed.", JSON, _object(error=error))
     return {
         "openapi": "3.1.0",
-        "info": {"title": f"microos: {node.cluster}", "version": version("microos")},
+        "info": {"title": f"microos: {cluster}", "version": version("microos")},
         "servers": [{"url": url}],
         "paths": paths,
         "components": {
             "schemas": schemas,
-            "responses": {
-                "error": {"description": "It failed.", "content": {JSON: {"schema": failed}}}
-            },
+            "responses": {"error": failure},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
 
 
-def _schema_of(kind: Any) -> Schema:
-    (schema,), _ = msgspec.json.schema_components([kind], ref_template=REF)
-    return schema
+def _request(binding: HttpBinding, schemas: Schema) -> Schema:
+    """Describe the parameters and the body of a request, and add their types to `schemas`."""
+    operation, parameters = binding.operation, []
+    name = operation.arguments.__name__
+    _, components = msgspec.json.schema_components([operation.arguments], ref_template=REF)
+    body = components.pop(name)
+    for each in operation.parameters:
+        schema = body["properties"][each.name]
+        schema |= {"description": each.help} if each.help else {}
+        if each.name in binding.path_names:
+            parameters.append({"name": each.name, "in": "path", "required": True, "schema": schema})
+            del body["properties"][each.name]
+            body["required"] = [other for other in body["required"] if other != each.name]
+        elif not binding.has_body:
+            if each.type in (UnixTime, UnixTime | None):
+                schema = {"anyOf": [schema, {**STRING, "format": "date-time"}]}
+            is_json = schema.get("type") in ("object", "array")
+            value = {"content": {JSON: {"schema": schema}}} if is_json else {"schema": schema}
+            required = each.name in body["required"]
+            parameters.append({"name": each.name, "in": "query", "required": required, **value})
+    if binding.version_reader():
+        headers = WRITE_CONDITIONS if binding.takes("if_version") else {"If-None-Match": STRING}
+        parameters += [{"name": key, "in": "header", "schema": headers[key]} for key in headers]
+    if not binding.has_body:
+        schemas |= components | schemas
+        return {"parameters": parameters}
+    if operation.cloudevents:
+        content = {EVENT: {"schema": CLOUD_EVENT}, BATCH: {"schema": _array(CLOUD_EVENT)}}
+    else:
+        schemas |= {**components, **schemas, name: body}
+        content = {JSON: {"schema": {"$ref": REF.format(name=name)}}}
+    return {"parameters": parameters, "requestBody": {"required": True, "content": content}}
 
 
-def _add_endpoints(schemas: dict[str, Any], discovery: Any) -> None:
-    """Let `Call` and `Called` be one of the endpoints that run at the moment."""
+def _success(binding: HttpBinding, result: Schema, meta: Schema) -> Schema:
+    operation = binding.operation
+    if binding.is_event_stream:
+        item = CLOUD_EVENT if operation.cloudevents else result
+        event = _object(data={**STRING, "contentMediaType": JSON, "contentSchema": item})
+        return {"200": _response("Server-sent events.", "text/event-stream", _array(event))}
+    if operation.cloudevents and binding.has_body:
+        return {"204": {"description": "The events are stored."}}
+    if operation.cloudevents:
+        return {"200": _response("The events.", BATCH, _array(CLOUD_EVENT))}
+    data = _array(result) if operation.is_stream else result
+    responses = {"200": _response("The result.", JSON, _object(meta=meta, data=data))}
+    if binding.method == "GET" and binding.version_reader():
+        responses["304"] = {"description": "The version is still that of `If-None-Match`."}
+    return responses
+
+
+def _response(description: str, media_type: str, schema: Schema) -> Schema:
+    return {"description": description, "content": {media_type: {"schema": schema}}}
+
+
+def _object(**properties: Schema) -> Schema:
+    return {"type": "object", "properties": properties, "required": list(properties)}
+
+
+def _array(items: Schema) -> Schema:
+    return {"type": "array", "items": items}
+
+
+def _structs(info: Any) -> Iterator[type]:
+    """Yield the struct classes in a description from `msgspec.inspect`."""
+    if isinstance(info, msgspec.inspect.StructType):
+        yield get_origin(info.cls) or info.cls
+    if isinstance(info, tuple | msgspec.inspect.Type | msgspec.inspect.Field):
+        for part in info if isinstance(info, tuple) else msgspec.structs.astuple(info):
+            yield from _structs(part)
+
+
+@cache
+def _field_descriptions(struct: type) -> list[tuple[str, str]]:
+    return list(docstrings(struct))
+
+
+def _add_endpoints(schemas: Schema, endpoints: Mapping[str, Schema]) -> None:
+    """Narrow the body and the result of `POST /calls` to the endpoints that are running."""
     calls, results = {}, []
-    general = schemas["Call"]["properties"]
-    for service in discovery.services():
-        for function in discovery.endpoints(service):
-            schema = discovery.schema(service, function)
-            if schema is None or "takes" in schema:  # JSON cannot carry a stream of arguments.
-                continue
-            name = f"{service}.{function}"
-            prefix = re.sub(r"[^\w.-]", "_", name, flags=re.ASCII)
-            for inner, definition in schema.get("$defs", {}).items():
-                schemas[f"{prefix}.{inner}"] = _moved(definition, prefix)
-            found = _moved(schemas_of({**schema, "$defs": {}}), prefix)
-            arguments, result = found["parameters"], found["result"]
-            schemas[prefix] = {
-                "type": "object",
-                "properties": {
-                    "endpoint": {"const": name},
-                    "arguments": {**arguments, "additionalProperties": False},
-                    "timeout_s": general["timeout_s"],
-                },
-                "required": ["endpoint", *(["arguments"] if arguments["required"] else [])],
-                "additionalProperties": False,
-            }
-            calls[name] = REF.format(name=prefix)
-            results.append({"type": "array", "items": result} if "yields" in schema else result)
+    timeout = schemas["CallCollectArguments"]["properties"]["timeout_s"]
+    for name, schema in endpoints.items():
+        prefix = re.sub(r"[^\w.-]", "_", name, flags=re.ASCII)
+        for inner, definition in schema.get("$defs", {}).items():
+            schemas[f"{prefix}.{inner}"] = _moved(definition, prefix)
+        arguments, result = _moved(list(signature_of({**schema, "$defs": {}})), prefix)
+        schemas[prefix] = {
+            "type": "object",
+            "properties": {
+                "endpoint": {"const": name},
+                "arguments": {**arguments, "additionalProperties": False},
+                "timeout_s": timeout,
+            },
+            "required": ["endpoint", *(["arguments"] if arguments["required"] else [])],
+            "additionalProperties": False,
+        }
+        calls[name] = REF.format(name=prefix)
+        results.append(_array(result) if "yields" in schema else result)
     if calls:
-        schemas["Call"] = {
+        schemas["CallCollectArguments"] = {
             "oneOf": [{"$ref": ref} for ref in calls.values()],
             "discriminator": {"propertyName": "endpoint", "mapping": calls},
         }
-        schemas["Called"]["properties"]["result"]["anyOf"] = results
+        schemas["CallOutcome"]["properties"]["result"]["anyOf"] = results
 
 
 def _moved(part: Any, prefix: str) -> Any:

@@ -18,8 +18,8 @@ from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
 
-from microos._admin.http_answers import Answer
 from microos._base.hashing import xxh3
+from microos.http._responses import RawResponse
 
 FOLDER = Path(__file__).with_name("_console")
 
@@ -66,18 +66,18 @@ class Console:
             "X-Content-Type-Options": "nosniff",
         }
 
-    def page(self) -> Answer:
+    def page(self) -> RawResponse:
         """Return the HTML page."""
         return self._respond("index.html", self._page, "no-cache")
 
-    def file(self, digest: str, name: str) -> Answer:
+    def file(self, digest: str, name: str) -> RawResponse:
         """Return a static file, or 404 if it belongs to another version of the console."""
         if digest != self._digest or name not in self._files:
             text = b"This file belongs to another version of microos. Load the page again.\n"
-            return Answer(404, self._headers | {"Content-Type": "text/plain"}, text)
+            return RawResponse(404, self._headers | {"Content-Type": "text/plain"}, text)
         return self._respond(name, self._files[name], "public, max-age=31536000, immutable")
 
-    def _respond(self, name: str, content: bytes, caching: str) -> Answer:
+    def _respond(self, name: str, content: bytes, caching: str) -> RawResponse:
         content_type = f"{TYPES[Path(name).suffix]}; charset=utf-8"
         headers = {"Content-Type": content_type, "Cache-Control": caching}
-        return Answer(200, self._headers | headers, content)
+        return RawResponse(200, self._headers | headers, content)

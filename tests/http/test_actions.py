@@ -253,8 +253,15 @@ def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gat
         "PUT /store/carts/bob": {"value": ["pen"]},
         "DELETE /store/carts/bob": None,
         "PUT /config/prices": {"value": {"pen": 2}, "reason": "cheaper"},
-        "PUT /traffic/shop": {"1.2": 0.1},
-        "POST /access/explain": {"resource": "microos.config.set", "subject": "ann"},
+        "POST /counters/visits/home": {"amount": 2},
+        "POST /config/prices/rollback": {"version": 1, "reason": "cheaper"},
+        "DELETE /config/discounts": None,
+        "POST /messages/chat.lobby": {"message": "hello"},
+        "POST /streams/order.placed/retry": {},
+        "PUT /retention": {},
+        "PUT /log-levels/shop.orders": {"level": "default"},
+        "PUT /traffic/shop": {"shares": {"1.2": 0.1}},
+        "POST /access/explain": {"resource": "microos.config.set", "account": "ann"},
     }
     for request, body in requests.items():
         method, path = request.split()
@@ -263,6 +270,8 @@ def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gat
         assert status == 200, (request, data)
 
     assert data["allowed"]
+    assert "no group" in gateway.ask("DELETE", "/groups/mailer", admin)[1]["message"]
+    assert node.kv.bucket("visits").get("home") == 2
     assert node.routes.all() == {"shop": {"1.2": 0.1}}
     change = node.config.audit(name="prices")[0]
     assert (change.actor, change.node, change.details) == ("ann", "a", "cheaper")
@@ -282,7 +291,7 @@ def test_all_answers_are_described_by_the_openapi_document(
     schemas = answer.json()["components"]["schemas"]
     assert schemas["shop.price"]["properties"]["arguments"]["required"] == ["item"]
     assert schemas["shop.price.Item"]["required"] == ["name"]
-    assert "shop.price" in schemas["Call"]["discriminator"]["mapping"]
+    assert "shop.price" in schemas["CallCollectArguments"]["discriminator"]["mapping"]
 
     # Streams have no end. Handlers of this test fail, and refuse what a schema cannot describe.
     options = (

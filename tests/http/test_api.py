@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import urllib.error
@@ -14,7 +15,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
+import jsonschema_rs
 import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
@@ -22,7 +25,9 @@ from msgspec.structs import replace
 
 import microos
 from microos import blocking
-from microos._admin import http_api as api
+from microos._admin.cluster_view import ClusterView
+from microos._admin.operations import dashboard, node_statistics
+from microos._admin.registry import operations
 from microos.auth._cluster import AdmittedMachine
 from microos.http import _application as application
 from microos.metrics import _traffic as traffic
@@ -50,33 +55,47 @@ SERVICE = {
 }
 
 
-def test_links_to_events_can_contain_any_name() -> None:
+async def test_links_to_events_can_contain_any_name() -> None:
     value = {"name": "50%?/a", "author": "ann"}
     event = SimpleNamespace(id="1", topic="microos.config.changed", time=1.0, value=value)
-    node = SimpleNamespace(event=SimpleNamespace(search=lambda *_, **__: [event]))
-    view: Any = SimpleNamespace(node=node)
+    node = Mock(event=Mock(search=AsyncMock(return_value=[event])))
 
-    (found,) = api._events(view)
+    (found,) = await dashboard._latest_events(node)
 
-    assert found["message"] == "ann has changed the config 50%?/a"
-    assert found["href"] == "#/config/50%25%3F%2Fa"
+    assert found.message == "ann has changed the config 50%?/a"
+    assert found.href == "#/config/50%25%3F%2Fa"
 
 
-def test_excluded_machines_are_listed_with_the_nodes() -> None:
+async def test_excluded_machines_are_listed_with_the_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = AdmittedMachine(
         "b", "2f", "10.0.0.6:7946", ("orders",), 0.0, 86400.0, is_excluded=False
     )
     excluded = replace(machine, is_excluded=True)
-    node = SimpleNamespace(
-        kv=SimpleNamespace(ring=lambda: SimpleNamespace(members=(), holdings={})),
+    node: Any = SimpleNamespace(
+        kv=SimpleNamespace(_ring=lambda: SimpleNamespace(members=(), holdings={})),
         auth=SimpleNamespace(cluster=SimpleNamespace(machines=lambda: (excluded,))),
     )
-    view: Any = SimpleNamespace(node=node, members=(), statistics=None)
+    monkeypatch.setattr(ClusterView, "with_traffic", AsyncMock(return_value=Mock(members=())))
 
-    (row,) = api.nodes(view)
+    (row,) = await node_statistics.list_nodes(node, caller=Mock())
 
-    assert (row["name"], row["state"], row["since"]) == ("b", "excluded", 86_400_000)
-    assert api._rights(machine) == "may announce orders, certificate until 1970-01-02 00:00 UTC"
+    assert (row.name, row.state, row.since) == ("b", "excluded", 86_400_000)
+    assert (
+        node_statistics._rights(machine)
+        == "may announce orders, certificate until 1970-01-02 00:00 UTC"
+    )
+
+
+def validate(document: Any, path: str, body: Any) -> str:
+    """Check the response to a GET against the OpenAPI document, and return its path template."""
+    patterns = {
+        re.sub(r"{\w+}", "[^/]+", each.replace("{key}", ".+")): each for each in document["paths"]
+    }
+    template = next(patterns[each] for each in patterns if re.fullmatch(each, path.split("?")[0]))
+    content = document["paths"][template]["get"]["responses"]["200"]["content"]
+    schema = {**content["application/json"]["schema"], "components": document["components"]}
+    jsonschema_rs.validate(schema, body)
+    return str(template)
 
 
 def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,10 +117,14 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
                 headers={"authorization": f"Bearer {node.http_token}"},
             )
 
+            document = client.get("/microos/api/v1/openapi.json").json()
+            unchecked = {path for path in document["paths"] if "get" in document["paths"][path]}
+
             def get(path: str, *, is_local: bool = False) -> Any:
                 answer = client.get(f"/microos/api/v1{path}")
                 assert answer.status_code == 200, answer.text
                 found = answer.json()
+                unchecked.discard(validate(document, path, found))
                 meta = found["meta"]
                 assert (meta["coordinator"], meta["nodes"], meta["missing"]) == ("shop-1", 2, [])
                 assert (meta["responded"], "replica" in meta) == (1 if is_local else 2, is_local)
@@ -153,17 +176,16 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
             assert len(found["latency"]["p99"]) == 60
             assert len(found["callers"]) == 2
 
-            (failed,) = get("/traces?errors=1&service=shop")
-            assert (failed["service"], failed["endpoint"]) == ("shop", "price")
+            (failed,) = get("/traces?failed=1&service=shop")["traces"]
+            assert failed["name"] == "shop.price"
             assert "no item" in failed["error"]
-            assert get("/traces?min_ms=60000") == []
+            assert get("/traces?slower=60")["traces"] == []
             found = get(f"/traces/{failed['id']}")
-            assert [span["parent_id"] for span in found["spans"]] == [
-                0,
-                *(span["id"] for span in found["spans"][:-1]),
-            ]
-            assert [span["kind"] for span in found["spans"]] == ["call", "attempt", "handler"]
-            assert [line["trace_id"] for line in found["logs"]] == [failed["id"]]
+            spans = [row["span"] for row in found["spans"]]
+            assert [span.get("parent") for span in spans] == [None, *(s["id"] for s in spans[:-1])]
+            assert [span["kind"] for span in spans] == ["call", "attempt", "handler"]
+            lines = get(f"/logs?level=debug&trace={failed['id']}")["lines"]
+            assert [line["trace"] for line in lines] == [failed["id"]]
             unknown = client.get(f"/microos/api/v1/traces/{'1' * 32}")
             assert (unknown.status_code, unknown.json()["error"]["kind"]) == (404, "rejected")
 
@@ -173,17 +195,15 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
             assert 0 <= rows["a"]["cpu"] <= 1
             assert {row["slots"] for row in rows.values()} == {1024}
 
-            found = get("/ring", is_local=True)
-            assert (found["replication_factor"], sorted(found["nodes"])) == (2, ["a", "shop-1"])
-            assert {tuple(sorted(owners)) for owners in found["owners"]} == {(0, 1)}
+            found = get("/ring?slots=true", is_local=True)
+            assert {tuple(sorted(sets[0])) for sets in found["slots"]} == {("a", "shop-1")}
             eventually(
                 lambda: {member["lag"] for member in get("/raft")["members"]} == {0},
                 "both nodes have applied all changes",
             )
 
-            found = get("/logs?level=info&node=a&text=gossip.joined")
-            assert {(each["node"], each["level"]) for each in found["records"]} == {("a", "info")}
-            assert sum(each["total"] for each in found["histogram"]) == len(found["records"])
+            found = get("/logs?level=info&on=a&text=gossip.joined")
+            assert {(each["node"], each["level"]) for each in found["lines"]} == {("a", "info")}
 
             charts = get("/metrics")["charts"]
             points = {len(each["points"]) for chart in charts for each in chart["series"]}
@@ -197,19 +217,19 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
             assert (found["value"], found["history"][0]["reason"]) == ({"open": True}, "spring")
 
             other.set("limits", 1)  # This node serves nothing, so its own name stands for it.
-            (change,) = get("/traces?text=change%20limits")
-            assert (change["service"], change["endpoint"]) == ("a", "change limits")
+            (change,) = get("/traces?text=change%20limits")["traces"]
+            assert (change["service"] or change["node"], change["name"]) == ("a", "change limits")
 
             with node.sync.lock("ledger"):
-                (found,) = get("/locks", is_local=True)["locks"]
-            assert (found["name"], found["node"], found["state"]) == ("ledger", "shop-1", "alive")
+                (found,) = get("/locks", is_local=True)
+            assert (found["name"], found["node"]) == ("ledger", "shop-1")
 
             node.event.topic("order.placed").publish({"total": 5}, key="o-1")
             assert [each["name"] for each in get("/streams", is_local=True)["streams"]] == [
                 "order.placed"
             ]
-            (event,) = get("/streams/order.placed", is_local=True)["latest"]
-            assert (event["key"], event["value"]) == ("o-1", {"total": 5})
+            (event,) = client.get("/microos/api/v1/events?topic=order.placed&reverse=true").json()
+            assert (event["subject"], event["data"]) == ("o-1", {"total": 5})
 
             carts = node.kv.bucket("carts")
             carts.put_many({f"a/{number:02}": number for number in range(60)})
@@ -221,30 +241,31 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
                 {"name": "cart", "durable": False},
                 {"name": "carts", "durable": False},
             ]
-            found = get("/store/books/dune")
-            assert (found["value"], found["slot"], found["replicas"][0]["state"]) == (
-                3,
-                None,
-                "alive",
-            )
+            assert get("/store/books/dune")["value"] == 3
+            (found,) = get("/store/books")["entries"]
+            assert (found["slot"], found["replicas"][0]["state"]) == (None, "alive")
             found = get("/store/carts?prefix=a")
             assert (len(found["entries"]), found["next"]) == (50, "a/49")
             assert len(get("/store/carts?prefix=a&after=a/49")["entries"]) == 10
             found = get("/store/carts/a/07")
-            assert (found["key"], found["value"], len(found["replicas"])) == ("a/07", 7, 2)
+            assert (found["key"], found["value"]) == ("a/07", 7)
+            assert len(get("/store/carts?prefix=a/07")["entries"][0]["replicas"]) == 2
 
             node.db.serve("shop", f"sqlite:///{tmp_path}/shop.db")
             node.db.table("orders", dict[str, int], database="shop").put("o-1", {"total": 5})
             found = eventually(lambda: get("/databases"), "the database is known")
             assert (found[0]["name"], found[0]["kind"]) == ("shop", "sqlite")
-            assert get("/databases/shop")["tables"] == [{"name": "orders", "fields": {}}]
+            assert get("/databases/shop") == [{"table": "orders", "fields": {}}]
             (record,) = get("/databases/shop/orders")["records"]
             assert (record["id"], record["value"]) == ("o-1", {"total": 5})
+            assert get("/databases/shop/orders/o-1") == record
             assert get("/access", is_local=True) == {"mode": "off", "accounts": [], "rules": []}
+            assert unchecked == {"/changes", "/events", "/events/tail", "/logs/tail"}
             # The reads above have left no traces, and neither have the events of microos.
-            traces = {f"{each['service']}: {each['endpoint']}" for each in get("/traces")}
-            assert traces == {
-                *("a: change limits", "db.shop: write", "order: placed", "shop: price"),
+            traces = get("/traces?limit=100")["traces"]
+            assert {f"{each['service'] or each['node']}: {each['name']}" for each in traces} == {
+                *("a: change limits", "shop: db.shop.write", "shop: order.placed"),
+                *("a: shop.price", "shop: shop.price"),
                 *("shop: change databases", "shop: change shop", "shop: ledger"),
                 *("shop: put books", "shop: put cart", "shop: put_many carts"),
             }
@@ -324,12 +345,13 @@ def test_new_log_lines_are_sent_to_a_limited_number_of_readers(
 ) -> None:
     process, url = node
     with opened(url, "logs") as answer:
-        last = json.load(answer)["data"]["records"][-1]
-    with opened(url, f"logs/tail?after={last['time'] - 1}") as tail:
+        last = json.load(answer)["data"]["lines"][-1]
+    with opened(url, f"logs/tail?since={last['time'] - 1e-6}") as tail:
         assert last == json.loads(tail.readline().removeprefix(b"data: "))
     with ExitStack() as readers:
         tails = [
-            readers.enter_context(opened(url, "logs/tail")) for _ in range(application.TAILS_MAX)
+            readers.enter_context(opened(url, "logs/tail"))
+            for _ in range(operations()["logs.tail"].readers)
         ]
         with pytest.raises(urllib.error.HTTPError, match="429"):
             opened(url, "logs/tail")

@@ -3,28 +3,37 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import httpx
 import msgspec
 import pytest
+import trio
 from cloudevents.core.bindings import http
 from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import CloudEvent
+from starlette.requests import Request
+from starlette.responses import Response
 from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos._admin.http_answers import failure
-from microos._admin.http_view import Source
+from microos._admin import registry
+from microos._admin.operations.event import publish_batch
 from microos._base.limits import KEY_SIZE
+from microos._portal.proxy import handle_of
 from microos._security.keyring import key_text
 from microos.http import _application as application
-from microos.http._events import BATCH, BODY_MAX, EventTail, publish
+from microos.http._endpoint import HttpCaller, OperationEndpoint, StreamReader
+from microos.http._events import BATCH, parse
+from microos.http._guard import TOKEN
+from microos.http._limits import BODY_MAX
+from microos.http._responses import error_response
 from tests.proc.processes import TIMEOUT
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -147,8 +156,8 @@ def test_values_that_json_cannot_represent_do_not_hide_the_other_events(
 
     plain = [{"null": 1, '[1,"/w=="]': [{"true": 2}]}, [5, "/w=="], 3]
     assert [event["data"] for event in client.get("/events?key=odd").json()] == plain
-    latest = client.get("/streams/odd").json()["data"]["latest"]
-    assert [event["value"] for event in reversed(latest)] == plain
+    latest = client.get("/events?topic=odd&reverse=true").json()
+    assert [event["data"] for event in reversed(latest)] == plain
 
 
 def test_metadata_and_numbers_that_cloud_events_forbid_are_left_out(
@@ -178,14 +187,12 @@ def test_requests_that_wait_do_not_keep_health_checks_from_an_answer(
 ) -> None:
     release, waiting = threading.Event(), threading.Semaphore(0)
 
-    def wait(*_: Any) -> bytes:
+    def wait(*_: Any) -> Response:
         waiting.release()
         release.wait(TIMEOUT)
-        return b""
+        return Response()
 
-    monkeypatch.setattr(application, "publish", wait)
-    monkeypatch.setattr(application, "read", wait)
-    monkeypatch.setitem(application.PATHS, "/locks", wait)
+    monkeypatch.setattr(OperationEndpoint, "_respond", wait)
 
     async def check() -> int:
         transport = httpx.ASGITransport(client.app, client=("127.0.0.1", 50000))
@@ -242,13 +249,15 @@ def test_an_invalid_event_is_refused_with_the_name_of_its_attribute(
 @pytest.mark.parametrize(("stored", "status"), [(0, 503), (1, 504)])
 def test_a_batch_fails_with_503_only_if_none_of_it_was_published(stored: int, status: int) -> None:
     node = Mock()
-    node.event.topic().publish_many.side_effect = [*[None] * stored, microos.NoQuorumError("down")]
+    outcomes = [*[None] * stored, microos.NoQuorumError("down")]
+    node.event.topic().publish_many = AsyncMock(side_effect=outcomes)
     batch = [{"specversion": "1.0", "id": "1", "source": "shop", "type": name} for name in "ab"]
+    events = parse({"content-type": BATCH}, msgspec.json.encode(batch))
 
     with pytest.raises(microos.MicroosError) as raised:
-        publish(node, {"content-type": BATCH}, msgspec.json.encode(batch))
+        trio.run(lambda: publish_batch(node, events, caller=Mock(headers={})))
 
-    assert failure(raised.value).status == status
+    assert error_response(raised.value).status_code == status
 
 
 def test_a_write_needs_the_token_and_has_a_limit(client: TestClient) -> None:
@@ -264,18 +273,30 @@ def test_a_write_needs_the_token_and_has_a_limit(client: TestClient) -> None:
 
 
 def test_new_events_can_be_followed_and_continued(node: blocking.Node, client: TestClient) -> None:
-    topic, source = node.event.topic("parcel.sent"), Source(lambda: node)
+    topic = node.event.topic("parcel.sent")
     topic.publish("before")
     node.event.topic("parcel.lost").publish("other topic")
-    tail = EventTail(source, {"topic": "parcel.sent"})
 
-    def received(tail: EventTail) -> list[Any]:
-        return [event["data"] for event in tail.read()]
+    def follow(**arguments: Any) -> StreamReader:
+        scope = {"type": "http", "method": "GET", "headers": [], "path": "", "root_path": ""}
+        caller = HttpCaller.of(handle_of(node), Request({**scope, TOKEN: ""}))
+        operation = registry.operations()["event.tail"]
+        return StreamReader(operation, caller, {"topic": "parcel.sent", **arguments})
 
-    assert received(tail) == []
+    def received(tail: StreamReader, count: int) -> list[Any]:
+        lines: list[bytes] = []
+        while len(lines) < count:
+            lines += re.findall(rb"data: (.*)\n\n", asyncio.run(tail.read(TIMEOUT)))
+        return [msgspec.json.decode(line) for line in lines]
+
+    tail = follow()
+    assert asyncio.run(tail.read(TIMEOUT)) == b":\n\n"
     topic.publish_many(["first", "second"])
-    first, second = tail.read()
-    assert (first["data"], second["data"], received(tail)) == ("first", "second", [])
-    later = EventTail(source, {"topic": "parcel.sent", "after": first["sequence"]})
-    assert received(later) == ["second"]
+    first, second = received(tail, 2)
+    assert (first["data"], second["data"]) == ("first", "second")
+    assert asyncio.run(tail.read(0.0)) == b":\n\n"
+    later = follow(after=int(first["sequence"]))
+    assert [event["data"] for event in received(later, 1)] == ["second"]
+    tail.cancel()
+    later.cancel()
     assert client.get("/events/tail?topic=a..b").status_code == 422

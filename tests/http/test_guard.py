@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
+from functools import cache
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -11,11 +12,9 @@ import pytest
 from fastapi import FastAPI
 from starlette.types import ASGIApp, Message, Scope
 
-from microos._admin.http_actions import ACTIONS
-from microos._admin.registry import operations
 from microos._security.access import Identity
 from microos.http import _application as application
-from microos.http._application import PATHS
+from microos.http._endpoint import bindings
 
 TOKEN = "7c1d" * 16
 LOCAL = ("127.0.0.1", 50000)
@@ -29,6 +28,7 @@ def basic(credentials: str) -> dict[str, str]:
     return {"authorization": f"Basic {b64encode(credentials.encode()).decode()}"}
 
 
+@cache
 def mounted(token: str = TOKEN) -> ASGIApp:
     """Return a program that mounts the application. Its node has nothing but a token."""
     app = FastAPI()
@@ -141,7 +141,9 @@ def test_every_other_request_is_refused(status: int, request_: dict[str, Any]) -
     assert (found, b"/overview" in body, TOKEN.encode() in body) == (status, False, False)
 
 
-@pytest.mark.parametrize("path", [*PATHS, "/logs/tail", "/unknown", "//", "/../api/v1/nodes"])
+@pytest.mark.parametrize(
+    "path", [*sorted({each.path for each in bindings()}), "/unknown", "//", "/../api/v1/nodes"]
+)
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST", "OPTIONS"])
 def test_the_guard_covers_all_paths_and_methods(path: str, method: str) -> None:
     path = f"/microos/api/v1{path}"
@@ -153,14 +155,7 @@ def test_the_guard_covers_all_paths_and_methods(path: str, method: str) -> None:
 
 @pytest.mark.parametrize(
     ("method", "path"),
-    [
-        ("POST", "/events"),
-        *(
-            each
-            for each, action in ACTIONS.items()
-            if not operations()[action.command].scope.endswith(":read")
-        ),
-    ],
+    [(each.method, each.path) for each in bindings() if not each.operation.scope.endswith(":read")],
 )
 def test_the_token_of_the_node_changes_nothing(method: str, path: str) -> None:
     status, body = ask(mounted(), path=f"/microos/api/v1{path}", method=method)
@@ -190,8 +185,8 @@ def test_no_other_website_can_change_something_with_an_account(
     status: int, headers: dict[str, str]
 ) -> None:
     identity = Identity("ann", frozenset())
-    auth = SimpleNamespace(admit=lambda token, command, scope, changes: identity)
-    app = application.create(SimpleNamespace(http_token=TOKEN, _auth=auth))
+    auth = SimpleNamespace(verify=lambda token: identity)
+    app = application.create(SimpleNamespace(http_token=TOKEN, auth=auth))
     headers = {"authorization": "Bearer a.b.c", **headers}
 
     assert ask(app, headers, path="/api/v1/calls", method="POST")[0] == status

@@ -25,7 +25,6 @@ from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos._admin.http_answers import Answer
 from microos._admin.registry import operations
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import key_text
@@ -33,7 +32,9 @@ from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE
 from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import OverloadedError
 from microos.http import _application as application
+from microos.http import _limits
 from microos.http import _oauth as oauth
+from microos.http._responses import RawResponse
 from tests.proc.processes import CLUSTER, Processes, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -349,9 +350,9 @@ def test_passwords_cannot_be_guessed(server: Server) -> None:
 def test_one_client_cannot_keep_others_from_logging_in() -> None:
     logins, release = application.Logins(lambda: None), threading.Event()
 
-    def answer(request: oauth.Request) -> Answer:
+    def answer(request: oauth.Request) -> RawResponse:
         release.wait(10.0)
-        return Answer(200, {})
+        return RawResponse(200, {})
 
     async def ask(host: str) -> int:
         async def receive() -> dict[str, object]:
@@ -374,8 +375,8 @@ def test_one_client_cannot_keep_others_from_logging_in() -> None:
 
 
 def test_a_request_does_not_run_long_after_it_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(application, "WAIT", 0.01)
-    threads, release, ran = application.Threads(1, 1), threading.Event(), list[str]()
+    monkeypatch.setattr(_limits, "WAIT", 0.01)
+    threads, release, ran = _limits.Threads(1, 1), threading.Event(), list[str]()
 
     async def main() -> None:
         first = asyncio.create_task(threads.run(release.wait))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from microos._admin.json_edits import as_stored
 from microos._admin.output import (
     Notice,
     Output,
@@ -167,7 +168,7 @@ def _show_written(written: Any, _: Arguments) -> Output:
         )
 
 
-@operation("config.set", scope="config:write", show=_show_written)
+@operation("config.set", scope="config:write", http="PUT /config/{path}", show=_show_written)
 async def set_value(
     node: Node,
     path: Path,
@@ -202,6 +203,7 @@ async def set_value(
     from microos.config._config import CHECK_TIMEOUT
 
     config, deadline = node.config, caller.clock.now() + caller.timeout
+    value = value if secret else as_stored(node, path, value)
     version = await config.set(
         path, value, if_version=if_version, reason=reason, secret=secret, timeout=caller.timeout
     )
@@ -217,7 +219,9 @@ async def set_value(
     return written
 
 
-@operation("config.delete", scope="config:write", show="{path} is deleted")
+@operation(
+    "config.delete", scope="config:write", http="DELETE /config/{path}", show="{path} is deleted"
+)
 async def delete(
     node: Node,
     path: Path,
@@ -293,6 +297,7 @@ async def diff(
 @operation(
     "config.rollback",
     scope="config:write",
+    http="POST /config/{path}/rollback",
     # The documents of this namespace belong to commands that need other scopes.
     scope_for=lambda given: ADMIN if given.get("namespace") == "microos" else "config:write",
     show=_show_written,

@@ -8,19 +8,28 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+from microos._admin.cluster_view import (
+    CallRates,
+    ClusterView,
+    HealthLevel,
+    Period,
+    health_of,
+    rates_of,
+)
 from microos._admin.output import (
     json_text,
     table,
     value_only,
 )
 from microos._admin.parameters import (
+    PAGE_SIZE,
     Cli,
     Json,
     Ttl,
     Version,
     parse_label,
 )
-from microos._admin.registry import GROUPS, operation
+from microos._admin.registry import GROUPS, Caller, operation, view
 from microos._base import limits
 
 if TYPE_CHECKING:
@@ -79,6 +88,7 @@ async def databases(node: Node) -> list[ServedBy]:
 @operation(
     "db.tables",
     scope="db:read",
+    http="GET /databases/{database}",
     resource="db",
     command=None,
     show=table("table fields", fields=lambda row: list(map(":".join, row["fields"].items()))),
@@ -89,7 +99,9 @@ async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[
     return [TableFields(name, fields[name]) for name in sorted(fields)]
 
 
-@operation("db.read", scope="db:read", show=value_only)
+@operation(
+    "db.read", scope="db:read", http="GET /databases/{database}/{table}/{id:path}", show=value_only
+)
 async def read(
     node: Node, database: DatabaseName, table: TableName, id: RecordId, *, timeout: float
 ) -> Record[Any] | None:
@@ -159,7 +171,12 @@ async def count(
     return RecordCount(table, await handle.count(timeout=timeout, **where))
 
 
-@operation("db.put", scope="db:write", show="{table} {id} is at version {version}")
+@operation(
+    "db.put",
+    scope="db:write",
+    http="PUT /databases/{database}/{table}/{id:path}",
+    show="{table} {id} is at version {version}",
+)
 async def put(
     node: Node,
     database: DatabaseName,
@@ -185,7 +202,12 @@ async def put(
     return RecordWritten(id, version)
 
 
-@operation("db.delete", scope="db:write", show="{table} {id} is deleted")
+@operation(
+    "db.delete",
+    scope="db:write",
+    http="DELETE /databases/{database}/{table}/{id:path}",
+    show="{table} {id} is deleted",
+)
 async def delete(
     node: Node,
     database: DatabaseName,
@@ -209,3 +231,39 @@ async def forget(node: Node, database: DatabaseName, *, timeout: float) -> Datab
     """Let nodes serve another database as DATABASE, because the present one is gone for good."""
     await node.db.forget(database, timeout=timeout)
     return DatabaseForgotten(database)
+
+
+class DatabaseTraffic(CallRates):
+    name: str
+    kind: str
+    health: HealthLevel
+    nodes: list[ServedBy]
+
+
+@view("db.traffic", "GET /databases", scope="db:read", resource="db.search")
+async def list_traffic(node: Node, span: Period = 900, *, caller: Caller) -> list[DatabaseTraffic]:
+    """Return the health and traffic of every database."""
+    cluster, servers = await ClusterView.with_traffic(caller, span), node.db.all()
+    rows = []
+    for name in sorted({each.database for each in servers}):
+        nodes = [each for each in servers if each.database == name]
+        rates = rates_of(cluster.traffic.of_service(f"db.{name}"))
+        health = health_of(cluster.services.get(f"db.{name}", ()))
+        rows.append(DatabaseTraffic(*rates, name, nodes[0].kind, health, nodes))
+    return rows
+
+
+class RecordPage(Struct):
+    records: list[Record[Any]]
+    next: str
+    """The `after` of the next page. Empty if there is none."""
+
+
+@view("db.page", "GET /databases/{database}/{table}", scope="db:read", resource="db.search")
+async def read_page(
+    node: Node, database: DatabaseName, table: TableName, after: str = "", *, timeout: float
+) -> RecordPage:
+    """Return up to 50 records of a table, ordered by id."""
+    handle = node.db.table(table, database=database)
+    page = await handle.search(limit=PAGE_SIZE, after=after, timeout=timeout)
+    return RecordPage(list(page), page.next)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
+from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
 
+from microos._admin.cluster_view import milliseconds
 from microos._admin.output import (
     Output,
     json_text,
@@ -17,15 +19,17 @@ from microos._admin.output import (
 )
 from microos._admin.parameters import (
     DURATION,
+    HIDDEN,
     WAIT_MAX,
     Cli,
     Json,
     UnixTime,
     parse_label,
 )
-from microos._admin.registry import GROUPS, Arguments, operation
+from microos._admin.registry import GROUPS, Arguments, Caller, operation, view
 from microos._base import limits
 from microos._telemetry.log_record import quoted, shown
+from microos.errors import UnavailableError, UncertainError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -67,6 +71,7 @@ def _format_size(size: int) -> str:
     return next(f"{size // unit}{name}" for name, unit in UNITS.items() if size % unit == 0)
 
 
+Position = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 TopicName = Annotated[str, Cli(complete="topics")]
 Size = Annotated[int, Meta(ge=0), Cli(metavar="SIZE", parse=_parse_size)]
 
@@ -98,7 +103,9 @@ class RetentionPolicy(Struct):
     quotas: dict[str, int]
 
 
-@operation("publish", scope="event:write", show="{subscribers} subscribers")
+@operation(
+    "publish", scope="event:write", http="POST /messages/{topic}", show="{subscribers} subscribers"
+)
 async def publish_message(node: Node, topic: TopicName, message: Json) -> MessagePublished:
     """Send MESSAGE, which is JSON, to all subscribers of TOPIC; print how many there are.
 
@@ -154,8 +161,10 @@ async def publish(
     )
 
 
-def _sendable(event: Event[Any]) -> Event[Any]:
+def _sendable(event: Event[Any], caller: Caller) -> Event[Any]:
     """Replace a value by its JSON text if it has an integer that is too large for MessagePack."""
+    if caller.sends_json:
+        return event
     try:
         msgspec.msgpack.encode(event.value)
     except OverflowError:
@@ -169,9 +178,22 @@ def _show_event(event: Any, _: Arguments) -> Output:
     yield shown(f"{local_time(event['time'])} {event['topic']} {json_text(event['value'])}{pairs}")
 
 
-@operation("event.tail", scope="event:read", show=_show_event)
+@operation(
+    "event.tail",
+    scope="event:read",
+    http="GET /events/tail",
+    cloudevents=True,
+    readers=64,
+    show=_show_event,
+)
 async def tail(
-    node: Node, topic: TopicName = "**", *, since: UnixTime | None = None
+    node: Node,
+    topic: TopicName = "**",
+    *,
+    since: UnixTime | None = None,
+    key: Annotated[str, HIDDEN] = "",
+    after: Annotated[Position | None, HIDDEN] = None,
+    caller: Caller,
 ) -> AsyncIterator[Event[Any]]:
     """Print new events, until Ctrl-C.
 
@@ -182,12 +204,16 @@ async def tail(
         microos event tail 'order.*'
         microos event tail --since 10m --json
     """
-    async with node.event.topic(topic).subscribe(since=since) as events:
+    async with node.event.topic(topic).subscribe(since=since, after=after) as events:
+        await caller.confirm_start()
         async for event in events:
-            yield _sendable(event)
+            if key in ("", event.key):
+                yield _sendable(event, caller)
 
 
-@operation("event.search", scope="event:read", show=_show_event)
+@operation(
+    "event.search", scope="event:read", http="GET /events", cloudevents=True, show=_show_event
+)
 async def search(
     node: Node,
     topic: TopicName = "**",
@@ -196,9 +222,11 @@ async def search(
     origin: Annotated[str, Cli(metavar="NAME")] = "",
     since: UnixTime = 0.0,
     until: UnixTime = 0.0,
+    after: Annotated[Position | None, HIDDEN] = None,
     # The command requests one more than it prints, to learn whether there are more.
     limit: Annotated[int, Meta(ge=1, le=limits.EVENTS_TOGETHER + 1)] = 10,
     reverse: bool = False,
+    caller: Caller,
 ) -> AsyncIterator[Event[Any]]:
     """Print events that are still kept, the oldest first.
 
@@ -215,20 +243,29 @@ async def search(
         microos event search order.placed.dlq --reverse
     """
     for event in await node.event.search(
-        topic, key=key, origin=origin, since=since, until=until, limit=limit, reverse=reverse
+        topic,
+        key=key,
+        origin=origin,
+        since=since,
+        until=until,
+        after=after,
+        limit=limit,
+        reverse=reverse,
     ):
-        yield _sendable(event)
+        yield _sendable(event, caller)
 
 
 @operation("event.chain", scope="event:read", show=_show_event)
-async def chain(node: Node, key: Annotated[str, Meta(min_length=1)]) -> AsyncIterator[Event[Any]]:
+async def chain(
+    node: Node, key: Annotated[str, Meta(min_length=1)], *, caller: Caller
+) -> AsyncIterator[Event[Any]]:
     """Print all events with KEY, of all topics, the oldest first.
 
     Example:
         microos event chain o-1
     """
     for event in await node.event.chain(key):
-        yield _sendable(event)
+        yield _sendable(event, caller)
 
 
 @operation("event.groups", scope="event:read", show=table("name patterns members behind failing"))
@@ -244,7 +281,12 @@ async def groups(node: Node) -> list[GroupInfo]:
     return await node.event.groups()
 
 
-@operation("event.retry", scope="event:write", show="dead letters published again: {count}")
+@operation(
+    "event.retry",
+    scope="event:write",
+    http="POST /streams/{topic}/retry",
+    show="dead letters published again: {count}",
+)
 async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersRetried:
     """Publish the dead letters of TOPIC again, each for the group that could not handle it.
 
@@ -256,7 +298,9 @@ async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersR
     return DeadLettersRetried(await node.event.retry(topic, timeout=timeout))
 
 
-@operation("event.forget", scope="event:write", show="{group} is deleted")
+@operation(
+    "event.forget", scope="event:write", http="DELETE /groups/{group}", show="{group} is deleted"
+)
 async def forget(
     node: Node,
     group: Annotated[
@@ -283,7 +327,7 @@ def _show_retention(policy: Any, _: Arguments) -> Output:
         yield f"{topic} has a quota of {_format_size(size)}"
 
 
-@operation("event.keep", scope="event:write", show=_show_retention)
+@operation("event.keep", scope="event:write", http="PUT /retention", show=_show_retention)
 async def keep(
     node: Node,
     *,
@@ -305,3 +349,76 @@ async def keep(
     """
     retention = await node.event.keep(seconds=seconds, size=size, quotas=quotas, timeout=timeout)
     return project(RetentionPolicy, retention)
+
+
+class NewEvent(Struct):
+    topic: str
+    content_type: str
+    traceparent: str
+    value: Any
+    key: str
+    id: str
+    metadata: dict[str, str]
+
+
+@view(
+    "event.batch", "POST /events", scope="event:write", resource="event.publish", cloudevents=True
+)
+async def publish_batch(node: Node, events: list[NewEvent], *, caller: Caller) -> None:
+    """Store events. After an uncertain failure it is safe to repeat them, because they have ids."""
+    from microos._telemetry.span_recorder import span
+
+    published = 0
+    runs = groupby(events, lambda event: (event.topic, event.content_type, event.traceparent))
+    for (topic, content_type, trace), group in runs:
+        run = list(group)
+        try:
+            with span("cloudevents", parent={"traceparent": trace} if trace else caller.headers):
+                await node.event.topic(topic).publish_many(
+                    [event.value for event in run],
+                    keys=[event.key for event in run],
+                    ids=[event.id for event in run],
+                    metadata=[event.metadata for event in run],
+                    content_type=content_type,
+                )
+        except UnavailableError as error:
+            if not published:
+                raise
+            raise UncertainError(
+                f"only the first {published} of {len(events)} events were published: {error}; "
+                "repeat the request",
+                reason="interrupted",
+            ) from error
+        published += len(run)
+
+
+class TopicSummary(Struct):
+    name: str
+    time: int
+    """Unix time of its newest event, in milliseconds."""
+    groups: list[GroupInfo]
+    event_count: int = 0
+
+
+class TopicList(Struct):
+    searched: int
+    streams: list[TopicSummary]
+    idle_groups: list[GroupInfo]
+    """The groups that subscribe to none of these topics."""
+
+
+@view("event.topics", "GET /streams", scope="event:read", resource="event.search", local=True)
+async def list_topics(node: Node) -> TopicList:
+    """Return the topics of the newest events, and the groups that subscribe to them."""
+    from microos.event._chunk import Selection
+
+    newest = await node.event.search(limit=limits.EVENTS_TOGETHER, reverse=True)
+    groups = [(Selection(group.patterns), group) for group in await node.event.groups()]
+    topics: dict[str, TopicSummary] = {}
+    for event in newest:
+        if event.topic not in topics:
+            readers = [group for selection, group in groups if selection.selects_topic(event.topic)]
+            topics[event.topic] = TopicSummary(event.topic, milliseconds(event.time), readers)
+        topics[event.topic].event_count += 1
+    idle = [group for selection, group in groups if not any(map(selection.selects_topic, topics))]
+    return TopicList(len(newest), [topics[name] for name in sorted(topics)], idle)

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
+from microos._admin.cluster_view import CallRates, ClusterView, Period, rates_of
 from microos._admin.output import json_text, value_only
-from microos._admin.parameters import Cli, Json, Ttl
-from microos._admin.registry import GROUPS, Arguments, operation
+from microos._admin.parameters import PAGE_SIZE, Cli, Json, Ttl
+from microos._admin.registry import GROUPS, Arguments, Caller, operation, view
 from microos._base import limits
 
 if TYPE_CHECKING:
@@ -97,6 +98,8 @@ async def scan(
 @operation(
     "kv.get",
     scope="kv:read",
+    http="GET /store/{bucket}/{key:path}",
+    is_absent=lambda state: state.version == "0",
     show=lambda state, arguments: [] if state["version"] == "0" else value_only(state, arguments),
 )
 async def get(
@@ -128,7 +131,13 @@ async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeySt
         yield _state(bucket, key, item)
 
 
-@operation("kv.put", scope="kv:write", show=WRITTEN, check=_check_condition)
+@operation(
+    "kv.put",
+    scope="kv:write",
+    http="PUT /store/{bucket}/{key:path}",
+    show=WRITTEN,
+    check=_check_condition,
+)
 async def put(
     node: Node,
     bucket: BucketName,
@@ -166,7 +175,7 @@ async def put(
     return KeyWritten(bucket, key, str(version))
 
 
-@operation("kv.incr", scope="kv:write", show="{value}")
+@operation("kv.incr", scope="kv:write", http="POST /counters/{bucket}/{key:path}", show="{value}")
 async def increment(
     node: Node,
     bucket: BucketName,
@@ -191,7 +200,13 @@ async def increment(
     return KeyIncremented(bucket, key, await handle.incr(key, amount, ttl=ttl, timeout=timeout))
 
 
-@operation("kv.delete", scope="kv:write", show=WRITTEN, check=_check_condition)
+@operation(
+    "kv.delete",
+    scope="kv:write",
+    http="DELETE /store/{bucket}/{key:path}",
+    show=WRITTEN,
+    check=_check_condition,
+)
 async def delete(
     node: Node,
     bucket: BucketName,
@@ -214,3 +229,85 @@ async def delete(
         timeout=timeout,
     )
     return KeyWritten(bucket, key, str(version))
+
+
+class BucketSummary(Struct):
+    name: str
+    durable: bool
+
+
+class StoreSummary(CallRates):
+    slots: int
+    fully_replicated: int
+    unavailable: list[str]
+    """The owners of slots that aren't alive."""
+    entries: int
+    """Like the two memory fields, this describes only the responding node."""
+    memory_bytes: int
+    memory_limit_bytes: int
+    buckets: list[BucketSummary]
+
+
+@view("kv.summary", "GET /store", scope="kv:read", resource="kv.get")
+async def summarize(node: Node, span: Period = 900, *, caller: Caller) -> StoreSummary:
+    """Return the replication state, traffic and buckets of the store."""
+    cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
+    alive = {member.node for member in cluster.members if cluster.states[member.name] == "alive"}
+    names = {member.node: member.name for member in node.members()}
+    down = {owner.node for owner in node.kv._ring().holdings} - alive
+    buckets = await node.kv.buckets(timeout=caller.timeout)
+    return StoreSummary(
+        *rates_of(cluster.traffic.kinds["kv"]),
+        slots=limits.RING_SLOTS,
+        fully_replicated=limits.RING_SLOTS - store.under_replicated,
+        unavailable=sorted({names.get(each, each) for each in sorted(down)}),
+        entries=store.entries,
+        memory_bytes=store.bytes_kept,
+        memory_limit_bytes=store.bytes_max,
+        buckets=[BucketSummary(name, node.kv.is_durable(name)) for name in buckets],
+    )
+
+
+class ReplicaState(Struct):
+    node: str
+    state: str
+
+
+class KeyPlacement(Struct):
+    key: str
+    slot: int | None
+    """Null in a durable bucket, whose replicas are the voters."""
+    replicas: list[ReplicaState]
+    """The primary comes first."""
+
+
+class KeyPage(Struct):
+    name: str
+    entries: list[KeyPlacement]
+    next: str | None = None
+    """The `after` of the next page, if there is one."""
+
+
+@view("kv.keys", "GET /store/{bucket}", scope="kv:read", resource="kv.get")
+async def list_keys(
+    node: Node, bucket: BucketName, prefix: str = "", after: str | None = None
+) -> KeyPage:
+    """Return up to 50 keys that begin with a prefix, with their slots and replicas."""
+    from microos.ring.ring import seed_of, slot_of
+
+    cluster, ring, page = ClusterView(node), node.kv._ring(), KeyPage(bucket, [])
+    members = {m.node: ReplicaState(m.name, m.state.name.lower()) for m in node.members()}
+    names = sorted(cluster.statistics.voters, key=lambda name: name != cluster.statistics.leader)
+    voters = [ReplicaState(name, cluster.states.get(name, "dead")) for name in names]
+    async with node.kv.existing_bucket(bucket).scan(prefix, after=after) as items:
+        async for key, _ in items:
+            if len(page.entries) == PAGE_SIZE:
+                page.next = page.entries[-1].key
+                break
+            placement = KeyPlacement(key, None, voters)
+            if not node.kv.is_durable(bucket):
+                placement.slot = slot_of(seed_of(bucket), key.encode())
+                owners = ring.current(placement.slot)
+                placement.replicas = [members[each.node] for each in owners if each.node in members]
+            page.entries.append(placement)
+    return page

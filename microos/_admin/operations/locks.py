@@ -76,6 +76,8 @@ async def hold(
 @operation(
     "locks",
     scope="lock:read",
+    http="GET /locks",
+    local=True,
     show=table("namespace name node since waiters token", since=time_in("since")),
 )
 async def owners(node: Node, name: LockName = "") -> list[LockOwner]:

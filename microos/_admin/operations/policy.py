@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
+from microos._admin.operations.accounts import AccountSummary, list_accounts
 from microos._admin.output import (
     Output,
     TextTable,
@@ -19,7 +20,7 @@ from microos._admin.parameters import (
     Cli,
     UnixTime,
 )
-from microos._admin.registry import GROUPS, Arguments, operation, operations
+from microos._admin.registry import GROUPS, Arguments, operation, operations, view
 from microos._security.access import (
     ADMIN,
     ADMIN_READ,
@@ -87,6 +88,8 @@ class PolicyRules(PolicyMode):
 class PolicyVerdict(Struct):
     allowed: bool
     why: str
+    rule: int | None
+    """The number of the rule that decides."""
 
 
 class DenialReport(Struct):
@@ -219,7 +222,7 @@ def _show_verdict(verdict: Any, arguments: Arguments) -> Output:
     yield text
 
 
-@operation("policy.explain", scope="policy:read", show=_show_verdict)
+@operation("policy.explain", scope="policy:read", http="POST /access/explain", show=_show_verdict)
 async def explain(
     node: Node, resource: str, *, account: str = "", source: Source = "", scope: str | None = None
 ) -> PolicyVerdict:
@@ -235,7 +238,8 @@ async def explain(
         microos policy explain microos.config.set --account ann
     """
     check_resource(resource)
-    return project(PolicyVerdict, decide(node.auth, resource, account, source, scope))
+    decision = decide(node.auth, resource, account, source, scope)
+    return project(PolicyVerdict, decision, rule=decision.rule.number if decision.rule else None)
 
 
 def _show_denials(report: Any, _: Arguments) -> Output:
@@ -283,3 +287,13 @@ async def audit(node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100) -
     for namespace in ("default", "microos"):
         records += node.config.audit(since=since, limit=limit, namespace=namespace)
     return sorted(records, key=lambda record: record.revision, reverse=True)[:limit]
+
+
+class AccessSummary(PolicyRules):
+    accounts: list[AccountSummary]
+
+
+@view("policy.summary", "GET /access", scope=ADMIN_READ, resource="audit", local=True)
+async def summarize(node: Node) -> AccessSummary:
+    """Return the policy together with the accounts to which it applies."""
+    return project(AccessSummary, await list_rules(node), accounts=await list_accounts(node))

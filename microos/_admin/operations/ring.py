@@ -72,7 +72,9 @@ def _show_ring(ring: Any, _: Arguments) -> Output:
         yield TextTable(rows, "slot owners next")
 
 
-@operation("ring", scope="ring:read", command="ring show", show=_show_ring)
+@operation(
+    "ring", scope="ring:read", http="GET /ring", local=True, command="ring show", show=_show_ring
+)
 async def show(node: Node, *, slots: bool = False) -> RingStatus:
     """Show the ring as the node sees it: its epoch, its members and slots that change owners.
 

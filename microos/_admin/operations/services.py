@@ -248,7 +248,7 @@ async def routes(node: Node, service: ServiceName = "") -> list[TrafficShare]:
     ]
 
 
-@operation("route", scope="route:write", command=None)
+@operation("route", scope="route:write", http="PUT /traffic/{service}", command=None)
 async def split(
     node: Node, service: ServiceName, shares: dict[str, float], *, timeout: float
 ) -> Acknowledged:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from math import inf
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -21,14 +21,16 @@ from microos._admin.parameters import (
     HIDDEN,
     Cli,
     ServiceName,
+    UnixTime,
 )
-from microos._admin.registry import GROUPS, Arguments, operation
+from microos._admin.registry import GROUPS, Arguments, Caller, operation, view
 from microos._base import limits
 from microos._telemetry.log_record import quoted, shown
 
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.log._logs import FoundLines
+    from microos.log._recent import Line
     from microos.metrics._traffic import Reports
     from microos.trace._traces import FoundTraces
     from microos.trace._tree import SpanRow
@@ -71,11 +73,12 @@ class TraceTree(Struct):
     missing: tuple[str, ...]
 
 
-@operation("logs", scope="log:read")
+@operation("logs", scope="log:read", http="GET /logs")
 async def logs(
     node: Node,
     *,
     service: ServiceName = "",
+    on: Annotated[str, HIDDEN] = "",
     level: Level = "info",
     text: str = "",
     trace: Annotated[str, Cli(metavar="ID")] = "",
@@ -99,6 +102,7 @@ async def logs(
     """
     return await node.logs.read(
         service=service,
+        node=on,
         level=level,
         text=text,
         trace=trace,
@@ -108,8 +112,38 @@ async def logs(
     )
 
 
+@view("logs.tail", "GET /logs/tail", scope="log:read", resource="logs")
+async def tail_logs(
+    node: Node,
+    service: ServiceName = "",
+    on: str = "",
+    level: Level = "info",
+    text: str = "",
+    trace: str = "",
+    since: UnixTime | None = None,
+    *,
+    caller: Caller,
+) -> AsyncIterator[Line]:
+    """Stream the log lines of all nodes, from now on or since a given time."""
+    filters: Any = {"service": service, "on": on, "level": level, "text": text, "trace": trace}
+    start = caller.clock.wall() if since is None else since
+    after = {member.name: start for member in node.members()}
+    while True:
+        new = await logs(
+            node, **filters, after=after, limit=limits.LOG_RECENT_MAX, timeout=caller.timeout
+        )
+        for line in new.lines:
+            after[line.node] = line.time
+            yield line
+        await caller.confirm_start()
+        await caller.clock.sleep_until(caller.clock.now() + 1.0)
+
+
 @operation(
-    "log.level", scope="log:write", show=lambda _, given: [f"{given['logger']} {given['level']}"]
+    "log.level",
+    scope="log:write",
+    http="PUT /log-levels/{logger}",
+    show=lambda _, given: [f"{given['logger']} {given['level']}"],
 )
 async def set_level(
     node: Node,
@@ -179,7 +213,7 @@ def _show_traces(matches: Any, _: Arguments) -> Output:
     yield from missing(matches["missing"])
 
 
-@operation("traces", scope="trace:read", show=_show_traces)
+@operation("traces", scope="trace:read", http="GET /traces", show=_show_traces)
 async def search_traces(
     node: Node,
     *,
@@ -187,6 +221,7 @@ async def search_traces(
     text: str = "",
     failed: bool = False,
     slower: Annotated[float, Meta(ge=0.0)] = 0.0,
+    since: Annotated[UnixTime, HIDDEN] = 0.0,
     until: Annotated[float, HIDDEN] | None = None,
     limit: Annotated[int, Meta(ge=1, le=limits.TRACES_FOUND_MAX)] = 10,
     timeout: float,
@@ -212,6 +247,7 @@ async def search_traces(
         text=text,
         failed=failed,
         slower=slower,
+        since=since,
         until=inf if until is None else until,
         limit=limit,
         timeout=timeout / 2,
@@ -240,7 +276,13 @@ def _show_trace(trace: Any, arguments: Arguments) -> Output:
     yield from missing(trace["missing"])
 
 
-@operation("trace", scope="trace:read", show=_show_trace)
+@operation(
+    "trace",
+    scope="trace:read",
+    http="GET /traces/{id}",
+    is_absent=lambda trace: not trace.spans,
+    show=_show_trace,
+)
 async def read_trace(node: Node, id: str, *, timeout: float) -> TraceTree:
     """Show what happened for one request, on all nodes that took part in it.
 

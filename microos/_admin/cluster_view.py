@@ -1,0 +1,207 @@
+"""The members, services and recent traffic of the cluster, as one admin operation sees them.
+
+Collecting traffic queries every node, so concurrent requests share the result. Aggregating it takes
+time proportional to the size of the cluster, so it runs in a worker thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from math import inf
+from typing import TYPE_CHECKING, Literal
+from weakref import WeakKeyDictionary
+
+from msgspec import Struct, field
+
+if TYPE_CHECKING:
+    from microos._admin.registry import Caller
+    from microos._node.node import Node
+    from microos.discovery._discovery import Instance
+    from microos.gossip.members import Member
+    from microos.metrics._traffic import Calls, Report, Reports, Series
+
+Period = Literal[300, 900, 3600, 21600, 86400]
+"""The number of seconds that statistics and charts cover."""
+
+HealthLevel = Literal["ok", "warn", "error"]
+
+MAX_AGE = 1.0
+"""Seconds for which requests share the reports of the other nodes."""
+
+MIN_CALLS, MAX_ERROR_RATE = 20, 0.01
+"""A service is failing if its recent error rate reaches `MAX_ERROR_RATE`. With fewer than
+`MIN_CALLS` calls, that is only a warning."""
+
+
+class CallRates(Struct):
+    """Calls per second, the fraction that failed, and latency percentiles."""
+
+    rate: float
+    error_rate: float
+    p50_ms: float
+    p99_ms: float
+
+
+class CallEdge(CallRates):
+    """The calls between two services. A caller that isn't one service has the name of its node."""
+
+    source: str = field(name="from")
+    to: str
+
+
+def rates_of(series: Series) -> tuple[float, float, float, float]:
+    """Return the fields of `CallRates`."""
+    return series.rate, series.error_rate, series.quantile(0.5), series.quantile(0.99)
+
+
+class TrafficSummary:
+    """The calls of all nodes in one period, grouped in the ways that operations show them.
+
+    Args:
+        callers: The service on whose behalf each node calls, by node name.
+    """
+
+    def __init__(self, reports: Reports, period: int, callers: Mapping[str, str]) -> None:
+        from microos.discovery._record import is_internal
+        from microos.metrics._traffic import Calls, Traffic, service_of
+
+        def callee(kind: str, name: str) -> str | None:
+            service = service_of(name) if kind == "rpc" else ""
+            return service if service and not is_internal(service) else None
+
+        def edge(node: str, kind: str, name: str) -> tuple[str, str] | None:
+            service = callee(kind, name)
+            return (callers.get(node, node), service) if service else None
+
+        traffic = Traffic(reports, period)
+        self.reports = reports
+        self.idle = traffic.nothing()
+        self.kinds = {kind: traffic.of(kind) for kind in ("rpc", "kv", "commit")}
+        self.services = traffic.by(lambda node, kind, name: callee(kind, name))
+        self.endpoints = traffic.by(lambda node, kind, name: name if callee(kind, name) else None)
+        handlers = traffic.by(lambda node, kind, name: (node, name) if kind == "handler" else None)
+        self.handlers = {key: rates_of(series) for key, series in handlers.items()}
+        self.edges = [CallEdge(*rates_of(calls), *ends) for ends, calls in traffic.by(edge).items()]
+        self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
+        self.failing: dict[str, Calls] = {}
+        """The most recent calls of each service that is failing now."""
+        for name, series in self.services.items():
+            recent = Calls()
+            for point in series.points[-2:]:
+                recent.add(point)
+            if recent.errors and recent.errors >= MAX_ERROR_RATE * recent.count:
+                self.failing[name] = recent
+        for series in (*self.services.values(), *self.endpoints.values(), *self.kinds.values()):
+            _ = series.total  # Cache it here, so that the node's thread doesn't compute it.
+
+    def of_service(self, name: str) -> Series:
+        """Return the calls of a service, as its callers have measured them."""
+        return self.services.get(name, self.idle)
+
+
+class _TrafficCache:
+    def __init__(self) -> None:
+        import trio
+
+        self.last_reports: dict[str, Report] = {}
+        self._lock = trio.Lock()
+        self._summaries: dict[int, tuple[float, TrafficSummary]] = {}
+
+    async def get(self, view: ClusterView, caller: Caller) -> TrafficSummary:
+        from trio import to_thread
+
+        async with self._lock:
+            fetched, summary = self._summaries.get(view.period, (-inf, None))
+            if summary is None or caller.clock.now() - fetched > MAX_AGE:
+                fetched, reports = caller.clock.now(), await view.node.history.read(view.period)
+                callers = {
+                    name: served[0].service
+                    for name, served in view.served.items()
+                    if len(served) == 1
+                }
+                summary = await to_thread.run_sync(TrafficSummary, reports, view.period, callers)
+                self._summaries[view.period] = fetched, summary
+                known = self.last_reports | reports.nodes
+                self.last_reports = {name: known[name] for name in view.states if name in known}
+            return summary
+
+
+_caches: WeakKeyDictionary[Node, _TrafficCache] = WeakKeyDictionary()
+
+
+class ClusterView:
+    """A snapshot of the members and services. `with_traffic` adds the reports of all nodes."""
+
+    traffic: TrafficSummary
+    last_reports: Mapping[str, Report]
+    """The last report of each member, even if it doesn't respond now."""
+
+    def __init__(self, node: Node, period: int = 900) -> None:
+        self.node = node
+        self.period = period
+        self.statistics = node.statistics()
+        self.members = current_members(node)
+        self.states = {member.name: member.state.name.lower() for member in self.members}
+        self.services = {name: node.discovery.instances(name) for name in node.discovery.services()}
+        self.served: dict[str, list[Instance]] = {name: [] for name in self.states}
+        """The instances on each node, by node name."""
+        for instances in self.services.values():
+            for instance in instances:
+                self.served.setdefault(instance.name, []).append(instance)
+
+    @classmethod
+    async def with_traffic(cls, caller: Caller, period: int) -> ClusterView:
+        """Return a view with `traffic`, and tell the caller which nodes didn't report."""
+        view = cls(caller.node, period)
+        cache = _caches.get(view.node) or _caches.setdefault(view.node, _TrafficCache())
+        view.traffic = await cache.get(view, caller)
+        view.last_reports, caller.missing = cache.last_reports, view.traffic.reports.missing
+        return view
+
+    @property
+    def now(self) -> int:
+        """The time of the reports, in Unix milliseconds."""
+        return milliseconds(self.traffic.reports.time)
+
+    def since(self, member: Member) -> int:
+        """Return when a member entered its current state, in Unix milliseconds."""
+        return self.now - milliseconds(self.traffic.reports.clock - member.since)
+
+    def health(self, service: str) -> HealthLevel:
+        """Return the health of a service, judged by its instances and its error rate."""
+        failing = self.traffic.failing.get(service)
+        return worst([health_of(self.services[service]), severity(failing) if failing else "ok"])
+
+
+def current_members(node: Node) -> list[Member]:
+    """Return the members that haven't left, sorted by name."""
+    from microos.gossip.members import State, listed_members
+
+    members = (each for each in listed_members(node.members()) if each.state is not State.LEFT)
+    return sorted(members, key=lambda member: member.name)
+
+
+def health_of(instances: Sequence[Instance]) -> HealthLevel:
+    """Return the health of a service, judged by its instances alone."""
+    usable = [each for each in instances if each.state == "alive" and each.health != "critical"]
+    if not usable:
+        return "error"
+    is_healthy = len(usable) == len(instances) and all(each.health == "passing" for each in usable)
+    return "ok" if is_healthy else "warn"
+
+
+def severity(failing: Calls) -> HealthLevel:
+    return "error" if failing.count >= MIN_CALLS else "warn"
+
+
+def worst(levels: Iterable[HealthLevel]) -> HealthLevel:
+    return max(levels, key=("ok", "warn", "error").index, default="ok")
+
+
+def milliseconds(seconds: float) -> int:
+    return int(1000 * seconds)
+
+
+def doubled(points: Sequence[float]) -> list[float]:
+    """Return the 60 points of a chart from the 30 that a node keeps for each period."""
+    return [point for point in points for _ in range(2)]

@@ -1,0 +1,134 @@
+"""The operation with which HTTP clients call an endpoint.
+
+Unlike `microos call`, it accepts arguments by name, collects a stream into one response, and
+continues the client's trace.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+
+from microos._admin.operations.service_statistics import signature_of
+from microos._admin.parameters import EndpointName
+from microos._admin.registry import Caller, view
+from microos._base import limits
+from microos._security.access import user
+from microos.errors import RejectedError, UncertainError
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.service._stream import Stream
+
+ITEMS_MAX = 1000
+
+
+class CallOutcome(Struct):
+    result: Any
+    """For an endpoint that returns a stream, its items until the timeout, and at most 1000."""
+    is_complete: bool
+    """False if the stream had more items."""
+    duration_ms: float
+    node: str
+    """The node that responded."""
+    trace_id: str
+
+
+@view("call.collect", "POST /calls", scope="service:write", resource="call")
+async def call(
+    node: Node,
+    endpoint: EndpointName,
+    arguments: dict[str, Any] | list[Any] = {},
+    timeout_s: Annotated[float, Meta(gt=0, le=30)] = 5.0,
+    *,
+    caller: Caller,
+) -> CallOutcome:
+    """Call an endpoint. Its handler receives the account, the trace and the remaining time."""
+    from microos._telemetry.span_recorder import SERVER, current_span, span
+    from microos.service._stream import Stream
+
+    service, _, function = endpoint.rpartition(".")
+    schema = node.discovery.schema(service, function)
+    parameters = signature_of(schema)[0] if schema else None
+    ordered = arguments if isinstance(arguments, list) else _order(endpoint, arguments, parameters)
+    started, account = caller.clock.now(), user.get()
+    # A web application that mounts the API may already have started a span for the request.
+    parent = caller.headers if current_span() is None else None
+    with span("POST /calls", parent=parent, endpoint=endpoint) as own:
+        own._kind = SERVER
+        if account is not None:
+            own["account"] = account.name
+        try:
+            called = node._call_json(
+                endpoint,
+                (*ordered,),
+                idempotent=False,
+                timeout=timeout_s,
+                lasts=timeout_s,
+                only=None,
+            )
+            if isinstance(called, Stream):
+                result, is_complete = await _collect(called)
+            else:
+                result, is_complete = msgspec.json.decode(await called), True
+        except RejectedError as error:
+            _name_argument(error, list(parameters["properties"]) if parameters else [])
+            raise
+    last = own._trace.recorder.last_within(own)
+    responder = "" if last is None else last._node or "".join(a.node for a in last._attempts[-1:])
+    duration = round(1000 * (caller.clock.now() - started), 3)
+    return CallOutcome(result, is_complete, duration, responder, own._trace.id.hex())
+
+
+def _order(
+    endpoint: str, given: Mapping[str, Any], parameters: Mapping[str, Any] | None
+) -> list[Any]:
+    """Return named arguments in the order of the `parameters` schema, if this node knows it."""
+    if parameters is None:
+        if not given:
+            return []
+        raise RejectedError(
+            f"this node knows no endpoint {endpoint!r} with named arguments; compare the "
+            "name with `microos services`, or pass the arguments as a list",
+            reason="unknown_endpoint",
+        )
+    schemas, names = parameters["properties"], list(parameters["properties"])
+    problems = {name: "is not a parameter" for name in given if name not in names}
+    problems |= {name: "is missing" for name in parameters["required"] if name not in given}
+    if problems:
+        text = ", ".join(f"{name!r} {problem}" for name, problem in problems.items())
+        raise RejectedError(
+            f"{endpoint} has the parameters {', '.join(names) or 'none'}, but {text}",
+            details=[{"path": name, "message": problem} for name, problem in problems.items()],
+        )
+    end = max((names.index(name) + 1 for name in given), default=0)
+    return [given.get(name, schemas[name].get("default")) for name in names[:end]]
+
+
+async def _collect(stream: Stream[bytes]) -> tuple[list[Any], bool]:
+    """Return the items of a stream until its timeout, and whether they are all of them."""
+    collected, size = [], 0
+    async with stream as items:
+        try:
+            async for item in items:
+                collected.append(msgspec.json.decode(item))
+                size += len(item)
+                if len(collected) == ITEMS_MAX or size > limits.MIB:
+                    return collected, False
+        except UncertainError as error:
+            if error.reason != "deadline":
+                raise
+            return collected, False
+    return collected, True
+
+
+def _name_argument(error: RejectedError, names: list[str]) -> None:
+    """Translate a handler's position of an invalid field, such as `$[0].id`, into its name."""
+    position = re.fullmatch(r"\$\[(\d+)\](.*)", str(error.facts.get("path", "")))
+    if position is not None and int(position[1]) < len(names):
+        path = names[int(position[1])] + position[2]
+        error.facts["details"] = [{"path": path, "message": str(error.facts.get("fault", ""))}]

@@ -1,0 +1,91 @@
+"""Operations for editors of config documents, such as the web console. They have no commands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from msgspec import UNSET, Struct, UnsetType
+
+from microos._admin.cluster_view import milliseconds
+from microos._admin.json_edits import as_stored
+from microos._admin.operations.config import Path
+from microos._admin.output import project
+from microos._admin.parameters import Json
+from microos._admin.registry import view
+from microos.errors import RejectedError
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.config._value import ConfigFault
+
+
+class DocumentSummary(Struct):
+    name: str
+    version: int
+    time: int | None = None
+    """The last change in Unix milliseconds. Null if that is old, or the document is local."""
+    author: str | None = None
+
+
+class DocumentRevision(Struct):
+    version: int
+    time: int
+    author: str
+    reason: str
+    value: Any
+
+
+class DocumentHistory(Struct):
+    name: str
+    version: int
+    value: Any
+    history: list[DocumentRevision]
+    effective: Any | UnsetType = UNSET
+    """The value on this node, if files, the environment or overrides change it."""
+
+
+class DocumentValidation(Struct):
+    errors: list[ConfigFault]
+
+
+@view("config.documents", "GET /config", scope="config:read", resource="config.history", local=True)
+async def list_documents(node: Node) -> list[DocumentSummary]:
+    """List the documents with their versions and last changes."""
+    last = {
+        change.target: (milliseconds(change.time), f"{change.actor}@{change.node}".lstrip("@"))
+        for change in reversed(node.config.audit(limit=1000))
+    }
+    return [
+        DocumentSummary(name, node.config.read(name, secrets="masked").version, *last.get(name, ()))
+        for name in node.config.paths()
+    ]
+
+
+@view(
+    "config.document",
+    "GET /config/{path}",
+    scope="config:read",
+    resource="config.history",
+    local=True,
+)
+async def read_document(node: Node, path: Path) -> DocumentHistory | None:
+    """Return the document that contains a path, with its retained versions. Secrets are masked."""
+    name = path.partition(".")[0]
+    if name not in node.config.paths():
+        return None
+    effective, versions = node.config.read(name, secrets="masked"), node.config.history(name)
+    history = [project(DocumentRevision, each, time=milliseconds(each.time)) for each in versions]
+    value = history[0].value if history else None
+    merged = effective.value if effective.value != value else UNSET
+    return DocumentHistory(name, effective.version, value, history, merged)
+
+
+@view("config.validate", "POST /config/{path}/validate", scope="config:read", resource="config.get")
+async def validate(node: Node, path: Path, value: Json) -> DocumentValidation:
+    """Check a value against the types that running applications declare, without saving it."""
+    from microos.config._value import ConfigFault
+
+    try:
+        return DocumentValidation(list(await node.config.check(path, as_stored(node, path, value))))
+    except (RejectedError, TypeError) as error:
+        return DocumentValidation([ConfigFault(path, str(error))])

@@ -1,0 +1,262 @@
+"""Operations behind the overview and the charts of the web console. They have no commands.
+
+Times are Unix milliseconds and rates are per second. Each `*_history` has 30 points over the
+requested `span`, and each chart has 60.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Any, Literal
+
+from msgspec import Struct, field
+
+import microos
+from microos._admin.alerts import Alert, alerts_of
+from microos._admin.cluster_view import ClusterView, Period, doubled, health_of, milliseconds, worst
+from microos._admin.registry import Caller, view
+from microos._base.limits import RING_SLOTS
+from microos._security.access import user
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+
+EVENT_MESSAGES = {
+    "breaker.opened": ("{by} no longer calls {endpoint} on {node}", "#/nodes/{node}"),
+    "config.changed": ("{author} has changed the config {name}", "#/config/{name}"),
+    "leader.changed": ("{node} leads the cluster", "#/nodes/{node}"),
+    "lock.lost": ("{node} has lost the lock {name}", "#/locks"),
+    "member.died": ("{node} has died", "#/nodes"),
+    "member.joined": ("{node} has joined", "#/nodes/{node}"),
+    "member.left": ("{node} has left", "#/nodes"),
+    "service.appeared": ("{node} provides {service}", "#/services/{service}"),
+    "service.disappeared": ("{node} no longer provides {service}", "#/services"),
+    "service.health": ("The health of {service} on {node} is {health}", "#/services/{service}"),
+}
+"""The message and link of each event that `monitor/_platform_events.py` publishes."""
+
+WARNING_EVENTS = ("breaker.opened", "lock.lost", "member.died", "service.disappeared")
+
+POLL_INTERVAL, TRAFFIC_INTERVAL = 0.25, 2.0
+"""Seconds between two checks for changes, and between two notifications about traffic."""
+
+
+class NodeState(Struct):
+    name: str
+    state: str
+
+
+class ConsoleUser(Struct):
+    account: str | None
+    """Null for the node's own token, which is read-only."""
+    scopes: list[str]
+
+
+class AlertCounts(Struct):
+    services: int
+    nodes: int
+
+
+class ClusterSummary(Struct):
+    name: str
+    address: str
+    """The address at which other nodes can join."""
+    version: str
+    secured: bool
+    user: ConsoleUser
+    nodes: list[NodeState]
+    alerts: AlertCounts
+
+
+@view("view.cluster", "GET /cluster", scope="node:read", resource="status", local=True)
+async def summarize(node: Node) -> ClusterSummary:
+    """Return the cluster's name and members, and the account of the request."""
+    cluster, account = ClusterView(node), user.get()
+    nodes = [NodeState(*each) for each in cluster.states.items()]
+    down = sum(health_of(instances) == "error" for instances in cluster.services.values())
+    return ClusterSummary(
+        name=node.cluster,
+        address=node.address,
+        version=microos.__version__,
+        secured=node._has_secret,
+        user=ConsoleUser(account.name, sorted(account.scopes))
+        if account
+        else ConsoleUser(None, []),
+        nodes=nodes,
+        alerts=AlertCounts(down, sum(each.state != "alive" for each in nodes)),
+    )
+
+
+class CallTotals(Struct):
+    rate: float
+    error_rate: float
+    p99_ms: float
+    rate_history: list[float]
+    error_rate_history: list[float]
+    p99_history: list[float]
+
+
+class SlotCounts(Struct):
+    slots: int
+    fully_replicated: int
+
+
+class QuorumSummary(Struct):
+    leader: str | None
+    term: int
+    voters: int
+    voters_up: int
+
+
+class EventNotice(Struct):
+    id: str
+    time: int
+    kind: str
+    level: Literal["info", "warn"]
+    message: str
+    href: str
+
+
+class ClusterOverview(Struct):
+    health: Literal["ok", "warn", "error", "empty"]
+    alerts: list[Alert]
+    service_count: int
+    metrics: CallTotals
+    store: SlotCounts
+    raft: QuorumSummary
+    events: list[EventNotice]
+
+
+@view("view.overview", "GET /overview", scope="node:read", resource="history")
+async def overview(node: Node, span: Period = 900, *, caller: Caller) -> ClusterOverview:
+    """Return the cluster's health, alerts, call totals and latest events."""
+    cluster = await ClusterView.with_traffic(caller, span)
+    status, calls, alerts = cluster.statistics, cluster.traffic.kinds["rpc"], alerts_of(cluster)
+    histories = calls.rates(), calls.error_rates(), calls.quantiles(0.99)
+    voters_up = sum(cluster.states.get(name) == "alive" for name in status.voters)
+    return ClusterOverview(
+        health=worst(alert.level for alert in alerts) if cluster.services or alerts else "empty",
+        alerts=alerts,
+        service_count=len(cluster.services),
+        metrics=CallTotals(calls.rate, calls.error_rate, calls.quantile(0.99), *histories),
+        store=SlotCounts(RING_SLOTS, RING_SLOTS - node.kv.statistics().under_replicated),
+        raft=QuorumSummary(status.leader, status.raft_term, len(status.voters), voters_up),
+        events=await _latest_events(node),
+    )
+
+
+async def _latest_events(node: Node) -> list[EventNotice]:
+    from urllib.parse import quote
+
+    notices = []
+    for event in await node.event.search("microos.**", limit=8, reverse=True):
+        kind, value = event.topic.removeprefix("microos."), event.value
+        if kind in EVENT_MESSAGES:
+            message, href = EVENT_MESSAGES[kind]
+            is_warning = kind in WARNING_EVENTS or value.get("health", "passing") != "passing"
+            notices.append(
+                EventNotice(
+                    event.id,
+                    milliseconds(event.time),
+                    kind,
+                    "warn" if is_warning else "info",
+                    message.format_map(value),
+                    href.format_map({name: quote(str(value[name]), safe="") for name in value}),
+                )
+            )
+    return notices
+
+
+class ChartSeries(Struct):
+    name: str
+    points: list[float]
+    is_error: bool = False
+
+
+class Chart(Struct):
+    name: str
+    unit: str
+    description: str
+    series: list[ChartSeries]
+
+
+class ChartAnnotation(Struct):
+    """A config change, which may explain a change in a chart."""
+
+    time: int
+    label: str
+
+
+class ClusterCharts(Struct):
+    start: int = field(name="from")
+    to: int
+    charts: list[Chart]
+    annotations: list[ChartAnnotation]
+
+
+def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
+    changes = cluster.node.config.audit(since=cluster.now / 1000 - cluster.period, limit=5)
+    return [ChartAnnotation(milliseconds(each.time), f"config {each.target}") for each in changes]
+
+
+@view("view.metrics", "GET /metrics", scope="node:read", resource="history")
+async def charts(node: Node, span: Period = 900, *, caller: Caller) -> ClusterCharts:
+    """Return charts of calls, the store, CPU usage and Raft commits."""
+    from statistics import median
+
+    cluster = await ClusterView.with_traffic(caller, span)
+    kinds, cpu = cluster.traffic.kinds, cluster.traffic.cpu
+
+    def latency(kind: str) -> list[ChartSeries]:
+        return [ChartSeries(f"p{p}", doubled(kinds[kind].quantiles(p / 100))) for p in (50, 90, 99)]
+
+    busiest = max(cpu, key=lambda name: cpu[name][-1], default="")
+    usage = [
+        ChartSeries("median", doubled([median(each) for each in zip(*cpu.values(), strict=True)])),
+        ChartSeries(f"highest: {busiest}", doubled(cpu.get(busiest, []))),
+    ]
+    errors = ChartSeries("errors", doubled(kinds["rpc"].error_rates()), is_error=True)
+    rates = ChartSeries("calls", doubled(kinds["rpc"].rates()))
+    drawn = [
+        Chart("calls.duration", "ms", "Call latency, all services", latency("rpc")),
+        Chart("calls.errors", "ratio", "Error rate, all services", [errors]),
+        Chart("calls.rate", "/s", "Call rate, all services", [rates]),
+        Chart("store.duration", "ms", "Read and write latency of the store", latency("kv")),
+        Chart("node.cpu", "ratio", "CPU usage by node", usage),
+        Chart("raft.commit", "ms", "Raft commit latency", latency("commit")),
+    ]
+    return ClusterCharts(cluster.now - 1000 * span, cluster.now, drawn, annotations_of(cluster))
+
+
+@view("view.changes", "GET /changes", scope="node:read", resource="status", readers=64)
+async def follow_changes(node: Node, *, caller: Caller) -> AsyncIterator[list[str]]:
+    """Stream the first path segments, such as `nodes`, whose responses have changed.
+
+    The first message is empty. Traffic changes continually, so it is reported every two seconds.
+    """
+    previous = _dependencies(node, caller.clock.now())
+    yield []
+    while True:
+        await caller.clock.sleep_until(caller.clock.now() + POLL_INTERVAL)
+        current = _dependencies(node, caller.clock.now())
+        if changed := [path for path in current if current[path] != previous[path]]:
+            yield changed
+        previous = current
+
+
+def _dependencies(node: Node, now: float) -> dict[str, Any]:
+    """Return the state on which the responses depend, by first path segment."""
+    status = node.statistics()
+    cluster = (
+        status.leader,
+        [(member.name, member.state) for member in node.members()],
+        [(each.name, each.health, each.version) for each in node.discovery.all_instances()],
+    )
+    replicated = ("config", "locks", "streams", "events", "access")
+    traffic = ("overview", "service-map", "services", "nodes", "raft", "metrics")
+    return {
+        "cluster": cluster,
+        "ring": (cluster, node.kv._ring().revision),
+        **dict.fromkeys(replicated, (cluster, status.raft_applied_index)),
+        **dict.fromkeys((*traffic, "store", "databases"), (cluster, now // TRAFFIC_INTERVAL)),
+    }

@@ -1,0 +1,127 @@
+"""Operations that show the role, load and replication lag of every node."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Literal
+
+from msgspec import Struct
+
+from microos._admin.cluster_view import ClusterView, Period, milliseconds
+from microos._admin.registry import Caller, view
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.auth._cluster import AdmittedMachine
+
+RaftRoleName = Literal["leader", "follower", "learner", "observer"]
+
+
+class NodeDetail(Struct):
+    """A member, or a machine whose access has been revoked (state `excluded`)."""
+
+    name: str
+    id: str
+    address: str
+    state: str
+    since: int | None = None
+    """When it stopped being alive, in Unix milliseconds."""
+    zone: str = ""
+    incarnation: int = 0
+    services: list[str] = []
+    raft_role: RaftRoleName | None = None
+    slots: int = 0
+    rights: str = ""
+    """What its certificate permits, if the cluster uses join tokens."""
+    cpu: float | None = None
+    """The fraction of one processor that it uses. Null if it doesn't respond."""
+    version: str | None = None
+    """Like the next two fields, this is from its last report, and null if it has never reported."""
+    memory_bytes: int | None = None
+    uptime_s: float | None = None
+
+
+@view("view.nodes", "GET /nodes", scope="node:read", resource="members")
+async def list_nodes(node: Node, span: Period = 900, *, caller: Caller) -> list[NodeDetail]:
+    """Return the role, services and resource usage of every node."""
+    cluster, ring = await ClusterView.with_traffic(caller, span), node.kv._ring()
+    zones = {member.node: member.zone for member in ring.members}
+    slots: Counter[str] = Counter()
+    for owner, held in ring.holdings.items():
+        slots[owner.node] += len(held)
+    machines = node.auth.cluster.machines()
+    rights = {machine.node: _rights(machine) for machine in machines}
+    revoked = {
+        each.node: NodeDetail(
+            each.name, each.node, each.address, "excluded", milliseconds(each.until)
+        )
+        for each in machines
+        if each.is_excluded
+    }
+    rows = []
+    for member in (each for each in cluster.members if each.node not in revoked):
+        name, state = member.name, cluster.states[member.name]
+        report, cpu = cluster.last_reports.get(name), cluster.traffic.cpu.get(name)
+        row = NodeDetail(
+            name,
+            member.node,
+            str(member.address),
+            state,
+            since=None if state == "alive" else cluster.since(member),
+            zone=zones.get(member.node, ""),
+            incarnation=member.incarnation,
+            services=[f"{each.service} {each.version}".strip() for each in cluster.served[name]],
+            raft_role=_role(cluster, name),
+            slots=slots[member.node],
+            rights=rights.get(member.node, ""),
+            cpu=cpu[-1] if cpu else None,
+        )
+        if report is not None:
+            row.version, row.memory_bytes, row.uptime_s = (
+                report.version,
+                report.memory,
+                report.uptime,
+            )
+        rows.append(row)
+    return [*rows, *revoked.values()]
+
+
+def _rights(machine: AdmittedMachine) -> str:
+    until = datetime.fromtimestamp(machine.until, UTC).strftime("%Y-%m-%d %H:%M UTC")
+    services = ", ".join(machine.services) or "all services"
+    return f"may announce {services}, certificate until {until}"
+
+
+def _role(cluster: ClusterView, name: str) -> RaftRoleName:
+    if name == cluster.statistics.leader:
+        return "leader"
+    if name in cluster.statistics.voters:
+        return "follower"
+    return "learner" if name in cluster.statistics.learners else "observer"
+
+
+class RaftMemberLag(Struct):
+    node: str
+    role: RaftRoleName
+    lag: int | None
+    """The number of log entries that it has yet to apply. Null if it doesn't respond."""
+
+
+class RaftGroupLag(Struct):
+    term: int
+    index: int
+    members: list[RaftMemberLag]
+
+
+@view("view.raft", "GET /raft", scope="node:read", resource="status")
+async def raft_group(node: Node, span: Period = 900, *, caller: Caller) -> RaftGroupLag:
+    """Return the voters and learners of the Raft group, with their replication lag."""
+    cluster = await ClusterView.with_traffic(caller, span)
+    status, reports = cluster.statistics, cluster.traffic.reports.nodes
+    # Reports are cached briefly, so they can only be compared with each other.
+    newest = max((report.applied for report in reports.values()), default=0)
+    lags = {name: newest - report.applied for name, report in reports.items()}
+    names = (*sorted(status.voters), *sorted(status.learners))
+    members = [RaftMemberLag(name, _role(cluster, name), lags.get(name)) for name in names]
+    return RaftGroupLag(status.raft_term, status.raft_commit_index, members)

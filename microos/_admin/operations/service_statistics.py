@@ -1,0 +1,173 @@
+"""Operations that show the traffic of services, their endpoints and their instances."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
+
+from microos._admin.alerts import Alert, alerts_of
+from microos._admin.cluster_view import (
+    CallEdge,
+    CallRates,
+    ClusterView,
+    HealthLevel,
+    Period,
+    doubled,
+    rates_of,
+)
+from microos._admin.operations.dashboard import ChartAnnotation, annotations_of
+from microos._admin.output import project
+from microos._admin.registry import Caller, view
+from microos.errors import RejectedError
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+
+
+class ServiceMapEntry(CallRates):
+    name: str
+    health: HealthLevel
+    instances: int
+
+
+class ServiceMap(Struct):
+    services: list[ServiceMapEntry]
+    edges: list[CallEdge]
+
+
+@view("view.service_map", "GET /service-map", scope="node:read", resource="history")
+async def service_map(node: Node, span: Period = 900, *, caller: Caller) -> ServiceMap:
+    """Return the services and the calls between them."""
+    cluster = await ClusterView.with_traffic(caller, span)
+    traffic, entries = cluster.traffic, []
+    # Edges add the callers that serve nothing, and the callees that have no instance.
+    ends = [name for edge in traffic.edges for name in (edge.source, edge.to)]
+    for name in dict.fromkeys([*cluster.services, *ends]):
+        instances = len(cluster.services.get(name, ()))
+        health: HealthLevel = "ok" if cluster.states.get(name) == "alive" else "error"
+        if name in cluster.services:
+            health = cluster.health(name)
+        entries.append(
+            ServiceMapEntry(*rates_of(traffic.of_service(name)), name, health, instances)
+        )
+    return ServiceMap(entries, traffic.edges)
+
+
+class CallHistory(CallRates):
+    rate_history: list[float]
+    error_rate_history: list[float]
+    name: str
+
+
+class ServiceTraffic(CallHistory):
+    health: HealthLevel
+    versions: dict[str, float]
+    """The fraction of calls that each version receives."""
+    instances: int
+    instances_up: int
+
+
+@view("view.services", "GET /services", scope="service:read", resource="services")
+async def list_traffic(node: Node, span: Period = 900, *, caller: Caller) -> list[ServiceTraffic]:
+    """Return the health and traffic of every service."""
+    cluster = await ClusterView.with_traffic(caller, span)
+    return [_traffic_of(cluster, name) for name in cluster.services]
+
+
+def _traffic_of(cluster: ClusterView, name: str) -> ServiceTraffic:
+    instances, calls = cluster.services[name], cluster.traffic.of_service(name)
+    split = cluster.node.routes.all().get(name, {})
+    counts = Counter(instance.version for instance in instances)
+    # The instances of versions that the split doesn't name share the remaining calls.
+    others = sum(count for version, count in counts.items() if version not in split)
+    rest = 1.0 - sum(share for version, share in split.items() if version in counts)
+    return ServiceTraffic(
+        *rates_of(calls),
+        calls.rates(),
+        calls.error_rates(),
+        name=name,
+        health=cluster.health(name),
+        versions={v: split[v] if v in split else rest * counts[v] / others for v in counts},
+        instances=len(instances),
+        instances_up=sum(instance.state == "alive" for instance in instances),
+    )
+
+
+class InstanceTraffic(CallRates):
+    node: str
+    address: str
+    state: str
+    version: str
+    in_flight: int
+
+
+class EndpointTraffic(CallHistory):
+    parameters: dict[str, Any]
+    """The JSON schema of the arguments by name."""
+    result: dict[str, Any]
+    """The JSON schema of the result."""
+    idempotent: bool | None = None
+    """Null, because nodes don't announce it."""
+
+
+class ServiceDetail(ServiceTraffic):
+    instances: list[InstanceTraffic]  # type: ignore[assignment]
+    endpoints: list[EndpointTraffic]
+    callers: list[CallEdge]
+    dependencies: list[CallEdge]
+    latency: dict[str, list[float]]
+    """Charts of `p50` and `p99` in milliseconds."""
+    annotations: list[ChartAnnotation]
+    alerts: list[Alert]
+
+
+@view("view.service", "GET /services/{name}", scope="service:read", resource="services")
+async def describe(node: Node, name: str, span: Period = 900, *, caller: Caller) -> ServiceDetail:
+    """Return the traffic of one service by instance, by endpoint and by caller."""
+    cluster = await ClusterView.with_traffic(caller, span)
+    if name not in cluster.services:
+        raise RejectedError(
+            f"service {name!r} has no instance; `microos services` lists those that have",
+            reason="unknown_endpoint",
+        )
+    traffic, instances, endpoints = cluster.traffic, [], []
+    for each in cluster.services[name]:
+        rates = traffic.handlers.get((each.name, name)) or rates_of(traffic.idle)
+        report = traffic.reports.nodes.get(each.name)
+        running = report.running.get(name, 0) if report else 0
+        instances.append(
+            InstanceTraffic(*rates, each.name, each.address, each.state, each.version, running)
+        )
+    for function in node.discovery.endpoints(name):
+        calls = traffic.endpoints.get(f"{name}.{function}", traffic.idle)
+        schemas = signature_of(node.discovery.schema(name, function) or {})
+        endpoints.append(
+            EndpointTraffic(
+                *rates_of(calls), calls.rates(), calls.error_rates(), function, *schemas
+            )
+        )
+    subjects = {f"calls {name}", f"service {name}", *(each.node for each in instances)}
+    return project(
+        ServiceDetail,
+        _traffic_of(cluster, name),
+        instances=instances,
+        endpoints=endpoints,
+        callers=[edge for edge in traffic.edges if edge.to == name],
+        dependencies=[edge for edge in traffic.edges if edge.source == name],
+        latency={f"p{p}": doubled(traffic.of_service(name).quantiles(p / 100)) for p in (50, 99)},
+        annotations=annotations_of(cluster),
+        alerts=[alert for alert in alerts_of(cluster) if alert.id in subjects],
+    )
+
+
+def signature_of(schema: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the JSON schemas of an endpoint's arguments, as an object by name, and its result."""
+    arguments = schema.get("arguments", {})
+    items = {item["title"]: item for item in arguments.get("prefixItems", ())}
+    definitions = {"$defs": schema["$defs"]} if schema.get("$defs") else {}
+    required = list(items)[: arguments.get("minItems", 0)]
+    parameters = {"type": "object", "properties": items, "required": required, **definitions}
+    return parameters, {**schema.get("returns", schema.get("yields", {})), **definitions}

@@ -1,0 +1,141 @@
+"""The envelopes of the HTTP API's responses, and the status of each error.
+
+    {"meta": {"coordinator": "a", "nodes": 3, "responded": 2, "missing": [...], ...}, "data": ...}
+    {"error": {"kind": "rejected", "type": "ConflictError", "message": "...", "details": []}}
+
+| kind | the request | status |
+|---|---|---|
+| `unavailable` | was not executed; retry it | 503; 429: too many requests; 404: no such service |
+| `uncertain` | may have been executed | 504; 500: the node itself failed |
+| `rejected` | was rejected; a retry won't help | 401, 403, 404, 409, 412, 413, 422 |
+| `remote` | started a handler, which failed | 502 |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import ceil
+from typing import Any, Literal
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType
+from starlette.responses import Response
+
+from microos import errors
+from microos._admin.output import plain
+
+HEADERS = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
+"""Every response of the API has these, so that no other website can embed it."""
+
+REQUEST_ERRORS = (errors.MicroosError, RuntimeError, ValueError)
+"""`RuntimeError` means that no node is open, and `ValueError` that an argument is invalid."""
+
+ErrorKind = Literal["unavailable", "uncertain", "rejected", "remote"]
+
+KINDS: tuple[tuple[type[Exception], ErrorKind, int], ...] = (
+    (errors.UnauthorizedError, "rejected", 403),
+    (errors.ConflictError, "rejected", 409),
+    (errors.LimitError, "rejected", 413),
+    (errors.RejectedError, "rejected", 422),
+    (ValueError, "rejected", 422),
+    (errors.RemoteError, "remote", 502),
+    (errors.ProtocolError, "remote", 502),
+    (errors.LeaseLostError, "remote", 502),
+    (errors.UncertainError, "uncertain", 504),
+    (errors.OverloadedError, "unavailable", 429),
+    (errors.UnavailableError, "unavailable", 503),
+    (errors.MicroosError, "uncertain", 500),
+    (Exception, "unavailable", 503),
+)
+"""The kind and status of each error class. The first match applies."""
+
+STATUSES = {
+    "unauthenticated": 401,
+    "no_token": 401,
+    "unknown_endpoint": 404,
+    "unknown_service": 404,
+}
+"""The reasons that override the status of their class."""
+
+
+class RawResponse(Struct, frozen=True):
+    """A response of the console's files or of the authorization server."""
+
+    status: int
+    headers: dict[str, str]
+    body: bytes = b""
+
+
+class MissingNode(Struct):
+    node: str
+    reason: str
+    """`suspect`, `dead` or `timeout`."""
+
+
+class ReplicaPosition(Struct):
+    index: int
+    lag: int
+
+
+class ResponseMeta(Struct):
+    """The node that responded, and for reads the nodes that it queried."""
+
+    coordinator: str
+    time: int
+    """Unix time in milliseconds."""
+    duration_ms: float
+    nodes: int | UnsetType = UNSET
+    responded: int | UnsetType = UNSET
+    missing: list[MissingNode] | UnsetType = UNSET
+    replica: ReplicaPosition | UnsetType = UNSET
+    """The state of the coordinator's replica of the log, if it queried no other node."""
+
+
+class InvalidField(Struct):
+    path: str
+    message: str
+
+
+class RequestFailure(Struct):
+    kind: ErrorKind
+    """Whether the client can retry."""
+    type: str
+    message: str
+    details: Sequence[InvalidField]
+
+
+def encode(content: Any) -> bytes:
+    """Return JSON, even if an application value has keys or types that JSON lacks."""
+    try:
+        return msgspec.json.encode(content)
+    except TypeError:
+        return msgspec.json.encode(plain(content))
+
+
+def json_response(
+    content: Any, status: int = 200, media_type: str = "application/json"
+) -> Response:
+    return Response(encode(content), status, HEADERS, media_type)
+
+
+def error_response(error: Exception) -> Response:
+    kind, status = next((kind, status) for of, kind, status in KINDS if isinstance(error, of))
+    shown, facts = type(error), error.facts if isinstance(error, errors.MicroosError) else {}
+    if not isinstance(error, errors.MicroosError):
+        shown = errors.RejectedError if kind == "rejected" else errors.UnavailableError
+    if isinstance(error, errors.RejectedError | errors.UnavailableError):
+        status = STATUSES.get(str(error.reason), status)
+    details: Any = facts.get("details", ())
+    if isinstance(error.__cause__, msgspec.ValidationError):
+        message, _, path = str(error.__cause__).rpartition(" - at `$")
+        details = [InvalidField(path.strip("`."), message)] if message else details
+    failure = RequestFailure(kind, shown.__name__, str(error), details)
+    response, delay = json_response({"error": failure}, status), facts.get("retry_after")
+    if kind == "unavailable" and isinstance(delay, int | float):
+        response.headers["Retry-After"] = str(ceil(delay))
+    return response
