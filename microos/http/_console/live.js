@@ -36,9 +36,11 @@ export function followChanges() {
   follow();
 }
 
+const dataOf = (body) => body.data;
+
 // Loads `path` and reloads it after every change. Returns { data, meta, error, retry }; the
-// previous data stays visible until new data arrives.
-export function useApi(path) {
+// previous data stays visible until new data arrives. `select` derives the data from the body.
+export function useApi(path, select = dataOf) {
   const [state, setState] = useState({});
   const [attempt, setAttempt] = useState(0);
   useEffect(() => {
@@ -51,8 +53,8 @@ export function useApi(path) {
       if (loading) return;
       loading = true;
       try {
-        const { data, meta } = await api.get(path);
-        if (active) setState({ path, data, meta });
+        const body = await api.get(path);
+        if (active) setState({ path, data: select(body), meta: body.meta });
       } catch (error) {
         if (active) setState((old) => ({ ...(old.path === path && old), path, error }));
       }
@@ -65,6 +67,6 @@ export function useApi(path) {
       active = false;
       loaders.delete(load);
     };
-  }, [path, attempt]);
+  }, [path, select, attempt]);
   return { ...state, retry: () => setAttempt((n) => n + 1) };
 }

@@ -442,13 +442,7 @@ LARGE: dict[str, Any] = {
     ],
     "ring": {
         "epoch": 9,
-        "slots": 1024,
-        "replication_factor": 3,
-        "unavailable": ["node-7"],
-        "nodes": [member["name"] for member in MEMBERS],
-        "migrating": [],
-        "owners": [[(slot + copy) % 200 for copy in range(3)] for slot in range(1024)],
-        "fully_replicated": 1000,
+        "slots": [[[f"node-{(slot + copy) % 200}" for copy in range(3)]] for slot in range(1024)],
         "under_replicated": 24,
     },
     "raft": {

@@ -35,7 +35,7 @@ function PermissionCheck({ accounts, decision, onDecision }) {
       return;
     }
     const explain = () =>
-      api.send("POST", "/access/explain", { subject, resource }).then(
+      api.send("POST", "/access/explain", { account: subject, resource }).then(
         ({ data }) => onDecision(data),
         (error) => onDecision({ error }),
       );
@@ -98,10 +98,10 @@ function Rules({ rules, matchedId }) {
       <//>
     `;
   }
-  const renderRule = ({ id, effect, resource, scope, source, priority }) => html`
-    <tr class=${id === matchedId ? `match ${effect}` : ""}>
-      <td class="n dim">${id}</td>
-      <td class=${effect === "deny" ? "error strong" : "strong"}>${effect}</td>
+  const renderRule = ({ number, allow, resource, scope, source, priority }) => html`
+    <tr class=${number === matchedId ? `match ${allow ? "allow" : "deny"}` : ""}>
+      <td class="n dim">${number}</td>
+      <td class=${allow ? "strong" : "error strong"}>${allow ? "allow" : "deny"}</td>
       <td class="mono break">${resource}</td>
       <td><${Scope} scope=${scope} /></td>
       <td class="mono">${source === "*" ? "any service" : source}</td>
@@ -139,10 +139,10 @@ function Accounts({ accounts }) {
       <//>
     `;
   }
-  const renderAccount = ({ name, type, scopes, disabled }) => html`
+  const renderAccount = ({ name, kind, scopes, disabled }) => html`
     <tr key=${name}>
       <td class="strong">${name}</td>
-      <td class="mid soft">${type}</td>
+      <td class="mid soft">${kind}</td>
       <td class="break">
         ${
           scopes.join(", ") ||

@@ -52,12 +52,12 @@ function Summary({ database: { health, nodes, kind, rate, p99_ms, error_rate } }
 }
 
 function RecordTable({ records, filtered }) {
-  const renderRecord = ({ id, value, version, updated_at }) => html`
+  const renderRecord = ({ id, value, version, updated }) => html`
     <tr key=${id}>
       <td class="mono strong break" style="min-width:7rem">${id}</td>
       <td class="mono soft break">${formatJson(value, 0)}</td>
       <td class="n mid dim">${version}</td>
-      <td class="n mid dim">${formatAge(updated_at)}</td>
+      <td class="n mid dim">${formatAge(1000 * updated)}</td>
     </tr>
   `;
   const [title, hint] = filtered
@@ -84,10 +84,14 @@ function RecordTable({ records, filtered }) {
   `;
 }
 
+const asPage = ({ data }) => (data.records ? data : { records: [data] });
+
 function Records({ path, table }) {
   const [id, setId] = useState("");
   const [after, setAfter] = useState("");
-  const { data, error } = useApi(`${path}?${new URLSearchParams(id ? { id } : { after })}`);
+  const suffix = id ? `/${encodeURIComponent(id)}` : `?${new URLSearchParams({ after })}`;
+  const { data: page, error } = useApi(path + suffix, asPage);
+  const data = id && error?.status === 404 ? { records: [] } : page;
   const fields = Object.entries(table.fields).map(([name, kind]) => `${name} (${kind})`);
   const onInput = (event) => {
     setId(event.target.value);
@@ -116,10 +120,12 @@ function Records({ path, table }) {
   `;
 }
 
+const tablesOf = ({ data }) => data.map(({ table, fields }) => ({ name: table, fields }));
+
 function Tables({ database, selected }) {
   const path = `/databases/${encodeURIComponent(database)}`;
-  const { data, error } = useApi(path);
-  if (!data) {
+  const { data: tables, error } = useApi(path, tablesOf);
+  if (!tables) {
     return error
       ? html`
           <${LoadWarning} error=${error} />
@@ -128,7 +134,7 @@ function Tables({ database, selected }) {
           <p class="dim">Loading…</p>
         `;
   }
-  const table = data.tables.find(({ name }) => name === selected) ?? data.tables[0];
+  const table = tables.find(({ name }) => name === selected) ?? tables[0];
   if (!table) {
     return html`
       <${EmptyState} title="No tables yet">A table is created by its first use.<//>
@@ -140,10 +146,10 @@ function Tables({ database, selected }) {
     </a>
   `;
   const links = html`
-    <p class="row wrap" style="margin-bottom:1rem">${data.tables.map(renderLink)}</p>
+    <p class="row wrap" style="margin-bottom:1rem">${tables.map(renderLink)}</p>
   `;
   return html`
-    ${data.tables.length > 1 && links}
+    ${tables.length > 1 && links}
     <${Records} key=${table.name} path="${path}/${table.name}" table=${table} />
   `;
 }

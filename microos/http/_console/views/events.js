@@ -11,7 +11,7 @@ const MAX_LAG = 10000; // A node stops counting here.
 const isHealthy = (group) => group.members.length > 0 && !group.failing;
 
 function GroupRow({ group }) {
-  const { name, members, failing, lag } = group;
+  const { name, members, failing, behind: lag } = group;
   const links = members.map(
     (node, i) => html`
       ${i > 0 && ", "}
@@ -75,25 +75,27 @@ function Groups({ groups }) {
 }
 
 function EventRow({ event }) {
-  const time = formatTime(event.time);
+  const time = formatTime(Date.parse(event.time));
+  const traceId = event.traceparent?.split("-")[1];
   const traceLink = html`
-    <a class="link" href="#/traces/${event.trace_id}" aria-label="Trace of the event at ${time}">
-      Open
-    </a>
+    <a class="link" href="#/traces/${traceId}" aria-label="Trace of the event at ${time}">Open</a>
   `;
   return html`
     <tr>
       <td class="dim nowrap">${time}</td>
-      <td class="mono mid">${event.key}</td>
-      <td class="mono soft break">${formatJson(event.value, 0)}</td>
-      <td class="mid">${event.producer}</td>
-      <td class="n">${event.trace_id && traceLink}</td>
+      <td class="mono mid">${event.partitionkey}</td>
+      <td class="mono soft break">${formatJson(event.data ?? event.data_base64 ?? null, 0)}</td>
+      <td class="mid">${event.source}</td>
+      <td class="n">${traceId && traceLink}</td>
     </tr>
   `;
 }
 
+const cloudEventsOf = (body) => body;
+
 function Topic({ name, groups = [] }) {
-  const { data } = useApi(`/streams/${encodeURIComponent(name)}`);
+  const query = new URLSearchParams({ topic: name, limit: 50, reverse: true });
+  const { data } = useApi(`/events?${query}`, cloudEventsOf);
   return html`
     <div class="stack" style="gap:1.5rem">
       <section class="sec">
@@ -113,9 +115,9 @@ function Topic({ name, groups = [] }) {
             </tr>
           </thead>
           <tbody>
-            ${data?.latest.map(
+            ${data?.map(
               (event) => html`
-                <${EventRow} key=${event.id} event=${event} />
+                <${EventRow} key=${event.sequence} event=${event} />
               `,
             )}
           </tbody>

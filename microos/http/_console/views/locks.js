@@ -1,10 +1,12 @@
 // Locks: their holders, and elected leaders.
+import { useCluster } from "../context.js";
 import { formatAge } from "../format.js";
 import { html } from "../html.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import { EmptyState, NodeLink, None, StatusIcon } from "../widgets.js";
 
+const LEADERS = "microos.leader";
 const EXAMPLE = `async with node.sync.lock("ledger") as lease:
     ...  # exclusive access, protected by lease.token`;
 
@@ -18,7 +20,7 @@ function LeaseTable({ leases, kind, holder }) {
           <${NodeLink} name=${node} />
         </span>
       </td>
-      <td class="mid soft">${formatAge(since)}</td>
+      <td class="mid soft">${formatAge(1000 * since)}</td>
       <td class="mid mono">${token}</td>
       <td class="n">
         ${
@@ -56,7 +58,12 @@ function LeaseTable({ leases, kind, holder }) {
   `;
 }
 
-function Leases({ locks, leaders }) {
+function Leases({ owners }) {
+  const states = new Map(useCluster()?.nodes.map(({ name, state }) => [name, state]));
+  const fallback = states.size ? "left" : "alive";
+  const leases = owners.map((owner) => ({ ...owner, state: states.get(owner.node) ?? fallback }));
+  const locks = leases.filter(({ namespace }) => namespace !== LEADERS);
+  const leaders = leases.filter(({ namespace }) => namespace === LEADERS);
   const noLocks = html`
     <${EmptyState} title="No locks held" example=${EXAMPLE}>
       A lock is listed while a node holds it.
@@ -95,7 +102,7 @@ export default function Locks() {
   return html`
     <${Page} title="Locks and leaders" reply=${reply}>
       ${(data) => html`
-        <${Leases} ...${data} />
+        <${Leases} owners=${data} />
       `}
     <//>
   `;

@@ -11,14 +11,42 @@ import { EmptyState, NameSelect, SearchInput, TimeRangeSelect } from "../widgets
 const LEVELS = [
   ["", "All"],
   ["info", "Info"],
-  ["warn", "Warn"],
+  ["warning", "Warn"],
   ["error", "Error"],
 ];
 const LEVEL_CLASS = { error: "error", warn: "warn", debug: "dim" };
+const LEVEL_NAMES = { warning: "warn", critical: "error" };
+const MAX_FOUND_RECORDS = 120;
 const MAX_LIVE_RECORDS = 500;
 const CLOCK_SKEW_MS = 5000;
 
-const idOf = (record) => record.time + record.message + record.node;
+const idOf = (record) => record.time + record.text + record.node;
+
+const recordOf = ({ time, level, fields, traceback, ...line }) => ({
+  ...line,
+  time: Math.floor(1000 * time),
+  level: LEVEL_NAMES[level] ?? level,
+  fields: traceback ? { ...fields, traceback } : fields,
+});
+
+// Translates the filters in the URL into the parameters of the API.
+function parametersOf(query) {
+  const parameters = new URLSearchParams({ level: "debug", on: query.get("node") ?? "" });
+  for (const name of ["level", "service", "text", "trace"]) {
+    if (query.get(name)) parameters.set(name, query.get(name));
+  }
+  return parameters.toString();
+}
+
+function histogramOf(records, end, seconds) {
+  const bins = Array.from({ length: 60 }, () => ({ total: 0, errors: 0 }));
+  for (const { time, level } of records) {
+    const bin = bins[Math.min(59, Math.floor(60 * (1 - (end - time) / (1000 * seconds))))];
+    bin.total += 1;
+    bin.errors += level === "error";
+  }
+  return bins;
+}
 
 // Follows the log from the search whose metadata is `meta`. New records are released four times a
 // second, but held back while `isBusy()`, so that the list never moves under the reader.
@@ -33,9 +61,9 @@ function useTail(filters, meta, isBusy) {
     buffer.current = [];
     if (!meta) return;
     // The stream overlaps the search because clocks differ. The view removes the duplicates.
-    const after = Math.floor(meta.time - meta.duration_ms - CLOCK_SKEW_MS);
-    const onRecord = (record) => buffer.current.push(record);
-    return api.subscribe(`/logs/tail?${filters}&after=${after}`, onRecord);
+    const since = (meta.time - meta.duration_ms - CLOCK_SKEW_MS) / 1000;
+    const onLine = (line) => buffer.current.push(recordOf(line));
+    return api.subscribe(`/logs/tail?${filters}&since=${since}`, onLine);
   }, [filters, meta]);
   useEffect(() => {
     const timer = setInterval(() => {
@@ -51,10 +79,9 @@ function useTail(filters, meta, isBusy) {
   return { records, waiting };
 }
 
-function Filters() {
+function Filters({ nodes }) {
   const [query, setFilter] = useFilters();
   const services = useApi("/services");
-  const nodes = useApi("/nodes");
   const renderLevel = ([level, label]) => html`
     <button
       type="button"
@@ -93,7 +120,7 @@ function Filters() {
       <${NameSelect}
         label="Node"
         any="All nodes"
-        items=${nodes.data}
+        items=${nodes}
         value=${query.get("node")}
         onChange=${(name) => setFilter("node", name)}
       />
@@ -118,7 +145,7 @@ function Histogram({ bins }) {
   `;
 }
 
-function RecordDetails({ record: { fields, trace_id, service } }) {
+function RecordDetails({ record: { fields, trace, service } }) {
   const [, setFilter] = useFilters();
   const renderField = ([name, value]) => html`
     <span style="white-space:pre-wrap">
@@ -131,9 +158,9 @@ function RecordDetails({ record: { fields, trace_id, service } }) {
       ${Object.entries(fields).map(renderField)}
       <span class="row gap" style="margin-top:.25rem">
         ${
-          trace_id &&
+          trace &&
           html`
-            <a class="link" href="#/traces/${trace_id}">Open trace</a>
+            <a class="link" href="#/traces/${trace}">Open trace</a>
           `
         }
         <button class="link" onClick=${() => setFilter("service", service)}>
@@ -145,7 +172,7 @@ function RecordDetails({ record: { fields, trace_id, service } }) {
 }
 
 function Record({ record, expanded, onToggle }) {
-  const { time, level, service, node, message, fields, trace_id } = record;
+  const { time, level, service, node, text, fields, trace } = record;
   const summary = Object.entries(fields)
     .filter(([name]) => name !== "traceback")
     .map(([name, value]) => `${name}=${value}`)
@@ -161,10 +188,10 @@ function Record({ record, expanded, onToggle }) {
           <span class="dim">${node}</span>
         </span>
         <span class="tx">
-          ${message}${" "}
+          ${text}${" "}
           <span class="dim">${summary}</span>
         </span>
-        <span class="dim wide n">${trace_id?.slice(0, 8)}</span>
+        <span class="dim wide n">${trace?.slice(0, 8)}</span>
       </button>
       ${
         expanded &&
@@ -217,12 +244,14 @@ function Results({ records, histogram, expandedId, onExpand, onHover }) {
 
 export default function Logs() {
   const [query] = useFilters();
-  const reply = useApi(`/logs?span=${useTimeRange()}&${query}`);
+  const [seconds, parameters] = [useTimeRange(), parametersOf(query)];
+  const reply = useApi(`/logs?limit=1000&${parameters}`);
+  const nodes = useApi("/nodes").data;
   const [following, setFollowing] = useState(true);
   const [expandedId, setExpandedId] = useState(null);
   const hovered = useRef(false);
   const isBusy = () => !following || hovered.current || expandedId || scrollY >= 40;
-  const tail = useTail(query.toString(), reply.meta, isBusy);
+  const tail = useTail(parameters, reply.meta, isBusy);
   const onToggle = () => {
     if (tail.waiting && following) {
       setExpandedId(null);
@@ -239,11 +268,17 @@ export default function Logs() {
     </button>
     <${TimeRangeSelect} />
   `;
-  const renderData = ({ records, histogram }) => html`
-    <${Filters} />
+  // A record belongs to a service only if its node runs no other.
+  const dedicated = (nodes ?? []).filter(({ services }) => services.length === 1);
+  const services = new Map(dedicated.map((node) => [node.name, node.services[0].split(" ")[0]]));
+  const withService = (record) => ({ ...record, service: services.get(record.node) ?? "" });
+  const end = reply.meta?.time;
+  const found = reply.data?.lines.map(recordOf).filter(({ time }) => time >= end - 1000 * seconds);
+  const renderData = () => html`
+    <${Filters} nodes=${nodes} />
     <${Results}
-      records=${[...tail.records, ...records.toReversed()]}
-      histogram=${histogram}
+      records=${[...tail.records, ...found.slice(-MAX_FOUND_RECORDS).reverse()].map(withService)}
+      histogram=${histogramOf(found, end, seconds)}
       expandedId=${expandedId}
       onExpand=${setExpandedId}
       onHover=${(isOver) => (hovered.current = isOver)}

@@ -1,7 +1,7 @@
 // Nodes: ring ownership, the Raft group and the list of cluster members.
 import { useMemo, useState } from "preact/hooks";
 import { Meter } from "../charts.js";
-import { useRoute } from "../context.js";
+import { useCluster, useRoute } from "../context.js";
 import { formatBytes, formatNumber, formatSeconds } from "../format.js";
 import { html } from "../html.js";
 import { useApi } from "../live.js";
@@ -39,15 +39,19 @@ function arcs(owners, replica, matches) {
 // Highlights the slots of `node`, or else the replicas on unavailable nodes.
 function Ring({ ring, node }) {
   const selected = ring.nodes.indexOf(node);
+  const members = useCluster()?.nodes;
   const showsAll = selected < 0;
   const circles = useMemo(() => {
-    const unavailable = new Set(ring.unavailable.map((name) => ring.nodes.indexOf(name)));
+    const unavailable = new Set(members && ring.nodes.keys());
+    for (const { name, state } of members ?? []) {
+      if (state === "alive") unavailable.delete(ring.nodes.indexOf(name));
+    }
     const isMarked = (owner) => (showsAll ? unavailable.has(owner) : owner === selected);
     return Array.from({ length: ring.replication_factor }, (_, replica) => [
       arcs(ring.owners, replica, (owner) => !isMarked(owner)),
       arcs(ring.owners, replica, isMarked),
     ]);
-  }, [ring, selected]);
+  }, [ring, members, selected]);
   const { slots, owners, fully_replicated, under_replicated, migrating } = ring;
   const count = showsAll ? fully_replicated : owners.filter((o) => o.includes(selected)).length;
   const label = showsAll
@@ -308,9 +312,25 @@ function Members({ nodes, ring, raft }) {
   `;
 }
 
+// Each slot has its replica set, followed by the next one while it is migrating.
+function ringOf({ data: { epoch, slots, under_replicated } }) {
+  const nodes = [...new Set(slots.flatMap(([owners = []]) => owners))];
+  const owners = slots.map(([names = []]) => names.map((name) => nodes.indexOf(name)));
+  return {
+    epoch,
+    nodes,
+    owners,
+    slots: slots.length,
+    replication_factor: Math.max(0, ...owners.map(({ length }) => length)),
+    migrating: slots.filter(({ length }) => length > 1),
+    under_replicated,
+    fully_replicated: slots.length - under_replicated,
+  };
+}
+
 export default function Nodes() {
   const reply = useApi("/nodes");
-  const ring = useApi("/ring");
+  const ring = useApi("/ring?slots=true", ringOf);
   const raft = useApi("/raft");
   return html`
     <${Page} title="Nodes" reply=${reply} missingNote="Their load is the last reported value">

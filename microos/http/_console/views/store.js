@@ -53,7 +53,10 @@ function Replication({ store }) {
   `;
 }
 
-function KeyDetail({ entry: { key, value, replicas, version, slot, expires_s } }) {
+function KeyDetail({ path, entry: { key, value, version, expires } }) {
+  // A key sorts before all others that begin with it.
+  const [placement] = useApi(`${path}?${new URLSearchParams({ prefix: key })}`).data?.entries ?? [];
+  const { replicas, slot } = placement?.key === key ? placement : { replicas: [], slot: "–" };
   const renderReplica = ({ node, state }, i) => html`
     <tr>
       <td>
@@ -90,7 +93,7 @@ function KeyDetail({ entry: { key, value, replicas, version, slot, expires_s } }
         <dt>Slot</dt>
         <dd>${slot ?? "none, because the bucket is durable"}</dd>
         <dt>Expires</dt>
-        <dd>${expires_s == null ? "never" : `in ${formatSeconds(expires_s)}`}</dd>
+        <dd>${expires == null ? "never" : `in ${formatSeconds(expires)}`}</dd>
       </dl>
     </div>
   `;
@@ -161,7 +164,7 @@ function Bucket({ name, selectedKey }) {
         ${
           key && detail.data?.key === key
             ? html`
-                <${KeyDetail} entry=${detail.data} />
+                <${KeyDetail} path=${path} entry=${detail.data} />
               `
             : html`
                 <${LoadWarning} error=${detail.error} />

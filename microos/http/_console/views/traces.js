@@ -23,6 +23,29 @@ const DURATIONS = [
   ["800", "Over 800 ms"],
 ];
 
+// Adds the fields that the view shows to a span, or to the summary of a trace.
+function describe(span) {
+  const dot = span.name.lastIndexOf(".");
+  return {
+    ...span,
+    service: span.name.slice(0, Math.max(0, dot)) || span.service || span.node,
+    endpoint: span.name.slice(dot + 1),
+    time: Math.floor(1000 * span.time),
+    duration_ms: 1000 * span.duration,
+  };
+}
+
+const summariesOf = ({ data }) => data.traces.map(describe);
+
+function traceOf({ data: { id, spans: rows } }) {
+  const spans = rows.map(({ span, depth, start }) => ({
+    ...describe(span),
+    depth,
+    start_ms: 1000 * start,
+  }));
+  return { ...spans[0], id, spans };
+}
+
 // A scatter plot of start time against duration, on a logarithmic scale. `traces` is newest first.
 function TracePlot({ traces }) {
   const [ref, width] = useWidth(900);
@@ -114,7 +137,7 @@ function TraceRow({ trace }) {
     <tr class="go">
       <td class="dim nowrap">${formatTime(trace.time)}</td>
       <td><a class="cover" href="#/traces/${trace.id}">${trace.service}.${trace.endpoint}</a></td>
-      <td class="mid soft">${trace.services.slice(1).join(", ")}</td>
+      <td class="mid soft">${trace.services?.slice(1).join(", ")}</td>
       <td class="mid">
         ${
           trace.error
@@ -124,7 +147,7 @@ function TraceRow({ trace }) {
               `
         }
       </td>
-      <td class="n mid">${trace.span_count || "–"}</td>
+      <td class="n mid">${trace.spans || "–"}</td>
       <td class="n ${trace.error ? "error" : ""}">${formatMs(trace.duration_ms)}</td>
     </tr>
   `;
@@ -177,14 +200,22 @@ function Results({ traces }) {
 
 function TraceSearch() {
   const [query] = useFilters();
-  const reply = useApi(`/traces?span=${useTimeRange()}&${query}`);
+  const seconds = useTimeRange();
+  const parameters = new URLSearchParams({
+    service: query.get("service") ?? "",
+    text: query.get("text") ?? "",
+    failed: Boolean(query.get("errors")),
+    slower: query.get("min_ms") / 1000,
+    limit: 200,
+  });
+  const reply = useApi(`/traces?${parameters}`, summariesOf);
   const tools = html`
     <button class="btn" onClick=${reply.retry}>Refresh</button>
     <${TimeRangeSelect} />
   `;
   const renderData = (traces) => html`
     <${Filters} />
-    <${Results} traces=${traces} />
+    <${Results} traces=${traces.filter(({ time }) => time >= reply.meta.time - 1000 * seconds)} />
   `;
   return html`
     <${Page}
@@ -207,7 +238,7 @@ function criticalPath(spans) {
   const follow = (span) => {
     path.add(span.id);
     let end = endOf(span);
-    const children = spans.filter(({ parent_id }) => parent_id === span.id);
+    const children = spans.filter(({ parent }) => parent === span.id);
     for (const child of children.sort((a, b) => endOf(b) - endOf(a))) {
       if (endOf(child) <= end + 0.5) {
         follow(child);
@@ -269,7 +300,7 @@ function SpanDetail({ span }) {
     <dt>Error</dt>
     <dd class="error">${span.error}</dd>
   `;
-  const attributes = Object.entries(span.attributes ?? {}).map(
+  const attributes = Object.entries(span.fields ?? {}).map(
     ([name, value]) => html`
       <dt>${name}</dt>
       <dd class="mono">${formatValue(value)}</dd>
@@ -292,10 +323,11 @@ function SpanDetail({ span }) {
 }
 
 function TraceLogs({ trace }) {
-  const renderRecord = ({ level, time, service, message }) => html`
-    <li class=${level === "error" || level === "warn" ? level : "soft"}>
-      <span class="dim">+${Math.max(0, time - trace.time)} ms ${service}</span>
-      ${" "}${message}
+  const lines = useApi(`/logs?level=debug&limit=1000&trace=${trace.id}`).data?.lines ?? [];
+  const renderRecord = ({ level, time, node, text }) => html`
+    <li class=${{ warning: "warn", error: "error", critical: "error" }[level] ?? "soft"}>
+      <span class="dim">+${Math.max(0, Math.floor(1000 * time) - trace.time)} ms ${node}</span>
+      ${" "}${text}
     </li>
   `;
   return html`
@@ -306,8 +338,8 @@ function TraceLogs({ trace }) {
       </div>
       <ul class="mono" style="display:grid;gap:.25rem">
         ${
-          trace.logs.length
-            ? trace.logs.map(renderRecord)
+          lines.length
+            ? lines.map(renderRecord)
             : html`
                 <li class="dim">none</li>
               `
@@ -323,7 +355,7 @@ function Waterfall({ trace }) {
   const path = criticalPath(spans);
   const [cause] = spans.filter(({ error }) => error).sort((a, b) => b.depth - a.depth);
   const [slowest] = spans
-    .filter(({ id }) => path.has(id) && !spans.some((child) => child.parent_id === id))
+    .filter(({ id }) => path.has(id) && !spans.some((child) => child.parent === id))
     .sort((a, b) => b.duration_ms - a.duration_ms);
   const selected = spans.find(({ id }) => id === (selectedId ?? cause?.id)) ?? spans[0];
   const headline = cause
@@ -370,7 +402,7 @@ function Waterfall({ trace }) {
 }
 
 function TraceDetail({ id }) {
-  const reply = useApi(`/traces/${id}`);
+  const reply = useApi(`/traces/${id}`, traceOf);
   const tools = html`
     <span class="mono dim mid">${id}</span>
     <button class="btn mid" onClick=${() => navigator.clipboard?.writeText(location.href)}>

@@ -32,8 +32,8 @@ function SplitEditor({ service, shares: [[current], [next, savedPercent]] }) {
     setError(null);
   };
   const save = () => {
-    const split = { [current]: 1 - percent / 100, [next]: percent / 100 };
-    api.send("PUT", `/traffic/${encodeURIComponent(service)}`, split).then(reset, setError);
+    const shares = { [current]: 1 - percent / 100, [next]: percent / 100 };
+    api.send("PUT", `/traffic/${encodeURIComponent(service)}`, { shares }).then(reset, setError);
   };
   const confirmation = html`
     <div class="note warn stack" style="margin-top:.75rem">
