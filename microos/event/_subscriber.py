@@ -34,7 +34,7 @@ from microos._base.clock import next_second
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import NO_METADATA, Incoming
-from microos._cluster.consensus.sessions import Session
+from microos._cluster.consensus.session import Session
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import Activity
 from microos._telemetry.metric import Counter

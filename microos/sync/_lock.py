@@ -35,7 +35,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.handle import Handle, any_thread
 from microos._base.types import FencingToken, SessionId
 from microos._base.watch import Watch, Watches
-from microos._cluster.consensus.sessions import Session
+from microos._cluster.consensus.session import Session
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.leases import ShutdownPhase
 from microos._cluster.statistics import QueueStatistics

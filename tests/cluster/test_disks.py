@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from microos._base.limits import MIB
-from microos._cluster.consensus.driver import SnapshotFailed
+from microos._cluster.consensus.storage import SnapshotFailed
 from microos._cluster.notes import DiskFull
 from microos._storage.files import TEMPORARY_SUFFIX
 from microos.errors import LimitError

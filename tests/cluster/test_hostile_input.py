@@ -17,7 +17,8 @@ from microos._cluster.calls.incoming import Incoming
 from microos._cluster.calls.streams import ItemsWanted
 from microos._cluster.consensus.driver import SnapshotRefused
 from microos._cluster.consensus.group import Group
-from microos._cluster.consensus.sessions import SUBMIT, KeepAlive, KeepAliveAnswer
+from microos._cluster.consensus.session_expiry import KeepAlive, KeepAliveAnswer
+from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.consensus.snapshots import Got, Offer, Piece
 from microos._cluster.formation.epochs import CONFIRM
 from microos._cluster.formation.join import STATE_CLUSTER

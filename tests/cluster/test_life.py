@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from microos._base.codec import encode
 from microos._base.types import Address
-from microos._cluster.consensus.driver import Consensus, PendingCommand
+from microos._cluster.consensus.driver import Consensus
 from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.requests import PendingCommand
 from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.notes import Quarantined, StorageFailed
 from microos._net.notes import Foreign
@@ -596,7 +597,7 @@ def test_an_answered_command_does_not_wake_the_node_again() -> None:
         group = node.log.group
         assert isinstance(group, Group)
         # The task that waits for the answer has not run yet.
-        group.consensus._pending[0, 0] = PendingCommand(b"", lambda: None, result=b"")
+        group.consensus.requests.commands[0, 0] = PendingCommand(b"", lambda: None, result=b"")
         assert group.consensus.deadline > node.runtime.clock.now()
 
     run_cluster(scenario, nodes=1)

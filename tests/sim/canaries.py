@@ -258,7 +258,7 @@ CANARIES = (
     Canary(
         name="deposed-leader-keeps-sessions-alive",
         breaks="A leader acknowledges keep-alives without confirming its leadership.",
-        module="microos._cluster.consensus.sessions",
+        module="microos._cluster.consensus.session_expiry",
         text="        if not await self._confirm(term):\n            return\n        known =",
         replacement="        known =",
         world="usurped",
@@ -269,10 +269,10 @@ CANARIES = (
         name="reports-what-was-handed-out-during-the-write",
         breaks="Batches that arrive during a write are reported durable with it (a race).",
         module="microos._cluster.consensus.driver",
-        text="for batch in batches:\n            self._pass_on(Persisted(batch.token))",
+        text="for batch in batches:\n            self.inbox.pass_on(Persisted(batch.token))",
         replacement=(
-            "for batch in (*batches, *self._unwritten):\n"
-            "            self._pass_on(Persisted(batch.token))"
+            "for batch in (*batches, *self.storage.unwritten):\n"
+            "            self.inbox.pass_on(Persisted(batch.token))"
         ),
         world="restless",
         dies=("safety storage.entry_lost", "safety storage.vote_lost"),
@@ -633,7 +633,7 @@ CANARIES = (
     Canary(
         name="writes-a-snapshot-before-the-files-that-it-names",
         breaks="After a crash, a node has a snapshot, but not the events that it refers to.",
-        module="microos._cluster.consensus.driver",
+        module="microos._cluster.consensus.storage",
         text=(
             "        if self._save_files is not None:\n"
             "            await self._save_files()\n"

@@ -20,7 +20,7 @@ from microos._base.types import Address, Index, NodeId, Term
 from microos._cluster.calls.driver import Calls
 from microos._cluster.calls.peer import Inline, Later
 from microos._cluster.calls.streams import ItemsWanted
-from microos._cluster.consensus.sessions import KeepAlive, KeepAliveAnswer
+from microos._cluster.consensus.session_expiry import KeepAlive, KeepAliveAnswer
 from microos._cluster.consensus.snapshots import Got, Offer, Piece
 from microos._cluster.membership.driver import Membership
 from microos._net.wire import Channel

@@ -12,8 +12,11 @@ from math import inf
 
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.consensus.driver import Consensus, PendingCommand, PendingRead
+from microos._cluster.consensus.command_guard import CommandGuard
+from microos._cluster.consensus.driver import Consensus
+from microos._cluster.consensus.requests import PendingCommand, PendingRead
 from microos._cluster.consensus.snapshots import ReceivedSnapshot
+from microos._cluster.consensus.storage import RaftStorage
 from microos._net.wire import Channel
 from microos._storage.disk import Disk
 from microos._storage.files import Identity
@@ -127,17 +130,27 @@ class Member:
             now=now,
             grant_after=grant_after if hard_state.term > 1 else -inf,
         )
+        runtime, settings = self.host.runtime, self._config.raft
+        storage = RaftStorage(
+            runtime,
+            settings,
+            raft,
+            self._watched(wal),
+            self.machines,
+            on_status=lambda status: self._world.sometimes(f"storage.{status}"),
+        )
+        storage.attach(self.nursery, self.soon)  # type: ignore[arg-type]
         consensus = self.consensus = HeapConsensus(
-            runtime=self.host.runtime,
-            settings=self._config.raft,
-            raft=raft,
-            wal=self._watched(wal),
-            machines=self.machines,
+            runtime,
+            settings,
+            raft,
+            self.machines,
+            storage,
+            CommandGuard(runtime, self.machines),
             send=self._send,
             send_snapshot=self._send_snapshot,
             on_event=lambda machine, event: self.on_event(machine, event),
             on_note=_ignore,
-            on_storage=lambda storage: self._world.sometimes(f"storage.{storage}"),
             why_undecided=lambda leader, configuration: "",
         )
         consensus.member = self
@@ -152,7 +165,7 @@ class Member:
     def receive(self, body: bytes, sender: NodeId) -> None:
         """Handle one message of another member."""
         if self.consensus is not None:
-            self.consensus.receive(body, sender)
+            self.consensus.inbox.receive(body, sender)
 
     def arrived(self, data: bytes, message: Snapshot, sender: NodeId) -> None:
         """Handle a complete snapshot."""
@@ -274,11 +287,11 @@ class HeapConsensus(Consensus):
 
     async def submit(self, command: Command, deadline: float) -> bytes:
         key, done = (command.session, command.sequence), Parked()
-        pending = self._pending[key] = PendingCommand(encode(command), done.resume)
+        pending = self.requests.commands[key] = PendingCommand(encode(command), done.resume)
         self._clock.call_at(deadline, done.resume)
         self._want_turn()
         await done
-        del self._pending[key]
+        del self.requests.commands[key]
         if pending.result is None:
             raise UncertainError("the command was not answered in time")
         return pending.result
@@ -286,22 +299,22 @@ class HeapConsensus(Consensus):
     async def barrier(self, deadline: float) -> Index:
         done = Parked()
         read = PendingRead(done.resume)
-        self._request_read(read)
+        self.requests.request_read(read)
         self._clock.call_at(deadline, done.resume)
         await done
-        self._reads.pop(read.context, None)
+        self.requests.reads.pop(read.context, None)
         if read.index is None or read.index > self._machines.applied:
             raise NoQuorumError("not confirmed by a majority in time")
         return read.index
 
     def turn(self) -> None:
-        compaction = self._compaction
+        compaction = self.storage.compaction
         super().turn()
         if compaction is not None:
             self.member.compacted(compaction)
         if self._announcements:
             self._clock.call_at(self._clock.now() + ANNOUNCE_AFTER, self.announce)
-        if self._unwritten and not self._is_writing:
+        if self.storage.unwritten and not self._is_writing:
             self._is_writing = True
             self._nursery.start_soon(self._write)
 
@@ -313,7 +326,7 @@ class HeapConsensus(Consensus):
         self.member.soon()
 
     async def _write(self) -> None:
-        while self._unwritten:
+        while self.storage.unwritten:
             await self.write_queued()
         self._is_writing = False
 

@@ -145,7 +145,7 @@ def break_durability(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def report_early(self: Consensus, persist: Persist) -> None:
         original(self, persist)
-        self.post(Persisted(persist.token))
+        self.inbox.post(Persisted(persist.token))
 
     monkeypatch.setattr(Consensus, "_persist", report_early)
 

@@ -64,7 +64,7 @@ class AutopilotDriver:
         """While leading, run the autopilot every election timeout; more often during a change."""
         while True:
             self._notified = trio.Event()
-            if not self._consensus.leads():
+            if not self._consensus.requests.leads():
                 self._healthy_since = None
                 await self._notified.wait()
                 continue
@@ -86,7 +86,7 @@ class AutopilotDriver:
             case None if not view.pending and view.own_term_committed:
                 level = common_level(view.configuration, view.members)
                 if level > self._consensus.level:
-                    self._consensus.propose_as_leader(
+                    self._consensus.requests.propose_as_leader(
                         Command(0, 0, 0, 0, encode(RaiseLevel(level)))
                     )
         return view.pending or change is not None
@@ -102,7 +102,7 @@ class AutopilotDriver:
                 heard,
             )
             for node, follower in leadership.replication.progress.items()
-            if (heard := self._consensus.last_contact(node)) is not None
+            if (heard := self._consensus.inbox.last_contact(node)) is not None
         }
         answering = [
             node

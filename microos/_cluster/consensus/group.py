@@ -16,13 +16,16 @@ import trio
 from microos._base import limits
 from microos._base.types import Index, NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
+from microos._cluster.calls.incoming import Incoming
 from microos._cluster.consensus.autopilot import AutopilotDriver
-from microos._cluster.consensus.driver import Consensus, Storage
+from microos._cluster.consensus.command_guard import CommandGuard
+from microos._cluster.consensus.driver import Consensus
 from microos._cluster.consensus.files import OpenLog
 from microos._cluster.consensus.majority import why_undecided
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import Sessions
 from microos._cluster.consensus.snapshots import ReceivedSnapshot, Snapshots
+from microos._cluster.consensus.storage import RaftStorage, Storage
 from microos._cluster.local_node import LocalNode
 from microos._cluster.notes import DiskFull, DiskWritable
 from microos._cluster.statistics import QueueStatistics
@@ -75,33 +78,47 @@ class Group:
             disk=runtime.disk,
             send=send,
             on_arrived=self._snapshot_arrived,
-            is_leader=lambda node: node == self.consensus.leader,
+            is_leader=lambda node: node == self.leader,
         )
         self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
-        self.consensus: Consensus = Consensus(
-            runtime=runtime,
-            settings=settings,
-            raft=_restore_core(local, log, machines),
-            wal=log.wal,
-            machines=machines,
-            send_snapshot=self.snapshots.send,
-            send=parts.transport.send_raft,
-            on_event=parts.machines.dispatch,
-            on_note=self._noted,
-            on_storage=self._storage_changed,
-            save_files=parts.machines.save_files,
-            why_undecided=self._why_undecided,
-            on_foreign=self._foreign_command if local.credentials is not None else None,
-            lacks_log=parts.members.adverts.lacks_log,
-        )
-        self.sessions = sessions or parts.create_sessions(self.consensus, machines)
-        self.sessions.move(self.consensus, machines)
+        on_foreign = self._foreign_command if local.credentials is not None else None
+        self._guard = CommandGuard(runtime, machines, on_foreign, parts.members.adverts.lacks_log)
+        self.consensus = self._create_consensus(log)
+        self._requests = self.consensus.requests
+        self.sessions = sessions or parts.create_sessions(self._requests, machines)
+        self.sessions.move(self._requests, machines)
         self._autopilot = AutopilotDriver(
             clock=runtime.clock,
             settings=settings,
             node=local.node_id,
             consensus=self.consensus,
             members=parts.members.adverts.group,
+        )
+
+    def _create_consensus(self, log: OpenLog) -> Consensus:
+        parts, runtime, settings = self._parts, self._parts.local.runtime, self._settings
+        raft = _restore_core(parts.local, log, self.machines)
+        storage = RaftStorage(
+            runtime,
+            settings,
+            raft,
+            log.wal,
+            self.machines,
+            on_status=self._storage_changed,
+            save_files=parts.machines.save_files,
+        )
+        return Consensus(
+            runtime,
+            settings,
+            raft,
+            self.machines,
+            storage,
+            self._guard,
+            send=parts.transport.send_raft,
+            send_snapshot=self.snapshots.send,
+            on_event=parts.machines.dispatch,
+            on_note=self._noted,
+            why_undecided=self._why_undecided,
         )
 
     async def run(self) -> None:
@@ -126,7 +143,7 @@ class Group:
             if self._is_member():
                 timeout = 2 * self._settings.election_timeout_max
                 try:
-                    await self.consensus.barrier(self._clock.now() + timeout)
+                    await self._requests.barrier(self._clock.now() + timeout)
                 except NoQuorumError:
                     continue
                 # Entries applied since then may have removed a node that was away for long.
@@ -141,20 +158,20 @@ class Group:
     @property
     def leader(self) -> NodeId | None:
         """The leader that this node follows, if it knows one."""
-        return self.consensus.leader
+        return self._requests.leader
 
     @property
     def storage(self) -> Storage:
         """Whether the disk of this node accepts writes."""
-        return self.consensus.storage
+        return self.consensus.storage.status
 
     def leads(self) -> bool:
         """Return whether this node is the leader."""
-        return self.consensus.leads()
+        return self._requests.leads()
 
     def reason(self) -> str:
         """Say in one sentence why nothing can be committed, or that it can."""
-        return self.consensus.reason()
+        return self._requests.reason()
 
     def status(self) -> RaftStatus:
         raft = self.consensus.raft
@@ -166,9 +183,14 @@ class Group:
         """Wait until all that was committed before the call is applied here."""
         await self._reads.acquire(deadline)
         try:
-            return await self.consensus.barrier(deadline)
+            return await self._requests.barrier(deadline)
         finally:
             self._reads.release()
+
+    async def submit_for_another(self, call: Incoming) -> bytes:
+        """Commit the encoded command in the body of another node's call."""
+        command = self._guard.decode_forwarded(call.body, call.caller)
+        return await self._requests.submit(command, call.deadline)
 
     def members_changed(self) -> None:
         self._autopilot.notify()
@@ -183,7 +205,7 @@ class Group:
 
     def _noted(self, note: Note) -> None:
         if isinstance(note, BecameLeader):
-            self.sessions.lead(note.term)
+            self.sessions.expiry.lead(note.term)
         if isinstance(note, BecameLeader | LeaderChanged):
             self.sessions.notify()
             self._autopilot.notify()

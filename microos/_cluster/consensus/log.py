@@ -16,7 +16,7 @@ from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.consensus.group import Group
 from microos._cluster.consensus.observer import ClientGroup
-from microos._cluster.consensus.sessions import Session
+from microos._cluster.consensus.session import Session
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.statistics import names_of

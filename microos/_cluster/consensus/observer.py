@@ -31,6 +31,7 @@ from microos._base.scopes import CancelScopes
 from microos._base.types import Index, NodeId, Term
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
+from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.consensus.feed import (
     BARRIER,
     COMMIT,
@@ -106,7 +107,7 @@ class ClientGroup:
         begin_log: Callable[[Chunk, list[bytes]], Awaitable[bool]] | None = None,
     ) -> None:
         self._clock = parts.local.runtime.clock
-        self._random = parts.local.runtime.random("client")
+        self._chooser = MemberChooser(self._clock, parts.local.runtime.random("client"), AVOID)
         self._settings = parts.local.settings
         self._node = parts.local.node_id
         self._calls = parts.transport.calls
@@ -132,8 +133,6 @@ class ClientGroup:
         self._following = trio.CancelScope()
         self.requests = CancelScopes()
         """Requests to members that are cancelled once this client follows a different member."""
-        self._failed_at: dict[NodeId, float] = {}
-        """By member: when this client last had to leave it."""
         self._needs_snapshot = True
         """There is no state yet, or a faulty member has damaged it."""
         self._problem = ""
@@ -154,7 +153,7 @@ class ClientGroup:
             followed_at = -inf
             while True:
                 self._members_changed = trio.Event()
-                member = self._choose()
+                member = self._chooser.choose(self._members.with_log())
                 is_lost = member is None or self._clock.now() >= followed_at + CLUSTER_TIMEOUT
                 if self._belongs and is_lost:
                     # Its members may have restarted without their data, as a new cluster.
@@ -169,7 +168,7 @@ class ClientGroup:
                     self._problem = self._explained(member, error)
                     if isinstance(error, RemoteProtocolError):
                         self._needs_snapshot = True
-                self._failed_at[member] = self._clock.now()
+                self._chooser.report_failure(member)
                 if self.source is not None:
                     followed_at = self._clock.now()
                 self.source = None
@@ -202,15 +201,6 @@ class ClientGroup:
     def problems(self) -> list[str]:
         """Return why the last member did not send its state, if there is a reason."""
         return [self._problem] if self._problem else []
-
-    def _choose(self) -> NodeId | None:
-        """Return a member that hasn't failed recently, or else the one that failed longest ago."""
-        able, since = self._members.with_log(), self._clock.now() - AVOID
-        failed = self._failed_at = {n: at for n, at in self._failed_at.items() if at > since}
-        others = [node for node in able if node not in failed]
-        if others:
-            return self._random.choice(others)
-        return min(able, key=failed.__getitem__, default=None)
 
     async def _follow(self, member: NodeId) -> None:
         """Apply what a member sends, until its stream ends.

@@ -6,7 +6,8 @@ import msgspec
 
 from microos._cluster.access_control import AccessControl
 from microos._cluster.consensus.machines import MachineRegistry
-from microos._cluster.consensus.sessions import LogAccess, Sessions
+from microos._cluster.consensus.session_expiry import LogAccess
+from microos._cluster.consensus.sessions import Sessions
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.telemetry import NodeTelemetry

@@ -21,6 +21,7 @@ from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import Incoming
+from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, NoQuorumError, UnavailableError
 from microos.rpc.messages import LONG_POLL
@@ -60,13 +61,12 @@ class Query(Generic[Q, R]):
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._random = kernel.runtime.random("queries")
+        self._chooser = MemberChooser(self._clock, kernel.runtime.random("queries"), AVOID)
         self._endpoint = endpoint
         self._decode_request = decode_request
         self._decode_response = decode_response
         self._respond = respond
         self._wait = wait
-        self._failed_at: dict[NodeId, float] = {}
         self._serving = CancelScopes()
         if not kernel.settings.client:
             kernel.calls.serve(endpoint, self._serve)
@@ -95,7 +95,8 @@ class Query(Generic[Q, R]):
                 reply = await kernel.calls.attempt(member, self._endpoint, body, until, flags=flags)
                 return self._decode_response(reply.body)
             except MicroosError as error:
-                now = self._failed_at[member] = self._clock.now()
+                self._chooser.report_failure(member)
+                now = self._clock.now()
                 if now + RETRY_DELAY >= deadline:
                     why = kernel.readiness.reason() or error
                     raise NoQuorumError(f"no member confirmed the read in time: {why}") from error
@@ -104,18 +105,11 @@ class Query(Generic[Q, R]):
             await self._clock.sleep_until(now + RETRY_DELAY)
 
     def _choose(self, prefer: NodeId | None) -> NodeId:
-        kernel, failed = self._kernel, self._failed_at
-        for node in [node for node, at in failed.items() if at + AVOID < self._clock.now()]:
-            del failed[node]
-        nearest = kernel.node if kernel.log.is_local else kernel.log.followed
-        for choice in (prefer, nearest):
-            if choice is not None and choice not in failed:
+        kernel, own = self._kernel, [self._kernel.node] if self._kernel.log.is_local else []
+        for choice in (prefer, *own, kernel.log.followed):
+            if choice is not None and not self._chooser.is_avoided(choice):
                 return choice
-        members = kernel.members.with_log()
-        self._random.shuffle(members)
-        if kernel.log.is_local or not members:
-            members.append(kernel.node)
-        return min(members, key=lambda node: failed.get(node, -inf))
+        return self._chooser.choose(kernel.members.with_log() + own) or kernel.node
 
     async def _serve(self, call: Incoming) -> bytes:
         request = self._decode_request(call.body)

@@ -126,7 +126,7 @@ class RaftRole:
         if group is not None:
             receivers[Channel.SESSION] = group.sessions.receive
         if isinstance(group, Group):
-            receivers[Channel.RAFT] = group.consensus.receive
+            receivers[Channel.RAFT] = group.consensus.inbox.receive
             receivers[Channel.SNAPSHOT] = group.snapshots.receive
         return group
 
@@ -214,7 +214,7 @@ class RaftRole:
     async def _submit_for_another(self, call: Incoming) -> bytes:
         """Commit a command for a node whose own disk is full or hangs."""
         group = await self._log.wait_member(call.deadline)
-        return await group.consensus.submit_for_another(call.body, call.caller, call.deadline)
+        return await group.submit_for_another(call)
 
     # Without a log.
 
@@ -287,7 +287,4 @@ class RaftRole:
 
     def _session_event(self, event: object) -> None:
         assert self._log.group is not None
-        if isinstance(event, Restored):
-            self._log.group.sessions.restored()
-        else:
-            self._log.group.sessions.on_event(event)
+        self._log.group.sessions.on_event(event)

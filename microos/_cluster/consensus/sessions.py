@@ -36,28 +36,31 @@ Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 200
 
 from collections.abc import Awaitable, Callable
 from math import ceil, inf, log
-from typing import Annotated, Protocol
 
 import msgspec
 import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import BootId, Index, NodeId, SessionId, Term
+from microos._base.types import BootId, NodeId, SessionId
+from microos._cluster.consensus.failover import MemberChooser
+from microos._cluster.consensus.session import Session
+from microos._cluster.consensus.session_expiry import (
+    KeepAlive,
+    KeepAliveAnswer,
+    LogAccess,
+    SessionExpiry,
+)
 from microos._cluster.runtime import Runtime
 from microos._net.wire import Channel
 from microos.errors import NoQuorumError, OverloadedError, UnavailableError, UncertainError
-from microos.raft.composite import Machines
+from microos.raft.composite import Machines, Restored
 from microos.raft.entry import Command
 from microos.raft.machine import Refused
 from microos.raft.sessions import (
-    Checkpoint,
-    Expire,
     Open,
     Opened,
-    SessionChanged,
     SessionEnded,
-    SessionOpened,
     decode_system_result,
 )
 from microos.rpc.messages import Answer
@@ -75,6 +78,9 @@ SUBMIT = "microos.submit"
 TTL_MIN_ELECTIONS = 2.0
 """Shortest ttl of a session, in election timeouts: an election must not end it."""
 
+FORWARDER_PAUSE = 30.0
+"""Seconds for which other members are preferred to one that hasn't forwarded a keep-alive."""
+
 EXACT_TTLS = 16
 TTL_STEP = 1.25
 """The first 16 different ttls get one session each. Further ttls are rounded up to a power of
@@ -82,44 +88,6 @@ this step, so that they share sessions."""
 
 Attempt = Callable[[NodeId, str, bytes, float], Awaitable[Answer]]
 """Calls an endpoint of a node: (node, endpoint, body, deadline)."""
-
-
-class LogAccess(Protocol):
-    """The part of the Raft group that sessions use."""
-
-    @property
-    def leader(self) -> NodeId | None: ...
-    @property
-    def election_timeout(self) -> float: ...
-    @property
-    def waiting_reads(self) -> int: ...
-    def leads(self, term: Term | None = None) -> bool: ...
-    def reason(self) -> str: ...
-    async def submit(self, command: Command, deadline: float) -> bytes: ...
-    async def barrier(self, deadline: float) -> Index: ...
-    def propose_as_leader(self, command: Command) -> bool: ...
-
-
-_Ids = Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_WINDOW)]
-_Origin = Annotated[NodeId, msgspec.Meta(max_length=32)]
-
-
-class KeepAlive(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Renews sessions. The leader responds, and any other member forwards it to the leader."""
-
-    number: int
-    sessions: _Ids
-    origin: _Origin = NodeId("")
-    """The owner of the sessions, if a member has forwarded the message."""
-
-
-class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    number: int
-    renewed: _Ids
-    gone: _Ids
-    """Sessions that are no longer in the log."""
-    origin: _Origin = NodeId("")
-    """The node to which the receiver must forward this response."""
 
 
 _decode: Decoder[KeepAlive | KeepAliveAnswer] = Decoder(KeepAlive | KeepAliveAnswer)
@@ -149,97 +117,8 @@ def retry_interval(election_timeout: float) -> float:
     return election_timeout / 4
 
 
-class Session:
-    """One session of this node."""
-
-    def __init__(
-        self, id: SessionId, ttl: float, deadline: float, now: Callable[[], float]
-    ) -> None:
-        self.id = id
-        self.ttl = ttl
-        self.deadline = deadline
-        """The session is certainly valid until then, on the node's clock [s]."""
-        self.released_at = inf
-        """Time of the last release of a lock, on the node's clock [s]; inf before the first."""
-        self._now = now
-        self._ended = ""
-        self._sequence = 0
-        self._open: dict[int, None] = {}
-        self._on_lost: dict[object, Callable[[], None]] = {}
-        self.freed = trio.lowlevel.ParkingLot()
-
-    @property
-    def lost(self) -> str:
-        """Why the session ended (`expired`, `revoked`), or an empty string. Final."""
-        if not self._ended and self._now() >= self.deadline:
-            self.end("expired")
-        return self._ended
-
-    def why_lost(self) -> str:
-        """Return `lost` without calling the `on_lost` callbacks. Safe in every thread."""
-        return self._ended or ("expired" if self._now() >= self.deadline else "")
-
-    def renew(self, deadline: float) -> None:
-        """Extend the deadline, unless the session is lost."""
-        if not self.lost:
-            self.deadline = max(self.deadline, deadline)
-
-    def end(self, why: str) -> None:
-        """End the session for good and call the `on_lost` callbacks."""
-        if self._ended:
-            return
-        self._ended = why
-        for callback in list(self._on_lost.values()):
-            callback()
-
-    def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` once the session is lost; return a function that unregisters it."""
-        key = object()
-        self._on_lost[key] = callback
-        if self.lost:
-            callback()
-
-        def unregister() -> None:
-            self._on_lost.pop(key, None)
-            self.released_at = self._now()
-
-        return unregister
-
-    @property
-    def has_leases(self) -> bool:
-        """Whether a lock, a waiter or a consumer is using the session."""
-        return bool(self._on_lost)
-
-    @property
-    def is_unused(self) -> bool:
-        """Whether no lock has used the session for one ttl."""
-        return not self._on_lost and self._now() >= self.released_at + self.ttl
-
-    # Sequence numbers, which make commands exactly-once.
-
-    @property
-    def in_flight(self) -> int:
-        return len(self._open)
-
-    def begin(self) -> int:
-        """Return the next sequence number."""
-        self._sequence += 1
-        self._open[self._sequence] = None
-        return self._sequence
-
-    def finish(self, sequence: int) -> None:
-        """Note that this sequence number will not be submitted again."""
-        del self._open[sequence]
-        self.freed.unpark()
-
-    @property
-    def answered(self) -> int:
-        """All sequence numbers up to this one are answered, so their results may be forgotten."""
-        return next(iter(self._open), self._sequence + 1) - 1
-
-
 class Sessions:
-    """All sessions of one node; on the leader also the deadlines of all nodes' sessions.
+    """Opens and renews the sessions of one node. `expiry` is the leader's side.
 
     Args:
         with_log: Returns the other live nodes that hold the log, which can forward keep-alives.
@@ -279,24 +158,19 @@ class Sessions:
         """Whether the leader has yet to respond to the last keep-alive sent directly to it."""
         self._forwarder: NodeId | None = None
         """The member that forwards keep-alives, until one of them goes unacknowledged."""
-        self._forwarder_turn = 0
+        self._forwarders = MemberChooser(self._clock, runtime.random("forwarders"), FORWARDER_PAUSE)
         self._notified = trio.Event()
         self._opened = trio.Event()
         self._has_logged_hang = False
 
-        self._term = Term(0)
-        self._leading = False
-        self._deadlines: dict[SessionId, float] = {}
-        self._unsettled: dict[SessionId, None] = {}
-        self._deadlines_moved = trio.Event()
-        self._nursery: trio.Nursery | None = None
+        self.expiry = SessionExpiry(runtime, settings, consensus, machines, self._respond)
 
     def move(self, consensus: LogAccess, machines: Machines) -> None:
         """Continue with another part in the same Raft group, because this node's role changes."""
         self._consensus, self._machines = consensus, machines
-        self._leading = False
-
-    # The side of the node that owns the sessions.
+        self.expiry = SessionExpiry(
+            self._runtime, self._settings, consensus, machines, self._respond
+        )
 
     async def get(self, ttl: float, deadline: float) -> Session:
         """Return this node's session with that ttl, opening one if there is none.
@@ -425,7 +299,7 @@ class Sessions:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Renew this node's sessions; on the leader, end the sessions that are not renewed."""
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+            self.expiry.nursery = nursery
             task_status.started()
             nursery.start_soon(self._keep_alive)
             nursery.start_soon(self._watch_own)
@@ -496,9 +370,10 @@ class Sessions:
         members = [node for node in self._with_log() if node != self._consensus.leader]
         if self._forwarder in members:
             return self._forwarder
-        self._forwarder_turn += 1
-        # The boot id spreads the nodes of a large cluster over the members.
-        return members[(self._boot + self._forwarder_turn) % len(members)] if members else None
+        chosen = self._forwarders.choose(members)
+        if chosen is not None:
+            self._forwarders.report_failure(chosen)  # An acknowledgement overrides this.
+        return chosen
 
     def _send_keep_alive(self, to: NodeId, ids: tuple[SessionId, ...]) -> None:
         self._number += 1
@@ -507,7 +382,7 @@ class Sessions:
             del self._sent[next(iter(self._sent))]
         message = KeepAlive(self._number, ids)
         if to == self._node:
-            self._arrived(message, self._node)
+            self.expiry.receive(message, self._node)
         else:
             self._send(to, Channel.SESSION, encode(message))
 
@@ -531,7 +406,7 @@ class Sessions:
             case KeepAlive() if leader == self._node:
                 # A client must not keep the sessions of others alive.
                 if not message.origin or sender in self._machines.configuration.members():
-                    self._arrived(message, sender)
+                    self.expiry.receive(message, sender)
             case KeepAlive(origin="") if leader and leader != sender:
                 self._forward(message, leader, origin=sender)
             case KeepAliveAnswer(origin=""):
@@ -543,6 +418,12 @@ class Sessions:
 
     def _forward(self, message: KeepAlive | KeepAliveAnswer, to: NodeId, origin: NodeId) -> None:
         self._send(to, Channel.SESSION, encode(msgspec.structs.replace(message, origin=origin)))
+
+    def _respond(self, answer: KeepAliveAnswer, to: NodeId) -> None:
+        if to == self._node:
+            self._answered(answer, to)
+        else:
+            self._send(to, Channel.SESSION, encode(answer))
 
     def _answered(self, answer: KeepAliveAnswer, sender: NodeId) -> None:
         sent, to = self._sent.get(answer.number, (0.0, None))
@@ -561,20 +442,14 @@ class Sessions:
 
     def on_event(self, event: object) -> None:
         """Process an event of the system machine."""
-        match event:
-            case SessionOpened(session, info):
-                if self._leading:
-                    self._deadlines[session] = self._clock.now() + info.ttl
-                    self._deadlines_moved.set()
-            case SessionChanged(session):
-                self._unsettled.pop(session, None)
-                self._deadlines_moved.set()  # The leader ignored its deadline while unsettled.
-            case SessionEnded(session):
-                self._deadlines.pop(session, None)
-                self._unsettled.pop(session, None)
-                self._lose(session)
+        if isinstance(event, Restored):
+            self._restored()
+            return
+        self.expiry.on_event(event)
+        if isinstance(event, SessionEnded):
+            self._lose(event.session)
 
-    def restored(self) -> None:
+    def _restored(self) -> None:
         """End the sessions that are missing in a newly restored snapshot."""
         known = self._machines.sessions()
         for session in list(self._own.values()):
@@ -591,128 +466,3 @@ class Sessions:
         for session in self._own.values():
             session.end("expired")
         self._own.clear()
-
-    # The side of the leader.
-
-    def lead(self, term: Term) -> None:
-        """Begin to measure the deadlines of all sessions, because this node now leads `term`."""
-        self._term = term
-        self._leading = False
-        self._deadlines.clear()
-        self._unsettled.clear()
-        assert self._nursery is not None
-        self._nursery.start_soon(self._lead, term)
-
-    async def _lead(self, term: Term) -> None:
-        if not await self._confirm(term):
-            return
-        now = self._clock.now()
-        for id, info in self._machines.sessions().items():
-            left = info.ttl if info.checkpoint is None else info.checkpoint
-            self._deadlines[id] = now + left
-        self._leading = True
-        while self._consensus.leads(term):
-            await self._sleep_until_due()
-            if (self._due() or self._silent()) and await self._confirm(term):
-                # Sessions may have been renewed during the confirmation, so compute both again.
-                self._expire(self._due())
-                self._checkpoint(self._silent())
-        if self._term == term:
-            self._leading = False
-
-    async def _confirm(self, term: Term) -> bool:
-        """Return whether a majority confirms, in a new round, that this node leads `term`."""
-        while self._consensus.leads(term):
-            try:
-                until = self._clock.now() + self._consensus.election_timeout
-                await self._consensus.barrier(until)
-            except NoQuorumError:
-                continue
-            return self._consensus.leads(term)
-        return False
-
-    async def _sleep_until_due(self) -> None:
-        known = self._machines.sessions()
-        ends = [d for id, d in self._deadlines.items() if id not in self._unsettled]
-        silences = [
-            self._deadlines[id] - info.ttl / 2
-            for id, info in known.items()
-            if info.checkpoint is None and id in self._deadlines and id not in self._unsettled
-        ]
-        # Leadership may end while nothing is due, so never sleep for long.
-        far = self._clock.now() + 10 * self._settings.election_timeout_max
-        at = min([far, *ends, *silences])
-        self._deadlines_moved = trio.Event()
-        with self._clock.timeout_at(at):
-            await self._deadlines_moved.wait()
-        late = self._clock.now() - at
-        if late > self._settings.heartbeat_interval:
-            # This process was suspended, so keep-alives may wait in its buffers.
-            for id in self._deadlines:
-                self._deadlines[id] += late
-
-    def _due(self) -> tuple[SessionId, ...]:
-        """Return the sessions whose deadline has passed."""
-        now = self._clock.now()
-        return tuple(
-            id for id, d in self._deadlines.items() if d <= now and id not in self._unsettled
-        )[: limits.SESSION_WINDOW]
-
-    def _silent(self) -> tuple[SessionId, ...]:
-        """Return the sessions that need a checkpoint: silent for half their ttl."""
-        now = self._clock.now()
-        return tuple(
-            id
-            for id, info in self._machines.sessions().items()
-            if info.checkpoint is None
-            and id not in self._unsettled
-            and self._deadlines.get(id, inf) - info.ttl / 2 <= now
-        )[: limits.SESSION_WINDOW]
-
-    def _expire(self, due: tuple[SessionId, ...]) -> None:
-        if due and self._propose(Expire(due)):
-            self._unsettled.update(dict.fromkeys(due))
-
-    def _checkpoint(self, silent: tuple[SessionId, ...]) -> None:
-        now = self._clock.now()
-        for id in silent:
-            left = max(0.0, self._deadlines[id] - now)
-            if self._propose(Checkpoint(id, min(left, self._machines.sessions()[id].ttl))):
-                self._unsettled[id] = None
-
-    def _propose(self, command: Expire | Checkpoint) -> bool:
-        """Propose a command, provided that this node still leads; it is never forwarded."""
-        nonce = self._runtime.random("sessions").randrange(1 << 62)
-        return self._consensus.propose_as_leader(Command(0, 0, nonce, 0, encode(command)))
-
-    def _arrived(self, message: KeepAlive, sender: NodeId) -> None:
-        # Answer even before the new leader has set its deadlines (`_leading`). After an election a
-        # session has little of its ttl left.
-        if self._consensus.waiting_reads >= limits.INBOX:
-            return  # The sender repeats it.
-        if self._consensus.leads(self._term) and self._nursery is not None:
-            arrival = self._clock.now()
-            self._nursery.start_soon(self._acknowledge, message, sender, arrival, self._term)
-
-    async def _acknowledge(
-        self, message: KeepAlive, sender: NodeId, arrival: float, term: Term
-    ) -> None:
-        if not await self._confirm(term):
-            return
-        known = self._machines.sessions()
-        gone = tuple(id for id in message.sessions if id not in known)
-        # Only the node that has opened a session keeps it alive.
-        owner = message.origin or sender
-        own = [id for id in message.sessions if id in known and known[id].node == owner]
-        heard = [id for id in own if id not in self._unsettled]
-        renewed = tuple(id for id in heard if known[id].checkpoint is None)
-        for id in heard:
-            until = arrival + known[id].ttl
-            self._deadlines[id] = max(self._deadlines.get(id, -inf), until)
-            if known[id].checkpoint is not None and self._propose(Checkpoint(id, None)):
-                self._unsettled[id] = None
-        answer = KeepAliveAnswer(message.number, renewed, gone, message.origin)
-        if sender == self._node:
-            self._answered(answer, sender)
-        else:
-            self._send(sender, Channel.SESSION, encode(answer))

@@ -93,7 +93,7 @@ class StateStreamer:
 
     async def _commit(self, call: Incoming) -> bytes:
         group = await self._log.wait_member(call.deadline)
-        result = await group.consensus.submit_for_another(call.body, call.caller, call.deadline)
+        result = await group.submit_for_another(call)
         return encode(Committed(self._newest(group), result))
 
     async def _barrier(self, call: Incoming) -> bytes:

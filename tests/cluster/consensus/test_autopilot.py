@@ -31,6 +31,7 @@ class Group:
     """A consensus in which all followers answer except the silent ones."""
 
     def __init__(self) -> None:
+        self.requests = self.inbox = self
         self.leading = True
         self.level = LEVEL
         self.configuration = Configuration(voters=(A, B, C))

@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base.types import SessionId
-from microos._cluster.consensus.sessions import Session, Sessions
+from microos._cluster.consensus.session import Session
+from microos._cluster.consensus.sessions import Sessions
 from microos.errors import NoQuorumError, UncertainError
 from microos.raft.entry import Command
 

@@ -20,7 +20,7 @@ import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, FencingToken, Index, NodeId, SessionId, Term
-from microos._cluster.consensus.sessions import Session
+from microos._cluster.consensus.session import Session
 from microos.config import _machine as config
 from microos.config._messages import Delete, Put
 from microos.errors import MicroosError, UncertainError
@@ -342,7 +342,7 @@ class Agent:
                 if now >= heard + info.ttl and session not in self._expiring:
                     due.append(session)
             # The member refuses the command during a transfer of the leadership. Then repeat it.
-            if due and self.member.consensus.propose_as_leader(
+            if due and self.member.consensus.requests.propose_as_leader(
                 self._system_command(Expire(tuple(due)))
             ):
                 self._expiring.update(dict.fromkeys(due))

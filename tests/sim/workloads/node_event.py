@@ -12,7 +12,7 @@ from random import Random
 
 import trio
 
-from microos._cluster.consensus.sessions import Session
+from microos._cluster.consensus.session import Session
 from microos._node.node import Node, current_node
 from microos.errors import MicroosError
 from microos.event._record import PARTITIONS, Event, key_hash

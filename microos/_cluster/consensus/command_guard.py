@@ -1,0 +1,87 @@
+"""Keeps a node from submitting commands that only the leader or another node may submit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from microos._base.types import NodeId, SessionId
+from microos._cluster.runtime import Runtime
+from microos.errors import RejectedError, RemoteProtocolError
+from microos.raft.composite import Machines
+from microos.raft.entry import Command, decode_command
+from microos.raft.messages import Propose
+from microos.raft.sessions import Close, Open, decode_system_command, is_reserved
+
+
+class CommandGuard:
+    """Checks the commands that arrive from other nodes.
+
+    Args:
+        on_foreign: Called with a member that has proposed a command in another member's session.
+            If it is None, members can't be told apart, so such proposals are allowed.
+        lacks_log: Returns whether a node announces that it has no log, so that others send its
+            commands.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        machines: Machines,
+        on_foreign: Callable[[NodeId], None] | None = None,
+        lacks_log: Callable[[NodeId], bool] = lambda node_id: False,
+    ) -> None:
+        self._counters = runtime.counters
+        self._machines = machines
+        self._on_foreign = on_foreign
+        self._lacks_log = lacks_log
+
+    def filter_proposal(self, message: Propose, sender: NodeId) -> Propose:
+        """Return a member's proposal without the commands of other members' sessions.
+
+        Raises:
+            RemoteProtocolError: If it contains a command that only a leader may append.
+        """
+        if any(map(is_reserved, message.data)):
+            raise RemoteProtocolError("expected commands of clients, found one of the leader")
+        if self._on_foreign is None:
+            return message
+        own = tuple(data for data in message.data if self._may_propose(data, sender))
+        if len(own) < len(message.data):
+            self._counters["raft.foreign_sessions"] += len(message.data) - len(own)
+            self._on_foreign(sender)
+        return Propose(message.term, own)
+
+    def decode_forwarded(self, data: bytes, sender: NodeId) -> Command:
+        """Decode a command that this node is asked to submit for another one.
+
+        Raises:
+            RejectedError: Only the leader itself may append this command, or it belongs to the
+                session of a third node. That node could then not use its session any more.
+        """
+        if is_reserved(data):
+            raise RejectedError("expected a command of a client, found one of the leader")
+        command = decode_command(data)
+        session = self._machines.sessions().get(SessionId(command.session))
+        is_foreign = session is not None and session.node != sender
+        if is_foreign or (self._on_foreign is not None and not self._may_propose(data, sender)):
+            raise RejectedError("expected a command of the sender's session, found another")
+        return command
+
+    def _may_propose(self, data: bytes, sender: NodeId) -> bool:
+        """Return whether a command belongs to a session of its sender, or of a node without a log.
+
+        Clients and observers send their commands to any member. An observer already belongs to the
+        group while it waits for room on its disk, where its log will begin.
+        """
+        command = decode_command(data)
+        sessions, owners = [SessionId(command.session)], []
+        if not command.machine:
+            match decode_system_command(command.body):
+                case Open(node=node):
+                    owners.append(node)
+                case Close(session):
+                    sessions.append(session)
+        known = self._machines.sessions()
+        owners += [known[session].node for session in sessions if session in known]
+        group = self._machines.configuration.members()
+        return all(o == sender or o not in group or self._lacks_log(o) for o in owners)

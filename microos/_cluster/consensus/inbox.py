@@ -1,0 +1,105 @@
+"""Validates and queues the input of the Raft core between two turns of its driver."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.types import NodeId
+from microos._cluster.consensus.command_guard import CommandGuard
+from microos._cluster.consensus.storage import RaftStorage
+from microos._cluster.statistics import QueueStatistics
+from microos.raft.composite import Machines
+from microos.raft.core import Raft
+from microos.raft.effects import Event
+from microos.raft.messages import (
+    AppendAnswer,
+    HeartbeatAnswer,
+    Propose,
+    Snapshot,
+    decode_message,
+    unpack_epoch,
+)
+
+NOBODY = NodeId("")
+"""Sender of the events that the node reports to its own core."""
+
+
+class RaftInbox:
+    """The messages and local events that the core hasn't seen yet."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        raft: Raft,
+        machines: Machines,
+        storage: RaftStorage,
+        guard: CommandGuard,
+        want_turn: Callable[[], None],
+    ) -> None:
+        self._clock = clock
+        self._raft = raft
+        self._machines = machines
+        self._storage = storage
+        self._guard = guard
+        self._want_turn = want_turn
+        self._queue: deque[tuple[Event, NodeId]] = deque()
+        self._drops = 0
+        self._heard: dict[NodeId, float] = {}
+
+    def receive(self, body: bytes, sender: NodeId) -> None:
+        """Handle one frame of the Raft channel. Those of other cluster epochs are ignored.
+
+        Raises:
+            RemoteProtocolError: The bytes are not a Raft message, or a proposal contains a command
+                that only a leader may append.
+        """
+        epoch, data = unpack_epoch(body)
+        if epoch != self._machines.epoch:
+            return
+        message = decode_message(data)
+        if isinstance(message, Propose):
+            message = self._guard.filter_proposal(message, sender)
+        if sender not in self._heard:
+            group = self._machines.configuration.members()
+            self._heard = {node: at for node, at in self._heard.items() if node in group}
+        self._heard[sender] = self._clock.now()
+        if isinstance(message, Snapshot):
+            return  # Accepted only with its data, by `Consensus.arrived`.
+        if isinstance(message, HeartbeatAnswer | AppendAnswer):
+            self.pass_on(message, sender)
+        else:
+            self.post(message, sender)
+
+    def pass_on(self, item: Event, sender: NodeId = NOBODY) -> None:
+        """Handle an event that often has no effect. It needs a turn only if it has one."""
+        if self._queue or self._storage.status == "failed":
+            self.post(item, sender)
+            return
+        self._raft.receive(item, sender, self._clock.now())
+        if self._raft.has_effects:
+            self._want_turn()
+
+    def post(self, item: Event, sender: NodeId = NOBODY) -> None:
+        """Queue an event for the next turn. Raft resends messages that a full inbox drops."""
+        if sender and len(self._queue) >= limits.INBOX:
+            self._drops += 1
+            return
+        self._queue.append((item, sender))
+        self._want_turn()
+
+    def drain(self, now: float) -> None:
+        """Hand all queued events to the core."""
+        for _ in range(len(self._queue)):
+            item, sender = self._queue.popleft()
+            self._raft.receive(item, sender, now)
+
+    def last_contact(self, node_id: NodeId) -> float | None:
+        """Return when the last Raft message of a member arrived, on this node's clock."""
+        return self._heard.get(node_id)
+
+    def statistics(self) -> QueueStatistics:
+        size = len(self._queue)
+        return QueueStatistics("consensus.inbox", size, limits.INBOX, "drop_newest", self._drops)

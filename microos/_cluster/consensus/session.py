@@ -1,0 +1,99 @@
+"""One session of this node: how long it is valid, and its sequence numbers (`sessions.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+import trio
+
+from microos._base.types import SessionId
+
+
+class Session:
+    """One session of this node."""
+
+    def __init__(
+        self, id: SessionId, ttl: float, deadline: float, now: Callable[[], float]
+    ) -> None:
+        self.id = id
+        self.ttl = ttl
+        self.deadline = deadline
+        """The session is certainly valid until then, on the node's clock [s]."""
+        self.released_at = inf
+        """Time of the last release of a lock, on the node's clock [s]; inf before the first."""
+        self._now = now
+        self._ended = ""
+        self._sequence = 0
+        self._open: dict[int, None] = {}
+        self._on_lost: dict[object, Callable[[], None]] = {}
+        self.freed = trio.lowlevel.ParkingLot()
+
+    @property
+    def lost(self) -> str:
+        """Why the session ended (`expired`, `revoked`), or an empty string. Final."""
+        if not self._ended and self._now() >= self.deadline:
+            self.end("expired")
+        return self._ended
+
+    def why_lost(self) -> str:
+        """Return `lost` without calling the `on_lost` callbacks. Safe in every thread."""
+        return self._ended or ("expired" if self._now() >= self.deadline else "")
+
+    def renew(self, deadline: float) -> None:
+        """Extend the deadline, unless the session is lost."""
+        if not self.lost:
+            self.deadline = max(self.deadline, deadline)
+
+    def end(self, why: str) -> None:
+        """End the session for good and call the `on_lost` callbacks."""
+        if self._ended:
+            return
+        self._ended = why
+        for callback in list(self._on_lost.values()):
+            callback()
+
+    def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` once the session is lost; return a function that unregisters it."""
+        key = object()
+        self._on_lost[key] = callback
+        if self.lost:
+            callback()
+
+        def unregister() -> None:
+            self._on_lost.pop(key, None)
+            self.released_at = self._now()
+
+        return unregister
+
+    @property
+    def has_leases(self) -> bool:
+        """Whether a lock, a waiter or a consumer is using the session."""
+        return bool(self._on_lost)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no lock has used the session for one ttl."""
+        return not self._on_lost and self._now() >= self.released_at + self.ttl
+
+    # Sequence numbers, which make commands exactly-once.
+
+    @property
+    def in_flight(self) -> int:
+        return len(self._open)
+
+    def begin(self) -> int:
+        """Return the next sequence number."""
+        self._sequence += 1
+        self._open[self._sequence] = None
+        return self._sequence
+
+    def finish(self, sequence: int) -> None:
+        """Note that this sequence number will not be submitted again."""
+        del self._open[sequence]
+        self.freed.unpark()
+
+    @property
+    def answered(self) -> int:
+        """All sequence numbers up to this one are answered, so their results may be forgotten."""
+        return next(iter(self._open), self._sequence + 1) - 1

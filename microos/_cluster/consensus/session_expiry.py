@@ -1,0 +1,225 @@
+"""The leader's side of sessions: it acknowledges keep-alives and expires silent sessions.
+
+`sessions.py` is the owner's side, and explains the rules that make leases safe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Annotated, Protocol
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Index, NodeId, SessionId, Term
+from microos._cluster.runtime import Runtime
+from microos.errors import NoQuorumError
+from microos.raft.composite import Machines
+from microos.raft.entry import Command
+from microos.raft.sessions import Checkpoint, Expire, SessionChanged, SessionEnded, SessionOpened
+from microos.settings import RaftSettings
+
+
+class LogAccess(Protocol):
+    """The part of the Raft group that sessions use."""
+
+    @property
+    def leader(self) -> NodeId | None: ...
+    @property
+    def election_timeout(self) -> float: ...
+    @property
+    def waiting_reads(self) -> int: ...
+    def leads(self, term: Term | None = None) -> bool: ...
+    def reason(self) -> str: ...
+    async def submit(self, command: Command, deadline: float) -> bytes: ...
+    async def barrier(self, deadline: float) -> Index: ...
+    def propose_as_leader(self, command: Command) -> bool: ...
+
+
+_Ids = Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_WINDOW)]
+
+_Origin = Annotated[NodeId, msgspec.Meta(max_length=32)]
+
+
+class KeepAlive(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Renews sessions. The leader responds, and any other member forwards it to the leader."""
+
+    number: int
+    sessions: _Ids
+    origin: _Origin = NodeId("")
+    """The owner of the sessions, if a member has forwarded the message."""
+
+
+class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    number: int
+    renewed: _Ids
+    gone: _Ids
+    """Sessions that are no longer in the log."""
+    origin: _Origin = NodeId("")
+    """The node to which the receiver must forward this response."""
+
+
+class SessionExpiry:
+    """Measures the deadlines of all nodes' sessions while this node leads.
+
+    Args:
+        respond: Delivers the response to a keep-alive to the node that sent it.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        settings: RaftSettings,
+        consensus: LogAccess,
+        machines: Machines,
+        respond: Callable[[KeepAliveAnswer, NodeId], None],
+    ) -> None:
+        self._runtime = runtime
+        self._clock = runtime.clock
+        self._settings = settings
+        self._consensus = consensus
+        self._machines = machines
+        self._respond = respond
+        self._term = Term(0)
+        self._leading = False
+        self._deadlines: dict[SessionId, float] = {}
+        self._unsettled: dict[SessionId, None] = {}
+        self._deadlines_moved = trio.Event()
+        self.nursery: trio.Nursery | None = None
+
+    def on_event(self, event: object) -> None:
+        """Process an event of the system machine."""
+        match event:
+            case SessionOpened(session, info):
+                if self._leading:
+                    self._deadlines[session] = self._clock.now() + info.ttl
+                    self._deadlines_moved.set()
+            case SessionChanged(session):
+                self._unsettled.pop(session, None)
+                self._deadlines_moved.set()  # The leader ignored its deadline while unsettled.
+            case SessionEnded(session):
+                self._deadlines.pop(session, None)
+                self._unsettled.pop(session, None)
+
+    def lead(self, term: Term) -> None:
+        """Begin to measure the deadlines of all sessions, because this node now leads `term`."""
+        self._term = term
+        self._leading = False
+        self._deadlines.clear()
+        self._unsettled.clear()
+        assert self.nursery is not None
+        self.nursery.start_soon(self._lead, term)
+
+    def receive(self, message: KeepAlive, sender: NodeId) -> None:
+        """Acknowledge a keep-alive once a majority has confirmed that this node leads."""
+        # Answer even before the new leader has set its deadlines (`_leading`). After an election a
+        # session has little of its ttl left.
+        if self._consensus.waiting_reads >= limits.INBOX:
+            return  # The sender repeats it.
+        if self._consensus.leads(self._term) and self.nursery is not None:
+            arrival = self._clock.now()
+            self.nursery.start_soon(self._acknowledge, message, sender, arrival, self._term)
+
+    async def _lead(self, term: Term) -> None:
+        if not await self._confirm(term):
+            return
+        now = self._clock.now()
+        for id, info in self._machines.sessions().items():
+            left = info.ttl if info.checkpoint is None else info.checkpoint
+            self._deadlines[id] = now + left
+        self._leading = True
+        while self._consensus.leads(term):
+            await self._sleep_until_due()
+            if (self._due() or self._silent()) and await self._confirm(term):
+                # Sessions may have been renewed during the confirmation, so compute both again.
+                self._expire(self._due())
+                self._checkpoint(self._silent())
+        if self._term == term:
+            self._leading = False
+
+    async def _confirm(self, term: Term) -> bool:
+        """Return whether a majority confirms, in a new round, that this node leads `term`."""
+        while self._consensus.leads(term):
+            try:
+                until = self._clock.now() + self._consensus.election_timeout
+                await self._consensus.barrier(until)
+            except NoQuorumError:
+                continue
+            return self._consensus.leads(term)
+        return False
+
+    async def _sleep_until_due(self) -> None:
+        known = self._machines.sessions()
+        ends = [d for id, d in self._deadlines.items() if id not in self._unsettled]
+        silences = [
+            self._deadlines[id] - info.ttl / 2
+            for id, info in known.items()
+            if info.checkpoint is None and id in self._deadlines and id not in self._unsettled
+        ]
+        # Leadership may end while nothing is due, so never sleep for long.
+        far = self._clock.now() + 10 * self._settings.election_timeout_max
+        at = min([far, *ends, *silences])
+        self._deadlines_moved = trio.Event()
+        with self._clock.timeout_at(at):
+            await self._deadlines_moved.wait()
+        late = self._clock.now() - at
+        if late > self._settings.heartbeat_interval:
+            # This process was suspended, so keep-alives may wait in its buffers.
+            for id in self._deadlines:
+                self._deadlines[id] += late
+
+    def _due(self) -> tuple[SessionId, ...]:
+        """Return the sessions whose deadline has passed."""
+        now = self._clock.now()
+        return tuple(
+            id for id, d in self._deadlines.items() if d <= now and id not in self._unsettled
+        )[: limits.SESSION_WINDOW]
+
+    def _silent(self) -> tuple[SessionId, ...]:
+        """Return the sessions that need a checkpoint: silent for half their ttl."""
+        now = self._clock.now()
+        return tuple(
+            id
+            for id, info in self._machines.sessions().items()
+            if info.checkpoint is None
+            and id not in self._unsettled
+            and self._deadlines.get(id, inf) - info.ttl / 2 <= now
+        )[: limits.SESSION_WINDOW]
+
+    def _expire(self, due: tuple[SessionId, ...]) -> None:
+        if due and self._propose(Expire(due)):
+            self._unsettled.update(dict.fromkeys(due))
+
+    def _checkpoint(self, silent: tuple[SessionId, ...]) -> None:
+        now = self._clock.now()
+        for id in silent:
+            left = max(0.0, self._deadlines[id] - now)
+            if self._propose(Checkpoint(id, min(left, self._machines.sessions()[id].ttl))):
+                self._unsettled[id] = None
+
+    def _propose(self, command: Expire | Checkpoint) -> bool:
+        """Propose a command, provided that this node still leads; it is never forwarded."""
+        nonce = self._runtime.random("sessions").randrange(1 << 62)
+        return self._consensus.propose_as_leader(Command(0, 0, nonce, 0, encode(command)))
+
+    async def _acknowledge(
+        self, message: KeepAlive, sender: NodeId, arrival: float, term: Term
+    ) -> None:
+        if not await self._confirm(term):
+            return
+        known = self._machines.sessions()
+        gone = tuple(id for id in message.sessions if id not in known)
+        # Only the node that has opened a session keeps it alive.
+        owner = message.origin or sender
+        own = [id for id in message.sessions if id in known and known[id].node == owner]
+        heard = [id for id in own if id not in self._unsettled]
+        renewed = tuple(id for id in heard if known[id].checkpoint is None)
+        for id in heard:
+            until = arrival + known[id].ttl
+            self._deadlines[id] = max(self._deadlines.get(id, -inf), until)
+            if known[id].checkpoint is not None and self._propose(Checkpoint(id, None)):
+                self._unsettled[id] = None
+        self._respond(KeepAliveAnswer(message.number, renewed, gone, message.origin), sender)

@@ -1,0 +1,211 @@
+"""Persists the Raft log, and compacts it with snapshots.
+
+A full disk only pauses the writes. Any other error ends this member, because a failed sync must
+never be retried.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Literal
+
+import msgspec
+import trio
+
+from microos._base.types import Index
+from microos._cluster.consensus.disk_retry import PAUSE
+from microos._cluster.runtime import Runtime
+from microos._cluster.statistics import QueueStatistics
+from microos._storage.snapshot import drop_older, write_snapshot
+from microos._storage.wal import Wal
+from microos.errors import LimitError, StorageError, UnavailableError
+from microos.raft.composite import Machines
+from microos.raft.core import Raft
+from microos.raft.entry import Persist, SnapshotMark
+from microos.raft.log import size_of
+from microos.raft.replication import INFLIGHT_BYTES_MAX
+from microos.settings import RaftSettings
+
+SNAPSHOT_PAUSE = 5.0
+"""Pause after a failed snapshot [s]. Each try copies the whole state, so it is not short."""
+
+Storage = Literal["ok", "full", "failed"]
+"""`full`: writes are refused, and reads may be outdated. `failed`: this member has stopped."""
+
+
+class SnapshotFailed(msgspec.Struct, frozen=True):
+    """A snapshot could not be written, so the log keeps growing. The node keeps trying."""
+
+    why: str
+
+
+class RaftStorage:
+    """The write-ahead log and the snapshot files of one member.
+
+    Args:
+        on_status: Called when `status` changes.
+        save_files: Writes the files that the current state of the machines refers to.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        settings: RaftSettings,
+        raft: Raft,
+        wal: Wal,
+        machines: Machines,
+        *,
+        on_status: Callable[[Storage], None],
+        save_files: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self._runtime = runtime
+        self._clock = runtime.clock
+        self._settings = settings
+        self._raft = raft
+        self._wal = wal
+        self._machines = machines
+        self._on_status = on_status
+        self._save_files = save_files
+        self._writing: list[Persist] = []
+        self._mark = raft.log.mark
+        """The position of the newest snapshot on disk."""
+        self._restoring: dict[SnapshotMark, tuple[bytes, ...]] = {}
+        """Accepted snapshots that haven't been written yet."""
+        self._snapshotting = False
+        self._nursery: trio.Nursery
+        self._want_turn: Callable[[], None]
+        self.unwritten: list[Persist] = []
+        self.compaction: SnapshotMark | None = None
+        """A new snapshot. The next turn drops the entries that it covers."""
+        since_mark = Index(self._mark.index + 1 if self._mark else 1)
+        self.bytes_since_mark = sum(map(size_of, raft.log.slice(since_mark, machines.applied)))
+        self.status: Storage = "ok"
+        self.failure = ""
+        """Why `status` isn't `ok`."""
+
+    def attach(self, nursery: trio.Nursery, want_turn: Callable[[], None]) -> None:
+        """Write snapshots in `nursery`, and request a turn of the driver after each one."""
+        self._nursery, self._want_turn = nursery, want_turn
+
+    def add_snapshot(self, mark: SnapshotMark, chunks: tuple[bytes, ...]) -> None:
+        """Keep a snapshot from the leader until the batch that refers to it is written."""
+        self._restoring[mark] = chunks
+        self.bytes_since_mark = 0
+
+    def set_status(self, status: Storage, failure: str = "") -> None:
+        if self.status != "failed":
+            self.failure = failure
+            if self.status != status:
+                self.status = status
+                self._on_status(status)
+
+    def compact(self) -> None:
+        """Let the core drop the entries that the newest snapshot covers."""
+        mark, self.compaction = self.compaction, None
+        assert mark is not None
+        first = self._raft.log.first_within(mark.index, self._settings.trailing_bytes)
+        self._raft.compact(mark, first)
+
+    async def close(self) -> None:
+        await self._wal.close()
+
+    def statistics(self) -> QueueStatistics:
+        batches = (*self._writing, *self.unwritten)
+        size = sum(len(entry.data) for batch in batches for entry in batch.entries)
+        # The first term limits a leader's proposals, and the second what it sends to a follower.
+        bound = self._settings.uncommitted_bytes_max + INFLIGHT_BYTES_MAX
+        return QueueStatistics("consensus.unwritten_bytes", size, bound, "refuse", 0)
+
+    def check_writable(self) -> None:
+        """Raise the error for a new command if the disk is full or has failed."""
+        if self.status == "full":
+            raise LimitError(
+                f"this node refuses writes, and its reads may be outdated: {self.failure}",
+                reason="quota",
+            )
+        if self.status == "failed":
+            raise UnavailableError(
+                "this node's storage has failed, so the node has left the Raft group; "
+                "repair the disk, then restart the node",
+                reason="storage",
+            )
+
+    async def write_queued(self) -> Sequence[Persist]:
+        """Write all queued batches with one sync, and return those that are now durable.
+
+        If the disk is full, the batches stay queued, and this returns after a pause.
+
+        Raises:
+            StorageError, OSError: The disk may have any part of it. A failed sync must never be
+                repeated, so do not call this again.
+        """
+        batches = self._writing = self.unwritten
+        self.unwritten = []
+        try:
+            for batch in batches:
+                if batch.snapshot is not None:
+                    await self._write_received(batch.snapshot)
+            await self._wal.write(batches)
+        except StorageError as error:
+            if error.reason != "full":
+                raise
+            self.set_status("full", str(error))
+            self._writing = []
+            self.unwritten = batches + self.unwritten
+            self.snapshot_if_due()
+            await self._clock.sleep_until(self._clock.now() + PAUSE)
+            return ()
+        self.set_status("ok")
+        self._writing = []
+        return batches
+
+    async def _write_received(self, mark: SnapshotMark) -> None:
+        """Write the snapshot received for `mark` to its file, before the log refers to it."""
+        if mark in self._restoring:  # Else it was written before the log had no room.
+            await write_snapshot(self._runtime.disk, mark, self._restoring[mark])
+            del self._restoring[mark]
+        self._mark = mark
+
+    def snapshot_if_due(self) -> None:
+        """Begin a snapshot if the log has grown enough, or if it may have filled the disk."""
+        since = self._machines.applied - (self._mark.index if self._mark else 0)
+        if not self._snapshotting and (
+            since >= self._settings.snapshot_after_entries
+            or self.bytes_since_mark >= self._settings.snapshot_after_bytes
+            or (since > 0 and self.status == "full")
+        ):
+            self._snapshotting = True
+            self._nursery.start_soon(self._snapshot)
+
+    async def _snapshot(self) -> None:
+        """Write a snapshot of the current state; retry until it succeeds."""
+        is_reported = False
+        while True:
+            try:
+                await self._write_snapshot()
+                break
+            except (StorageError, OSError) as error:
+                self._runtime.counters["snapshots.failed"] += 1
+                if not is_reported:
+                    self._runtime.observe("node", SnapshotFailed(str(error)))
+                    is_reported = True
+            await self._clock.sleep_until(self._clock.now() + SNAPSHOT_PAUSE)
+        self._snapshotting = False
+
+    async def _write_snapshot(self) -> None:
+        """Write a snapshot of the current state, then drop the log that it covers."""
+        applied, size = self._machines.applied, self.bytes_since_mark
+        term = self._raft.log.term(applied)
+        if term is None or self._raft.log.pending is not None:
+            return  # A received snapshot is about to replace log and state.
+        mark = SnapshotMark(applied, term, self._machines.configuration, self._machines.time)
+        state = self._machines.freeze()
+        if self._save_files is not None:
+            await self._save_files()
+        await write_snapshot(self._runtime.disk, mark, state)
+        await self._wal.compact(mark)
+        await drop_older(self._runtime.disk, mark)
+        self.bytes_since_mark = max(0, self.bytes_since_mark - size)
+        if self._mark is None or self._mark.index < mark.index:
+            self._mark = self.compaction = mark
+            self._want_turn()
