@@ -11,6 +11,7 @@ from heapq import merge
 from itertools import islice
 
 import msgspec
+from msgspec.structs import astuple
 
 from microos._base.codec import encode
 from microos.errors import RemoteProtocolError
@@ -39,13 +40,22 @@ class AuditRecord(msgspec.Struct, frozen=True, gc=False):
     """The resulting version of a config document; 0 for other targets."""
 
 
+class _Entry(AuditRecord, frozen=True, gc=False, array_like=True):
+    """A record with its hash. Omitting the field names keeps snapshots small."""
+
+    digest: bytes = b""
+
+    def record(self) -> AuditRecord:
+        return AuditRecord(*astuple(self)[:-1])
+
+
 class AuditSnapshot(msgspec.Struct, frozen=True, array_like=True):
     """The state of an `AuditTrail`, as part of its state machine's snapshot."""
 
     start: bytes = b""
     """The hash of the last evicted record."""
-    entries: tuple[tuple[AuditRecord, bytes], ...] = ()
-    """The records and their hashes, oldest first."""
+    entries: tuple[_Entry, ...] = ()
+    """The retained records, oldest first."""
 
 
 class AuditTrail:
@@ -59,27 +69,29 @@ class AuditTrail:
         snapshot = snapshot or AuditSnapshot()
         self._limit = limit
         self._start = snapshot.start
-        self._entries: deque[tuple[AuditRecord, bytes]] = deque()
-        for record, digest in snapshot.entries:
-            self.append(record)
-            if self._entries[-1][1] != digest:
+        self._entries: deque[_Entry] = deque()
+        for entry in snapshot.entries:
+            self.append(entry.record())
+            if self._entries[-1].digest != entry.digest:
                 raise RemoteProtocolError(
-                    f"the audit record of revision {record.revision:#x} does not match its hash"
+                    f"the audit record of revision {entry.revision:#x} does not match its hash"
                 )
 
     def append(self, record: AuditRecord) -> None:
         """Add a record, evicting the oldest one if the trail is full."""
-        previous = self._entries[-1][1] if self._entries else self._start
-        self._entries.append((record, sha256(previous + encode(record)).digest()))
+        previous = self._entries[-1].digest if self._entries else self._start
+        fields = astuple(record)
+        fields += (sha256(previous + encode(fields)).digest(),)
+        self._entries.append(_Entry(*fields))
         if len(self._entries) > self._limit:
-            self._start = self._entries.popleft()[1]
+            self._start = self._entries.popleft().digest
 
     def __iter__(self) -> Iterator[AuditRecord]:
         # Iterate over a copy, because application threads read while the node appends.
-        return (record for record, _ in tuple(self._entries))
+        return map(_Entry.record, tuple(self._entries))
 
     def __reversed__(self) -> Iterator[AuditRecord]:
-        return (record for record, _ in reversed(tuple(self._entries)))
+        return map(_Entry.record, reversed(tuple(self._entries)))
 
     def snapshot(self) -> AuditSnapshot:
         """Return the state from which an equal trail can be created."""

@@ -313,14 +313,14 @@ class Config(Handle):
         reverse: bool = False,
         namespace: str = DEFAULT,
     ) -> tuple[AuditRecord, ...]:
-        """Return the last changes of all documents that this program may read, newest first.
+        """Return the audit records of the documents that this process may read, newest first.
 
-        All nodes have the same records. The cluster keeps the last 10,000. No I/O.
+        Every node holds the latest 10,000 records, so this needs no I/O.
 
         Args:
             name: Only changes of this document.
             author: Only changes by this account, or by the node with this name.
-            since, until: Only changes in this time [s since 1970].
+            since, until: Only changes between these Unix times.
             limit: Maximum number of changes.
             offset: Number of changes to skip.
             reverse: Return the oldest first.

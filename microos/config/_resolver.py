@@ -124,11 +124,11 @@ class ConfigResolver:
 
     def names(self, namespace: str) -> list[str]:
         """Return the sorted names of the documents in all layers."""
-        names = set(self._machine.names(namespace))
+        known = set(self._machine.names(namespace))
         if namespace == DEFAULT:
             for source in (*self._below, *self._above):
-                names.update(source.documents)
-        return sorted(names)
+                known.update(source.documents)
+        return sorted(known)
 
     def layers(self, name: str) -> list[tuple[ConfigSource, list[bytes]]]:
         """Return the status of each layer with its documents for `name`, lowest layer first."""

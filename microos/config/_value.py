@@ -49,7 +49,7 @@ class ConfigFault(msgspec.Struct, frozen=True):
 
 
 class ValueIgnored(msgspec.Struct, frozen=True):
-    """A value does not have the type that the program declares. The last valid one stays in use."""
+    """A value doesn't match its declared type, so the last valid value stays in use."""
 
     path: str
     why: str
@@ -306,10 +306,10 @@ class DeclaredValues:
     async def check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigFault, ...]:
         """Ask every node to validate an encoded document. See `Config.check`."""
         self._resolver.cluster.protect_secrets(name, data, DEFAULT, is_secret=False)
-        answers, _ = await call_all(
+        responses, _ = await call_all(
             self._kernel, FAULTS, encode((name, data)), tuple[ConfigFault, ...], timeout
         )
-        return tuple(dict.fromkeys(fault for found in answers.values() for fault in found))
+        return tuple(dict.fromkeys(fault for found in responses.values() for fault in found))
 
     async def _serve_faults(self, call: Incoming) -> bytes:
         name, document = _decode_check(call.body)

@@ -285,7 +285,7 @@ def test_an_altered_audit_record_is_detected_and_named(monkeypatch: pytest.Monke
     assert [record.revision for record in log.machine.audit] == [packed(1, n) for n in (3, 4, 5)]
 
     state = msgspec.msgpack.decode(log.machine.freeze())
-    state[1][1][1][0]["node"] = "eve"
+    state[1][1][1][2] = "eve"
 
     with pytest.raises(RemoteProtocolError, match=f"{packed(1, 4):#x}"):
         ConfigMachine().restore(encode(state))
