@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import sys
+from collections.abc import Callable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -89,3 +90,76 @@ def test_few_modules_import_ssl_or_x509(name: str, importers: set[str]) -> None:
 @pytest.mark.parametrize("word", ["utils", "common", "base", "misc", "manager", "helpers"])
 def test_module_names_are_specific(word: str) -> None:
     assert word not in {path.stem.lstrip("_") for path in MODULES}
+
+
+# A protocol core keeps its state in one object, so that every transition is one synchronous call.
+PROTOCOL_CORES = {"gossip", "raft", "ring", "rpc"}
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def classes(paths: list[Path]) -> Iterator[ast.ClassDef]:
+    for path in paths:
+        tree = ast.parse(path.read_text(encoding="utf-8"))
+        yield from (node for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
+
+
+def constructors(cls: ast.ClassDef) -> list[Function]:
+    return [node for node in cls.body if isinstance(node, Function) and node.name == "__init__"]
+
+
+def count_methods(cls: ast.ClassDef) -> int:
+    """Count methods and properties. Overloads count once."""
+    return len({node.name for node in cls.body if isinstance(node, Function)})
+
+
+def count_attributes(cls: ast.ClassDef) -> int:
+    return len(
+        {
+            node.attr
+            for node in ast.walk(cls)
+            if isinstance(node, ast.Attribute)
+            and isinstance(node.ctx, ast.Store)
+            and ast.unparse(node.value) == "self"
+        }
+    )
+
+
+def count_constructor_lines(cls: ast.ClassDef) -> int:
+    return sum((init.end_lineno or 0) - init.lineno + 1 for init in constructors(cls))
+
+
+@pytest.mark.parametrize(
+    ("measure", "limit", "exceptions"),
+    [
+        (
+            count_methods,
+            31,  # As many as trio's largest class has.
+            {
+                "Bucket": 35,  # A public handle, with one documented method per operation.
+                "Consumer": 35,  # A sans-I/O core, like those in `PROTOCOL_CORES`.
+                "Links": 42,  # Dialing and accepting race for the same link to each peer.
+                "StoreDriver": 33,  # The hot path of the store, with a method per operation.
+            },
+        ),
+        (count_attributes, 30, {}),
+        (count_constructor_lines, 60, {"Node": 120}),  # It creates every feature.
+    ],
+    ids=["methods", "attributes", "constructor lines"],
+)
+def test_classes_stay_small(
+    measure: Callable[[ast.ClassDef], int], limit: int, exceptions: dict[str, int]
+) -> None:
+    found = classes([path for path in MODULES if unit(path) not in PROTOCOL_CORES])
+
+    too_large = {c.name: measure(c) for c in found if measure(c) > exceptions.get(c.name, limit)}
+
+    assert too_large == {}, "compose these classes from parts with one job each"
+
+
+def test_the_kernel_passes_parts_instead_of_callbacks() -> None:
+    for cls in classes([path for path in MODULES if unit(path) == "_cluster"]):
+        for init in constructors(cls):
+            parameters = init.args.args + init.args.kwonlyargs
+            annotations = [ast.unparse(p.annotation) for p in parameters if p.annotation]
+            assert sum("Callable" in text for text in annotations) <= 5, cls.name
