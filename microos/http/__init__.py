@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos.http._application import create as create_app
+    from microos.http._application import create_app
     from microos.http._client import HttpxTransport
     from microos.http._identity import AsgiAuthMiddleware, WsgiAuthMiddleware, requires
     from microos.http._session import RequestsAdapter

@@ -61,7 +61,7 @@ LOGINS_OF_ONE = 32
 """Those of one client. Otherwise, it could keep all others from logging in."""
 
 
-def create(node: Any = None) -> Starlette:
+def create_app(node: Any = None) -> Starlette:
     """Return the application.
 
     Args:

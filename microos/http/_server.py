@@ -13,7 +13,7 @@ from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
 from microos._base.types import Address
 from microos.errors import UnavailableError
-from microos.http._application import create
+from microos.http._application import create_app
 
 STOP_TIMEOUT = 2
 """Longest wait for requests in progress when the server stops [s]."""
@@ -91,7 +91,7 @@ class Server:
         Args:
             node: A node of `microos.blocking`.
         """
-        app = create(node)
+        app = create_app(node)
         config = uvicorn.Config(
             app,
             http=Connection,

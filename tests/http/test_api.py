@@ -29,7 +29,7 @@ from microos._admin.cluster_view import ClusterView
 from microos._admin.operations import dashboard, node_statistics
 from microos._admin.registry import operations
 from microos.auth._cluster import AdmittedMachine
-from microos.http import _application as application
+from microos.http import create_app
 from microos.metrics import _traffic as traffic
 from tests.proc.processes import CLUSTER, TIMEOUT, Process, Processes, eventually, free_port
 
@@ -109,7 +109,7 @@ def test_answers_have_the_documented_form(tmp_path: Path, monkeypatch: pytest.Mo
         with blocking.open(shop, settings=settings, seeds=nodes.seeds) as node:
             node.wait_ready()
             app = FastAPI()
-            app.mount("/microos", application.create())
+            app.mount("/microos", create_app())
             client = TestClient(
                 app,
                 base_url="http://127.0.0.1:8000",
@@ -370,7 +370,7 @@ PROGRAM_WITH_NODE = """
 from contextlib import asynccontextmanager
 import microos, microos.aio, uvicorn
 from fastapi import FastAPI
-from microos.http import _application as application
+from microos.http import create_app
 
 @asynccontextmanager
 async def lifespan(app):
@@ -378,7 +378,7 @@ async def lifespan(app):
         yield
 
 app = FastAPI(lifespan=lifespan)
-app.mount("/microos", application.create())
+app.mount("/microos", create_app())
 uvicorn.run(app, port={port})
 """
 

@@ -15,7 +15,7 @@ from microos._admin import registry
 from microos._admin.registry import operation, operations
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import key_text
-from microos.http import _application as application
+from microos.http import create_app
 from microos.http._endpoint import bindings
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -53,7 +53,7 @@ def connect() -> Iterator[Connect]:
             if scopes:
                 token = node.auth.issue("ann", secret, scopes=scopes).access_token
             return TestClient(
-                application.create(node),
+                create_app(node),
                 base_url="http://127.0.0.1/api/v1",
                 client=("127.0.0.1", 50000),
                 headers={"authorization": f"Bearer {token}"},

@@ -28,7 +28,7 @@ from microos._admin.operations.event import publish_batch
 from microos._base.limits import KEY_SIZE
 from microos._portal.proxy import handle_of
 from microos._security.keyring import key_text
-from microos.http import _application as application
+from microos.http import create_app
 from microos.http._endpoint import HttpCaller, OperationEndpoint, StreamReader
 from microos.http._events import BATCH, parse
 from microos.http._guard import TOKEN
@@ -54,7 +54,7 @@ def node() -> Iterator[blocking.Node]:
 def client(node: blocking.Node) -> TestClient:
     secret = node.auth.accounts.create("ann", scopes=["event:read", "event:write"])
     return TestClient(
-        application.create(node),
+        create_app(node),
         base_url="http://127.0.0.1:8000/api/v1",
         client=("127.0.0.1", 50000),
         headers={"authorization": f"Bearer {node.auth.issue('ann', secret).access_token}"},

@@ -13,7 +13,7 @@ from fastapi import FastAPI
 from starlette.types import ASGIApp, Message, Scope
 
 from microos._security.access import Identity
-from microos.http import _application as application
+from microos.http import create_app
 from microos.http._endpoint import bindings
 
 TOKEN = "7c1d" * 16
@@ -32,7 +32,7 @@ def basic(credentials: str) -> dict[str, str]:
 def mounted(token: str = TOKEN) -> ASGIApp:
     """Return a program that mounts the application. Its node has nothing but a token."""
     app = FastAPI()
-    app.mount("/microos", application.create(SimpleNamespace(http_token=token)))
+    app.mount("/microos", create_app(SimpleNamespace(http_token=token)))
     return cast(ASGIApp, app)
 
 
@@ -186,7 +186,7 @@ def test_no_other_website_can_change_something_with_an_account(
 ) -> None:
     identity = Identity("ann", frozenset())
     auth = SimpleNamespace(verify=lambda token: identity)
-    app = application.create(SimpleNamespace(http_token=TOKEN, auth=auth))
+    app = create_app(SimpleNamespace(http_token=TOKEN, auth=auth))
     headers = {"authorization": "Bearer a.b.c", **headers}
 
     assert ask(app, headers, path="/api/v1/calls", method="POST")[0] == status

@@ -32,7 +32,7 @@ from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE
 from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import OverloadedError
 from microos.http import _application as application
-from microos.http import _limits
+from microos.http import _limits, create_app
 from microos.http import _oauth as oauth
 from microos.http._responses import RawResponse
 from tests.proc.processes import CLUSTER, Processes, eventually
@@ -219,7 +219,7 @@ def test_the_issuer_of_a_mounted_server_is_its_public_url(configured: str) -> No
     settings = microos.Settings.local(secret=key_text(bytes(KEY_SIZE)), auth={"issuer": configured})
     with blocking.open(settings=settings) as node:
         secret = node.auth.accounts.create("billing")
-        client = TestClient(Starlette(routes=[Mount("/oauth", application.create(node))]))
+        client = TestClient(Starlette(routes=[Mount("/oauth", create_app(node))]))
         metadata = client.get("/oauth/.well-known/openid-configuration").json()
         form = {"grant_type": "client_credentials", "client_id": "billing", "client_secret": secret}
         token = client.post("/oauth/oauth/token", data=form).json()["access_token"]

@@ -10,14 +10,14 @@ from typing import Any
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from microos.http import _application as application
+from microos.http import create_app
 from microos.http._pages import FOLDER, TYPES
 
 SERVED = [path for path in FOLDER.rglob("*") if path.suffix in TYPES]
 
 
 def test_the_console_is_small() -> None:
-    client = TestClient(application.create())
+    client = TestClient(create_app())
     [prefix] = set(re.findall("console/[0-9a-f]{16}", client.get("/").text))
 
     responses = [client.get(f"/{prefix}/{path.relative_to(FOLDER)}") for path in SERVED]
@@ -48,7 +48,7 @@ def test_vendored_libraries_are_unmodified() -> None:
 
 
 def test_the_only_inline_script_that_may_run_is_the_import_map() -> None:
-    page = TestClient(application.create()).get("/")
+    page = TestClient(create_app()).get("/")
 
     [import_map] = re.findall(rb'(?s)<script type="importmap">(.*?)</script>', page.content)
 
@@ -62,7 +62,7 @@ def directives_of(page: Any) -> set[str]:
 
 def test_a_program_serves_the_console_under_its_own_path() -> None:
     app = FastAPI()
-    app.mount("/tools/microos", application.create())
+    app.mount("/tools/microos", create_app())
     client = TestClient(app)
 
     page = client.get("/tools/microos/")

@@ -19,7 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import microos
 from microos import blocking, metrics
 from microos._base.extras import missing_extra
-from microos.http import _application as application
+from microos.http import create_app
 from tests.proc.processes import Process, Processes, eventually, free_port
 from tests.servers.programs import program
 
@@ -78,7 +78,7 @@ def test_a_node_that_waits_for_its_cluster_is_alive_but_not_ready(tmp_path: Path
 
 
 def test_only_a_critical_check_makes_a_node_not_ready() -> None:
-    client, stock = TestClient(application.create()), microos.Service("stock")
+    client, stock = TestClient(create_app()), microos.Service("stock")
     found: list[str | Exception] = [""]
 
     @stock.check(every=0.05)
@@ -164,7 +164,7 @@ def test_prometheus_scrapes_a_node(node: tuple[Process, str], tmp_path: Path) ->
 def test_the_application_can_be_mounted_and_shows_all_metrics() -> None:
     metrics.Counter("books_sold", "Books sold.").inc(3)
     app = FastAPI()
-    app.mount("/microos", application.create())
+    app.mount("/microos", create_app())
     client = TestClient(app)
     assert "books_sold_total 3" in client.get("/microos/metrics").text
     assert client.get("/microos/health/live").status_code == 503
