@@ -13,7 +13,9 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Any
 
-from microos._admin.output import local_time, missing
+import msgspec
+
+from microos._admin.output import missing
 from microos._admin.parameters import parse_label
 from microos._base.limits import EVENTS_TOGETHER, KEY_SIZE
 from microos._cli import access, backup, completion, console, lock, overview, route  # noqa: F401
@@ -21,7 +23,6 @@ from microos._cli.derived import LOCAL, CommandTable, custom, nonempty, word_typ
 from microos._cli.exits import INTERRUPTED, USAGE, failed, unwritten
 from microos._cli.target import Target, click, print_data, write
 from microos._security.keyring import key_id, key_text
-from microos._telemetry.log_record import quoted, shown
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.settings import DEFAULT_NODE
 
@@ -204,6 +205,9 @@ def traces(target: Target, **query: Any) -> None:
 @custom("logs")
 @click.option("--follow", is_flag=True, help="Print new lines every second, until Ctrl-C.")
 def logs(target: Target, follow: bool, **query: Any) -> None:
+    # Imported here because other commands would start more slowly.
+    from microos.log._recent import Line, format_line
+
     after: dict[str, float] = {}
     silent: list[str] = []
     while True:
@@ -213,23 +217,15 @@ def logs(target: Target, follow: bool, **query: Any) -> None:
             if not (follow and after):
                 raise
             page = {"lines": [], "missing": [str(error)]}
-        for line in page["lines"]:
-            target.show(line, _log_line(line))
-            after[line["node"]] = line["time"]
+        for line in msgspec.convert(page["lines"], list[Line]):
+            click.echo(format_line(line, as_json=target.as_json))
+            after[line.node] = line.time
         if page["missing"] != silent:
             silent = page["missing"]
             write(missing(silent))
         if not follow:
             return
         time.sleep(1.0)
-
-
-def _log_line(line: dict[str, Any]) -> str:
-    clock = local_time(line["time"], "%H:%M:%S")
-    fields = "".join(f" {key}={quoted(value)}" for key, value in line["fields"].items())
-    trace = f"\n{line['traceback']}" if line["traceback"] else ""
-    text = shown(f"{line['node']} {line['logger']}: {line['text']}{fields}{trace}")
-    return f"{clock} {line['level']:<7} {text}"
 
 
 @custom("top")

@@ -169,6 +169,8 @@ class EcsFormatter(logging.Formatter):
             "process.pid": record.process,
             "log.logger": record.name,
         }
+        if record.process is None:  # Lines that were read from other nodes have no process id.
+            del line["process.pid"]
         if record.lineno:  # Lines of a node have none.
             line["log.origin.file.name"] = record.filename
             line["log.origin.file.line"] = record.lineno

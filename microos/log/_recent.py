@@ -11,7 +11,15 @@ import msgspec
 
 from microos._base import limits
 from microos._telemetry.log_record import text_of
-from microos.log._formats import IMMUTABLE, event_of, ids_of, traces_of
+from microos.log._formats import (
+    IDENTITY,
+    IMMUTABLE,
+    ConsoleFormatter,
+    EcsFormatter,
+    event_of,
+    ids_of,
+    traces_of,
+)
 from microos.log._logger import Event, level_number
 
 FIELDS_MAX = 20
@@ -147,6 +155,19 @@ def line_of(record: logging.LogRecord) -> Line:
         text_of("\n".join(traces_of(record)))[-limits.LOG_TEXT_MAX :],
         ids_of(record)[0],
     )
+
+
+def format_line(line: Line, *, as_json: bool) -> str:
+    """Format a line from any node as that node's own outputs do, and add the node's name."""
+    name = line.logger if as_json else f"{line.node} {line.logger}"
+    event: Any = Event(line.text, line.fields)
+    record = logging.LogRecord(name, logging.NOTSET, "", 0, event, (), None)
+    record.levelname, record.stack_info, record.process = line.level, line.traceback, None
+    record.created, record.msecs = line.time, line.time % 1 * 1000 // 1
+    setattr(record, IDENTITY, {"service.node.name": line.node})
+    if as_json:
+        return EcsFormatter({"trace.id": line.trace} if line.trace else {}).format(record)
+    return ConsoleFormatter(has_colors=False).format(record)
 
 
 def _short(value: Any) -> Any:

@@ -7,11 +7,13 @@ import logging
 import time
 from functools import partial
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
 import microos
 from microos import blocking, log
+from microos._cli import commands
 from microos.log import _output as output
 from microos.log import _recent as recent
 from microos.log._formats import EcsFormatter
@@ -63,10 +65,7 @@ def test_all_nodes_are_asked_and_lines_are_sorted(tmp_path: Path) -> None:
                 answer = nodes.all[0].ask("logs", text="order of ann")
                 assert [line["node"] for line in answer["lines"]] == [node.name]
             finally:
-                assert output._handler is not None
-                logging.getLogger().removeHandler(output._handler)
-                output._handler.close()
-                output._handler = None
+                output.uninstall()
 
             dead = nodes.all[2]
             dead.kill()
@@ -118,6 +117,26 @@ def test_the_daemon_writes_the_same_json_to_standard_output_and_to_its_file(tmp_
     assert lines == (node.data / "log.json").read_text().splitlines()
     messages = [json.loads(line)["message"] for line in lines]
     assert {"node.opened", "node.ready", "node.leaving", "node.left"} <= set(messages)
+
+
+def test_the_logs_command_prints_the_formats_of_the_daemon(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with Processes(tmp_path) as nodes:
+        (node,) = nodes.form(1)
+        command = ["logs", "--node", node.address, "--cluster", nodes.cluster, "--timeout", "30"]
+        for options in ((), ("--json",)):
+            assert commands.run([*command, "--text", "node.opened", *options]) == 0
+        assert node.terminate() == 0
+
+    text, printed = capfd.readouterr().out.splitlines()
+    (own,) = [line for line in node.log_text().splitlines() if "node.opened" in line]
+    assert sorted(text.split()[1:]) == sorted(["a", *own.split()[1:]])
+    stored = map(json.loads, (node.data / "log.json").read_text().splitlines())
+    (opened,) = [line for line in stored if line["message"] == "node.opened"]
+    for key in ("service.name", "service.version", "process.pid"):
+        del opened[key]
+    assert json.loads(printed) == {**opened, "service.node.name": "a", "@timestamp": ANY}
 
 
 def test_a_level_is_set_in_all_processes_and_ends(
