@@ -50,14 +50,21 @@ def _completer(read: Callable[[Client, dict[str, Any]], Iterable[str]]) -> Compl
     return complete
 
 
-@_completer
-def members(client: Client, _: dict[str, Any]) -> Iterable[str]:
-    return [member["name"] for member in client.call("members")]
+def _names(operation: str, field: str = "") -> Complete:
+    """Complete with the list that an admin operation returns, or with one field of its rows."""
+    return _completer(
+        lambda client, _: [row[field] if field else row for row in client.call(operation)]
+    )
 
 
-@_completer
-def services(client: Client, _: dict[str, Any]) -> Iterable[str]:
-    return [found["service"] for found in client.call("services")]
+members = _names("members", "name")
+services = _names("services", "service")
+documents = _names("config.list")
+buckets = _names("kv.list")
+groups = _names("event.groups", "name")
+databases = _names("db", "database")
+accounts = _names("account.list", "name")
+metrics = _names("metrics", "name")
 
 
 @_completer
@@ -67,31 +74,9 @@ def endpoints(client: Client, _: dict[str, Any]) -> Iterable[str]:
 
 
 @_completer
-def documents(client: Client, _: dict[str, Any]) -> Iterable[str]:
-    names: list[str] = client.call("config.list")
-    return names
-
-
-@_completer
-def buckets(client: Client, _: dict[str, Any]) -> Iterable[str]:
-    names: list[str] = client.call("kv.list")
-    return names
-
-
-@_completer
 def topics(client: Client, _: dict[str, Any]) -> Iterable[str]:
     with client.stream("event.search", limit=EVENTS, reverse=True) as events:
         return [event["topic"] for event in events]
-
-
-@_completer
-def groups(client: Client, _: dict[str, Any]) -> Iterable[str]:
-    return [group["name"] for group in client.call("event.groups")]
-
-
-@_completer
-def databases(client: Client, _: dict[str, Any]) -> Iterable[str]:
-    return [found["database"] for found in client.call("db")]
 
 
 @_completer
@@ -107,16 +92,6 @@ def locks(client: Client, _: dict[str, Any]) -> Iterable[str]:
 @_completer
 def leaders(client: Client, _: dict[str, Any]) -> Iterable[str]:
     return [each["name"] for each in client.call("locks") if each["namespace"] == LEADERS]
-
-
-@_completer
-def accounts(client: Client, _: dict[str, Any]) -> Iterable[str]:
-    return [account["name"] for account in client.call("account.list")]
-
-
-@_completer
-def metrics(client: Client, _: dict[str, Any]) -> Iterable[str]:
-    return [metric["name"] for metric in client.call("metrics")]
 
 
 @click.command()

@@ -158,9 +158,7 @@ def node_options() -> list[click.Parameter]:
     """Return the options of every command that talks to a node: the fields of `Target`."""
     return [
         click.Option(
-            [
-                "--node",
-            ],
+            ["--node"],
             metavar="HOST:PORT",
             type=address_type,
             envvar="MICROOS_NODE",
@@ -170,9 +168,7 @@ def node_options() -> list[click.Parameter]:
             f"machine, or else {DEFAULT_NODE}.",
         ),
         click.Option(
-            [
-                "--cluster",
-            ],
+            ["--cluster"],
             metavar="LABEL",
             envvar="MICROOS_CLUSTER",
             default="local",
@@ -180,9 +176,7 @@ def node_options() -> list[click.Parameter]:
             help="Label of the cluster. Also MICROOS_CLUSTER.",
         ),
         click.Option(
-            [
-                "--timeout",
-            ],
+            ["--timeout"],
             metavar="SECONDS",
             type=Seconds(min=0.0, max=86_400.0, min_open=True),
             envvar="MICROOS_TIMEOUT",
@@ -191,23 +185,14 @@ def node_options() -> list[click.Parameter]:
             help="Longest wait for an answer. Also MICROOS_TIMEOUT.",
         ),
         click.Option(
-            [
-                "--secret-file",
-            ],
+            ["--secret-file"],
             metavar="FILE",
             callback=_keep_secret,
             expose_value=False,
             is_eager=True,
             help="File with the cluster secret, if the cluster has one. Also MICROOS_SECRET.",
         ),
-        click.Option(
-            [
-                "--json",
-                "as_json",
-            ],
-            is_flag=True,
-            help="Print JSON, one value per line.",
-        ),
+        click.Option(["--json", "as_json"], is_flag=True, help="Print JSON, one value per line."),
     ]
 
 

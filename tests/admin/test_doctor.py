@@ -49,8 +49,7 @@ Damage = Callable[[Picture], Picture]
 def changed(name: str, **changes: Any) -> Damage:
     """Return a change of one node."""
     return lambda seen: replace(
-        seen,
-        nodes=tuple(replace(n, **changes) if n.name == name else n for n in seen.nodes),
+        seen, nodes=tuple(replace(n, **changes) if n.name == name else n for n in seen.nodes)
     )
 
 

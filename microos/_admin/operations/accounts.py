@@ -11,27 +11,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
-from microos._admin.output import (
-    Acknowledged,
-    Output,
-    local_time,
-    project,
-    table,
-)
-from microos._admin.parameters import (
-    DURATION,
-    HIDDEN,
-    Cli,
-    Ttl,
-)
+from microos._admin.output import Acknowledged, Output, local_time, project, table
+from microos._admin.parameters import DURATION, HIDDEN, Cli, Ttl
 from microos._admin.registry import GROUPS, Arguments, operation
 from microos._base import limits
-from microos._security.access import (
-    ADMIN,
-    Actor,
-    Identity,
-    actor,
-)
+from microos._security.access import ADMIN, Actor, Identity, actor
 
 if TYPE_CHECKING:
     from microos._node.node import Node

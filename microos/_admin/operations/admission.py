@@ -6,23 +6,11 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from microos._admin.output import (
-    Acknowledged,
-    table,
-    time_in,
-)
-from microos._admin.parameters import (
-    DURATION,
-    WAIT_MAX,
-    Cli,
-    MemberName,
-    ServiceName,
-)
+from microos._admin.output import Acknowledged, table, time_in
+from microos._admin.parameters import DURATION, WAIT_MAX, Cli, MemberName, ServiceName
 from microos._admin.registry import GROUPS, operation
 from microos._base import limits
-from microos._security.access import (
-    ADMIN,
-)
+from microos._security.access import ADMIN
 
 if TYPE_CHECKING:
     from microos._node.node import Node

@@ -7,20 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta
 
-from microos._admin.output import (
-    Acknowledged,
-)
-from microos._admin.parameters import (
-    HIDDEN,
-)
+from microos._admin.output import Acknowledged
+from microos._admin.parameters import HIDDEN
 from microos._admin.registry import Caller, operation
 from microos._base import limits
-from microos._security.access import (
-    ADMIN,
-)
-from microos.errors import (
-    LimitError,
-)
+from microos._security.access import ADMIN
+from microos.errors import LimitError
 
 if TYPE_CHECKING:
     from microos._node.node import Node

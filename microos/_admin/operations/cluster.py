@@ -9,23 +9,11 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 from msgspec import Struct
 
-from microos._admin.output import (
-    Output,
-    TextTable,
-    project,
-    properties,
-    table,
-)
+from microos._admin.output import Output, TextTable, project, properties, table
 from microos._admin.registry import Arguments, Caller, operation
 from microos._cluster.statistics import NodeStatistics
-from microos._security.access import (
-    ADMIN_READ,
-)
-from microos.errors import (
-    NoQuorumError,
-    RejectedError,
-    ShutdownError,
-)
+from microos._security.access import ADMIN_READ
+from microos.errors import NoQuorumError, RejectedError, ShutdownError
 
 if TYPE_CHECKING:
     from microos._admin.doctor import Finding

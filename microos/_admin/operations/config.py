@@ -22,22 +22,11 @@ from microos._admin.output import (
     time_in,
     value_only,
 )
-from microos._admin.parameters import (
-    HIDDEN,
-    AuditLimit,
-    Cli,
-    Json,
-    Version,
-)
+from microos._admin.parameters import HIDDEN, AuditLimit, Cli, Json, Version
 from microos._admin.registry import GROUPS, Arguments, Caller, operation
 from microos._base import limits
-from microos._security.access import (
-    ADMIN,
-)
-from microos.errors import (
-    MicroosError,
-    RejectedError,
-)
+from microos._security.access import ADMIN
+from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node

@@ -16,19 +16,8 @@ from microos._admin.cluster_view import (
     health_of,
     rates_of,
 )
-from microos._admin.output import (
-    json_text,
-    table,
-    value_only,
-)
-from microos._admin.parameters import (
-    PAGE_SIZE,
-    Cli,
-    Json,
-    Ttl,
-    Version,
-    parse_label,
-)
+from microos._admin.output import json_text, table, value_only
+from microos._admin.parameters import PAGE_SIZE, Cli, Json, Ttl, Version, parse_label
 from microos._admin.registry import GROUPS, Caller, operation, view
 from microos._base import limits
 

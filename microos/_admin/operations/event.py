@@ -10,22 +10,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from microos._admin.cluster_view import milliseconds
-from microos._admin.output import (
-    Output,
-    json_text,
-    local_time,
-    project,
-    table,
-)
-from microos._admin.parameters import (
-    DURATION,
-    HIDDEN,
-    WAIT_MAX,
-    Cli,
-    Json,
-    UnixTime,
-    parse_label,
-)
+from microos._admin.output import Output, json_text, local_time, project, table
+from microos._admin.parameters import DURATION, HIDDEN, WAIT_MAX, Cli, Json, UnixTime, parse_label
 from microos._admin.registry import GROUPS, Arguments, Caller, operation, view
 from microos._base import limits
 from microos._telemetry.log_record import quoted, shown

@@ -7,15 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from microos._admin.output import (
-    table,
-    time_in,
-)
-from microos._admin.parameters import (
-    HIDDEN,
-    Cli,
-    Ttl,
-)
+from microos._admin.output import table, time_in
+from microos._admin.parameters import HIDDEN, Cli, Ttl
 from microos._admin.registry import Caller, operation
 from microos._base import limits
 

@@ -7,19 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from microos._admin.operations.accounts import AccountSummary, list_accounts
-from microos._admin.output import (
-    Output,
-    TextTable,
-    missing,
-    project,
-    table,
-    time_in,
-)
-from microos._admin.parameters import (
-    AuditLimit,
-    Cli,
-    UnixTime,
-)
+from microos._admin.output import Output, TextTable, missing, project, table, time_in
+from microos._admin.parameters import AuditLimit, Cli, UnixTime
 from microos._admin.registry import GROUPS, Arguments, operation, operations, view
 from microos._security.access import (
     ADMIN,
@@ -32,9 +21,7 @@ from microos._security.access import (
     check_resource,
     command_scope,
 )
-from microos.errors import (
-    ConflictError,
-)
+from microos.errors import ConflictError
 
 if TYPE_CHECKING:
     from microos._node.node import Node

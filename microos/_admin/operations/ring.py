@@ -7,15 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET, Struct, UnsetType
 
-from microos._admin.output import (
-    Output,
-    TextTable,
-    project,
-    properties,
-)
-from microos._admin.parameters import (
-    MemberName,
-)
+from microos._admin.output import Output, TextTable, project, properties
+from microos._admin.parameters import MemberName
 from microos._admin.registry import GROUPS, Arguments, operation
 
 if TYPE_CHECKING:

@@ -20,18 +20,10 @@ from microos._admin.output import (
     table,
     time_in,
 )
-from microos._admin.parameters import (
-    Cli,
-    EndpointName,
-    Json,
-    ServiceName,
-    UnixTime,
-)
+from microos._admin.parameters import Cli, EndpointName, Json, ServiceName, UnixTime
 from microos._admin.registry import Arguments, operation
 from microos._base import limits
-from microos.errors import (
-    RejectedError,
-)
+from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node

@@ -8,21 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from microos._admin.output import (
-    Notice,
-    Output,
-    TextTable,
-    missing,
-    project,
-    table,
-    time_in,
-)
-from microos._admin.parameters import (
-    HIDDEN,
-    Cli,
-    ServiceName,
-    UnixTime,
-)
+from microos._admin.output import Notice, Output, TextTable, missing, project, table, time_in
+from microos._admin.parameters import HIDDEN, Cli, ServiceName, UnixTime
 from microos._admin.registry import GROUPS, Arguments, Caller, operation, view
 from microos._base import limits
 from microos._telemetry.log_record import quoted, shown
