@@ -162,7 +162,7 @@ class SqlDatabase:
         cursor.execute(statement.replace("?", "%s"), values)
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
-        """See `DatabaseBackend`. All writes are transactions, so only a failed commit is uncertain."""
+        """See `DatabaseBackend`. Writes are transactions, so only a commit is uncertain."""
         if isinstance(error, _CommitError):
             return UncertainError
         driver = self._driver
