@@ -59,6 +59,7 @@ EXEMPT = {
     "trace/_web.py": ("*", "requests to real programs"),
     "trace/_otel.py": ("*", "the spans of real programs"),
     "_telemetry/background_sender.py": ("*", "real threads"),
+    "auth/_new_secret.py": ("*", "called by applications, never by a node"),
     "_telemetry/process_metrics.py": ("*", "figures of the real process"),
     "metrics/_statsd.py": ("*", "a real socket"),
     "metrics/_otlp.py": ("*", "a real collector"),

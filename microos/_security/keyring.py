@@ -50,13 +50,6 @@ class SealError(RemoteProtocolError):
 # Keys as texts.
 
 
-def generate_secret() -> str:
-    """Return a new random cluster secret for `Settings.secret`, as `microos keygen` does."""
-    from secrets import token_bytes  # det: applications call it, nodes never do
-
-    return key_text(token_bytes(limits.KEY_SIZE))
-
-
 def key_text(key: bytes) -> str:
     """Return a key in base64, as users write it."""
     assert len(key) == limits.KEY_SIZE

@@ -10,8 +10,10 @@ once (`event/_messages.py`), and to the groups of durable subscribers, at least 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
+from math import inf
 from typing import Any, Generic, TypeVar, overload
 
 import msgspec
@@ -301,6 +303,7 @@ class Events(Handle):
         limit: int = 10,
         offset: int = 0,
         reverse: bool = False,
+        timeout: float = inf,
     ) -> list[Event[Any]]:
         """Return events that are still kept, in the order in which they were stored.
 
@@ -319,6 +322,7 @@ class Events(Handle):
             limit: Most events to return. There are fewer if these have more than 8 MiB.
             offset: Number of events to leave out first.
             reverse: Return the newest ones first.
+            timeout: Seconds after which to raise `UnavailableError`.
 
         Raises:
             ValueError: The topic is invalid.
@@ -335,24 +339,40 @@ class Events(Handle):
         selection = Selection(
             (topic,), key=key, origin=origin, since=since, until=until or float("inf")
         )
-        if after is None:
-            page = await self._store.search(selection, limit=limit, offset=offset, reverse=reverse)
-            self._report_missing(page, selection)
-        elif offset or reverse:
-            raise ValueError("search: `after` excludes `offset` and `reverse`; leave them out")
-        else:
-            page = await self._read(after, selection)
+        with self._within("search", timeout):
+            if after is None:
+                page = await self._store.search(
+                    selection, limit=limit, offset=offset, reverse=reverse
+                )
+                self._report_missing(page, selection)
+            elif offset or reverse:
+                raise ValueError("search: `after` excludes `offset` and `reverse`; leave them out")
+            else:
+                page = await self._read(after, selection)
         reader = Reader(UNTYPED)
         return [reader.event(found) for found in self._readable(page.events[:limit])]
 
-    async def chain(self, key: str) -> list[Event[Any]]:
+    async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:
         """Return all events with a key, of all topics, in the order in which they were stored."""
         require_text("key", key)
         if not key:
             raise ValueError("chain: the key is empty; events without a key have no chain")
         reader = Reader(UNTYPED)
         pages = self._pages(Selection(key=key))
-        return [reader.event(found) async for page in pages for found in self._readable(page)]
+        with self._within("chain", timeout):
+            return [reader.event(found) async for page in pages for found in self._readable(page)]
+
+    @contextmanager
+    def _within(self, operation: str, timeout: float) -> Iterator[None]:
+        """Limit a read, which has no side effects and can therefore always be retried."""
+        require_seconds("timeout", timeout)
+        with self._clock.timeout_at(self._clock.now() + timeout):
+            yield
+            return
+        raise UnavailableError(
+            f"event.{operation} did not finish within {timeout:g} s; retry, or allow more time",
+            reason="deadline",
+        )
 
     async def _start_position(self, since: float | None, after: int | None) -> int:
         """Return the position after which a subscription begins."""
@@ -394,10 +414,11 @@ class Events(Handle):
 
     # Groups and retention.
 
-    async def groups(self) -> list[GroupInfo]:
+    async def groups(self, *, timeout: float = inf) -> list[GroupInfo]:
         """Return the groups of durable subscribers, sorted by name."""
         found = sorted(self._groups_of_node.machine.groups.items())
-        return [await self._info(name, group) for name, group in found]
+        with self._within("groups", timeout):
+            return [await self._info(name, group) for name, group in found]
 
     async def _info(self, name: str, group: Group) -> GroupInfo:
         progress = [partition.progress for partition in group.partitions]

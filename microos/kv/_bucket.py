@@ -200,11 +200,17 @@ class Bucket(Handle, Generic[T]):
         ]
 
     @overload
-    def scan(self, prefix: str = "", *, after: str | None = None) -> Scan[str, T]: ...
+    def scan(
+        self, prefix: str = "", *, after: str | None = None, timeout: float | None = None
+    ) -> Scan[str, T]: ...
     @overload
-    def scan(self, prefix: bytes, *, after: bytes | None = None) -> Scan[bytes, T]: ...
+    def scan(
+        self, prefix: bytes, *, after: bytes | None = None, timeout: float | None = None
+    ) -> Scan[bytes, T]: ...
     @any_thread
-    def scan(self, prefix: Any = "", *, after: Any = None) -> Scan[Any, T]:
+    def scan(
+        self, prefix: Any = "", *, after: Any = None, timeout: float | None = None
+    ) -> Scan[Any, T]:
         """Return an async iterator over (key, value), sorted by the bytes of the keys.
 
         It yields each key once that has a value during the whole iteration. A key that is written
@@ -214,8 +220,9 @@ class Bucket(Handle, Generic[T]):
         Args:
             prefix: Only keys that begin with it. With bytes, the keys are bytes.
             after: Only keys after this one, to continue an earlier iteration.
+            timeout: Seconds to wait for each batch of keys; `kv.timeout` by default.
         """
-        as_text = isinstance(prefix, str)
+        as_text, wait = isinstance(prefix, str), self._wait(timeout)
         start = _key(prefix) if prefix else b""
 
         page = Page([], False)
@@ -223,12 +230,12 @@ class Bucket(Handle, Generic[T]):
         async def read_page(last: bytes) -> tuple[list[tuple[Any, bytes]], bytes, bool]:
             nonlocal page
             if not page.names:
-                page = await self._find(start, last, self._wait(None))
+                page = await self._find(start, last, wait)
             # A server returns all its names at once. Their values may not fit into the memory.
             names, rest = page.names[: limits.KV_TOGETHER_MAX], page.names[limits.KV_TOGETHER_MAX :]
             keys: Any = [self._text_of(name) for name in names] if as_text else names
             by_key = dict(zip(keys, names, strict=True))
-            found = await self._read_values(by_key, self._is_one(None), self._wait(None))
+            found = await self._read_values(by_key, self._is_one(None), wait)
             page = Page(rest, page.is_last)
             return found, names[-1] if names else last, page.is_last and not rest
 

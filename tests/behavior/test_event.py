@@ -9,8 +9,8 @@ import pytest
 from pydantic import BaseModel
 
 import microos
-from microos import Event, Service
-from tests.behavior.app import App
+from microos import Event, Service, UnavailableError
+from tests.behavior.app import PATIENCE, App
 
 
 class Order(BaseModel):
@@ -154,3 +154,12 @@ async def test_a_failed_event_becomes_a_dead_letter_and_can_be_retried(app: App)
     assert "the customer has no address" in letter.metadata["microos.reason"]
     assert await node.event.retry("order.placed") == 1
     await app.eventually(lambda: attempts == [Order(id=7)] * 2)
+
+
+async def test_reads_of_events_take_a_timeout(app: App) -> None:
+    node = await app.open(client=True)  # A client has to ask a member, which takes some time.
+    await node.event.topic("order.placed", int).publish(1, key="ann")
+
+    assert len(await node.event.chain("ann", timeout=PATIENCE)) == 1
+    with pytest.raises(UnavailableError, match=r"event\.search did not finish within 0 s"):
+        await node.event.search("order.*", timeout=0)

@@ -56,7 +56,7 @@ async def test_many_keys_are_written_read_and_scanned(app: App, durable: bool) -
 
     assert await carts.get_many([*values, "missing"]) == values
     assert await carts.get_many(cast(Any, iter(values))) == values
-    assert [item async for item in carts.scan("user:")] == list(values.items())
+    assert [item async for item in carts.scan("user:", timeout=60.0)] == list(values.items())
     assert [key async for key, _ in carts.scan("user:", after="user:298")] == ["user:299"]
 
 

@@ -8,7 +8,7 @@ from enum import Enum
 from typing import Any
 
 import microos
-from microos import auth, log, metrics
+from microos import auth, kv, log, metrics
 from tests.behavior.app import App
 from tests.public_api import classes, is_ours, members
 
@@ -23,9 +23,12 @@ def undocumented(value: Any, path: str, seen: dict[int, object]) -> Iterator[str
             yield from undocumented(item, f"{path}[]", seen)
     if not is_ours(type(value)) or isinstance(value, Enum):
         return
-    kind: type = type(getattr(value, "_handle", value))  # Other threads see a proxy.
-    if kind not in classes():
-        yield f"{path}: {kind.__name__}"
+    actual = type(getattr(value, "_handle", value))  # Other threads see a proxy.
+    kind: type | None = next((public for public in classes() if public is actual), None)
+    if issubclass(actual, kv.Bucket):  # Each kind of storage has a private subclass.
+        kind = kv.Bucket
+    if kind is None:
+        yield f"{path}: {actual.__name__}"
         return
     inherited = {name for base in kind.__mro__ if not is_ours(base) for name in dir(base)}
     for name in dir(value):
@@ -68,6 +71,7 @@ async def test_every_reachable_attribute_is_documented(app: App) -> None:
         *(node, node.members(), node.statistics(), microos.Settings.local()),
         *(node.call(tail), node.subscribe("order.*"), microos.remote("shop.price", returns=int)),
         *(bucket, bucket.scan(), bucket.watch("ann"), await bucket.read("ann")),
+        *(node.kv.bucket("totals", durable=True), kv.MemoryBuckets().blocking_bucket("carts")),
         *(topic, topic.subscribe(), await node.event.search("order.*")),
         *(value, value.watch(), node.config.read("shop.limit"), node.config.history("shop")),
         *(node.discovery.instances("shop"), node.discovery.subscribe("shop")),

@@ -1,0 +1,11 @@
+"""Generates cluster secrets for applications. A node takes its randomness from its runtime."""
+
+from secrets import token_bytes
+
+from microos._base import limits
+from microos._security.keyring import key_text
+
+
+def generate_secret() -> str:
+    """Return a new random cluster secret for `Settings.secret`, as `microos keygen` does."""
+    return key_text(token_bytes(limits.KEY_SIZE))
