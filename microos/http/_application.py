@@ -18,35 +18,70 @@
 
 from __future__ import annotations
 
+import signal
 from collections import Counter
-from collections.abc import Callable
-from functools import partial
-from typing import Any
+from collections.abc import AsyncIterator, Callable
+from contextlib import nullcontext, suppress
+from functools import cached_property, partial
+from typing import Any, TypeVar
+from urllib.parse import quote
 
+import anyio
 import msgspec
 from starlette.applications import Starlette
+from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route, Router
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos import blocking
 from microos._admin.registry import operations
+from microos._base.limits import MIB
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
 from microos._telemetry.metric_registry import registry
+from microos._telemetry.span_recorder import own_work
 from microos.auth._secrets import network_of
-from microos.errors import MicroosError, OverloadedError, RejectedError
+from microos.errors import LimitError, MicroosError, OverloadedError, RejectedError
 from microos.http import _oauth as oauth
-from microos.http._endpoint import HttpCaller, OperationEndpoint, bindings
-from microos.http._guard import Guard
-from microos.http._limits import Threads, read_body
+from microos.http._endpoint import (
+    READ_TIMEOUT,
+    ApiRequest,
+    HttpBinding,
+    HttpCaller,
+    OperationEndpoint,
+    StreamReader,
+    bindings,
+)
+from microos.http._guard import authenticate, check_scope
 from microos.http._openapi import document, endpoint_schemas
 from microos.http._pages import Console
-from microos.http._responses import REQUEST_ERRORS, RawResponse, error_response, json_response
+from microos.http._responses import (
+    HEADERS,
+    REQUEST_ERRORS,
+    RawResponse,
+    error_response,
+    json_response,
+)
 from microos.metrics._prometheus import accepted_type, text_of
+
+T = TypeVar("T")
+
+BODY_MAX = 2 * MIB
+"""The size of a request body, which fits an event of 1 MiB in base64."""
+
+WAIT = 10.0
+"""Seconds that a request waits for a thread. After that, its client may have given up on it."""
+
+HEARTBEAT = 1.0
+"""Seconds after which an idle stream sends a comment and checks the token again."""
+
+TOKEN = "microos.token"
+"""The key of the ASGI scope in which `Guard` leaves the result of `authenticate`."""
 
 LOGINS_MAX, LOGINS_WAITING = 8, 64
 """Requests for logins and tokens that run, and that may wait. They must not take all threads."""
@@ -119,7 +154,7 @@ def _refuse_path(request: Request, error: Exception) -> Response:
     """Answer a request for a path that does not exist, or that has other methods."""
     assert isinstance(error, HTTPException)
     text = f"{request.method} {request.url.path}: there is no such request"
-    refusal = error_response(RejectedError(text, reason="unknown_endpoint"))
+    refusal = _failure(RejectedError(text, reason="unknown_endpoint"))
     refusal.status_code = error.status_code
     refusal.headers.update(error.headers or {})
     return refusal
@@ -128,6 +163,52 @@ def _refuse_path(request: Request, error: Exception) -> Response:
 def _health(node: str, fault: str, **more: Any) -> Response:
     content = {"status": "fail" if fault else "pass", "node": node, "reason": fault, **more}
     return JSONResponse(content, status_code=503 if fault else 200)
+
+
+class Threads:
+    """Threads for requests that take long, so that health checks still find a free one.
+
+    Args:
+        count: Most requests that run at once.
+        waiting: Most requests that wait. Further ones are refused.
+    """
+
+    def __init__(self, count: int, waiting: int) -> None:
+        self._count = count
+        self._waiting = waiting
+
+    @cached_property
+    def _limiter(self) -> anyio.CapacityLimiter:
+        """Made by the first request, because it belongs to the event loop of the server."""
+        return anyio.CapacityLimiter(self._count)
+
+    async def run(self, function: Callable[[], T]) -> T:
+        """Run a function in one of the threads.
+
+        Raises:
+            OverloadedError: Too many requests wait, or no thread became free within `WAIT`.
+        """
+        borrower, has_thread = object(), False
+        if self._limiter.statistics().tasks_waiting < self._waiting:
+            with anyio.move_on_after(WAIT):
+                await self._limiter.acquire_on_behalf_of(borrower)
+                has_thread = True
+        if not has_thread:
+            raise OverloadedError("too many requests like this one at once; try again later")
+        try:
+            return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1))
+        finally:
+            self._limiter.release_on_behalf_of(borrower)
+
+
+async def read_body(request: Request) -> bytes:
+    """Return the body of a request, or raise LimitError if it is too large."""
+    body = bytearray()
+    async for part in request.stream():
+        body += part
+        if len(body) > BODY_MAX:
+            raise LimitError(f"the request has more than {BODY_MAX} bytes; send less")
+    return bytes(body)
 
 
 class Logins:
@@ -170,12 +251,35 @@ class Logins:
             )
             found = await self._threads.run(partial(function, asked))
         except MicroosError as error:
-            return error_response(error)
+            return _failure(error)
         finally:
             self._pending[client] -= 1
             if not self._pending[client]:
                 del self._pending[client]
         return _response(found)
+
+
+class Guard:
+    """ASGI middleware that rejects every request that isn't authenticated (`_guard.py`)."""
+
+    def __init__(self, app: ASGIApp, find: Callable[[], Any]) -> None:
+        self._app = app
+        self._find = find
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            scope[TOKEN] = await run_in_threadpool(authenticate, scope, self._find)
+        except (MicroosError, RuntimeError, ImportError) as error:
+            response = _failure(error)
+            if response.status_code == 401:
+                response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
+            await response(scope, receive, send)
+            return
+        # Names may contain a slash, so the routes see the path before `%2F` is decoded.
+        root, raw = scope["root_path"], scope["raw_path"].decode("ascii")
+        scope["path"] = root + raw[len(quote(root)) :]
+        with own_work() if scope.get("method") == "GET" else nullcontext():
+            await self._app(scope, receive, send)
 
 
 def _api(find: Callable[[], Any]) -> list[BaseRoute]:
@@ -190,10 +294,10 @@ def _api(find: Callable[[], Any]) -> list[BaseRoute]:
 
     async def index(request: Request) -> Response:
         paths = [binding.path for binding in exposed if binding.method == "GET"]
-        return json_response({"paths": [*paths, "/openapi.json"]})
+        return _response(json_response({"paths": [*paths, "/openapi.json"]}))
 
-    def describe(request: Request) -> Response:
-        caller = HttpCaller.of(find_node(), request)
+    def describe(request: Request) -> RawResponse:
+        caller = HttpCaller.of(find_node(), _api_request(request))
         caller.wait_for(caller.authorize(operations()["services"], {}))
         endpoints = caller.wait_for(endpoint_schemas(caller.node))
         url = request.scope["root_path"]
@@ -201,15 +305,91 @@ def _api(find: Callable[[], Any]) -> list[BaseRoute]:
 
     async def openapi(request: Request) -> Response:
         try:
-            return await reads.run(partial(describe, request))
+            return _response(await reads.run(partial(describe, request)))
         except REQUEST_ERRORS as error:
-            return error_response(error)
+            return _failure(error)
 
     routes: list[BaseRoute] = [Route("/", index), Route("/openapi.json", openapi)]
     for each in exposed:
-        endpoint = OperationEndpoint(each, find_node, reads if each.method == "GET" else writes)
-        routes.append(Route(each.path, endpoint, methods=[each.method]))
+        app = OperationApp(each, find_node, reads if each.method == "GET" else writes)
+        routes.append(Route(each.path, app, methods=[each.method]))
     return routes
+
+
+class OperationApp:
+    """The ASGI application of one admin operation."""
+
+    def __init__(self, binding: HttpBinding, find: Callable[[], Node], threads: Threads) -> None:
+        self._binding = binding
+        self._endpoint = OperationEndpoint(binding, find)
+        self._threads = threads
+        self._readers = 0
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request = Request(scope, receive)
+        try:
+            check_scope(scope[TOKEN], self._binding.operation.scope)
+            if self._binding.is_event_stream:
+                return await self._stream(request, send)
+            body = await read_body(request) if self._binding.has_body else b""
+            respond = partial(self._endpoint.respond, _api_request(request, body))
+            response = _response(await self._threads.run(respond))
+        except REQUEST_ERRORS as error:
+            response = _failure(error)
+        await response(scope, receive, send)
+
+    async def _stream(self, request: Request, send: Send) -> None:
+        if self._readers >= self._binding.operation.readers:
+            raise OverloadedError(
+                f"the node is already streaming {request.url.path} to {self._readers} readers; "
+                "close one of them"
+            )
+        self._readers += 1
+        reader = None
+        try:
+            reader = await self._threads.run(
+                partial(self._endpoint.subscribe, _api_request(request))
+            )
+            # Waiting until the operation has started lets its errors determine the status.
+            chunks = _until_stopped(reader, await _read(reader, READ_TIMEOUT), request)
+            response = StreamingResponse(chunks, headers=HEADERS, media_type="text/event-stream")
+            await response(request.scope, request.receive, send)
+        finally:
+            self._readers -= 1
+            if reader is not None:
+                reader.cancel()
+
+
+async def _until_stopped(
+    reader: StreamReader, chunk: bytes, request: Request
+) -> AsyncIterator[bytes]:
+    # Uvicorn waits for all responses without telling them that it is stopping. In the main thread
+    # it handles signals itself, and `Server` runs it in another thread.
+    handler = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    server = getattr(request.app.state, "server", handler)
+    # It's too late for an error status. A client that reconnects receives the error.
+    with suppress(*REQUEST_ERRORS):
+        while chunk and not getattr(server, "should_exit", False):
+            yield chunk
+            chunk = await _read(reader, HEARTBEAT)
+
+
+async def _read(reader: StreamReader, timeout: float) -> bytes:
+    # The limit on readers bounds these threads, and cancelling the reader ends an abandoned one.
+    return await anyio.to_thread.run_sync(
+        reader.read, timeout, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)
+    )
+
+
+def _api_request(request: Request, body: bytes = b"") -> ApiRequest:
+    scope = request.scope
+    path = scope["path"].removeprefix(scope["root_path"])
+    parameters = request.path_params, request.query_params
+    return ApiRequest(request.method, path, scope[TOKEN], request.headers, *parameters, body)
+
+
+def _failure(error: Exception) -> Response:
+    return _response(error_response(error))
 
 
 def _response(raw: RawResponse) -> Response:

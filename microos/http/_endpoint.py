@@ -15,22 +15,17 @@ so neither the node's event loop nor that of the server does that work.
 from __future__ import annotations
 
 import re
-import signal
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote
 
-import anyio
 import msgspec
 import trio
-from starlette.requests import Request
-from starlette.responses import Response, StreamingResponse
-from starlette.types import Receive, Scope, Send
 
 from microos._admin.cluster_view import current_members, milliseconds
 from microos._admin.parameters import UnixTime
@@ -38,14 +33,13 @@ from microos._admin.registry import Arguments, Caller, Operation, operations
 from microos._base.codec import DECODE_ERRORS
 from microos._node.node import Node
 from microos._security.access import Identity
-from microos.errors import ConflictError, OverloadedError, RejectedError
+from microos.errors import ConflictError, RejectedError
 from microos.http import _events as cloudevents
-from microos.http._guard import TOKEN, check_scope
-from microos.http._limits import Threads, read_body
+from microos.http._guard import check_scope
 from microos.http._responses import (
     HEADERS,
-    REQUEST_ERRORS,
     MissingNode,
+    RawResponse,
     ReplicaPosition,
     ResponseMeta,
     encode,
@@ -57,9 +51,6 @@ T = TypeVar("T")
 
 READ_TIMEOUT, WRITE_TIMEOUT = 2.0, 5.0
 """The `timeout` of an operation, in seconds."""
-
-HEARTBEAT = 1.0
-"""Seconds after which an idle stream sends a comment and checks the token again."""
 
 STREAM_BUFFER = 16
 """Items that wait for a slow reader before the operation is blocked."""
@@ -103,22 +94,33 @@ def bindings() -> list[HttpBinding]:
     return sorted(exposed, key=lambda binding: binding.path)
 
 
+class ApiRequest(NamedTuple):
+    """A request that has passed the guard."""
+
+    method: str
+    path: str
+    token: str
+    """The token of its account. Empty if it has sent the token of the node."""
+    headers: Mapping[str, str]
+    names: Mapping[str, str]
+    """The parameters in the path, still percent-encoded."""
+    query: Mapping[str, str]
+    body: bytes = b""
+
+
 @dataclass
 class HttpCaller(Caller):
-    """A request that has passed the guard. Without a token, it has sent that of the node."""
+    """Authorizes a request in every policy mode, because its token is the only proof."""
 
     sends_json: bool = True
     path: str = ""
 
     @classmethod
-    def of(cls, node: Node, request: Request) -> HttpCaller:
-        kernel, scope = node._kernel, request.scope
+    def of(cls, node: Node, request: ApiRequest) -> HttpCaller:
+        kernel = node._kernel
         timeout = READ_TIMEOUT if request.method in ("GET", "HEAD") else WRITE_TIMEOUT
-        caller = cls(node, kernel.runtime.clock, kernel.access, timeout, scope[TOKEN])
-        caller.headers, caller.path = (
-            request.headers,
-            scope["path"].removeprefix(scope["root_path"]),
-        )
+        caller = cls(node, kernel.runtime.clock, kernel.access, timeout, request.token)
+        caller.headers, caller.path = request.headers, request.path
         return caller
 
     async def authorize(self, operation: Operation, arguments: Arguments) -> Identity | None:
@@ -138,51 +140,48 @@ class HttpCaller(Caller):
 
 
 class OperationEndpoint:
-    """The ASGI application of one operation."""
+    """Handles the requests for one operation. Call its public methods in a worker thread."""
 
-    def __init__(self, binding: HttpBinding, find: Callable[[], Node], threads: Threads) -> None:
+    def __init__(self, binding: HttpBinding, find: Callable[[], Node]) -> None:
         self._binding = binding
         self._operation = binding.operation
         self._version_reader = binding.version_reader()
         self._find = find
-        self._threads = threads
-        self._readers = 0
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request = Request(scope, receive)
+    def respond(self, request: ApiRequest) -> RawResponse:
         try:
-            check_scope(scope[TOKEN], self._operation.scope)
-            if self._binding.is_event_stream:
-                return await self._stream(request, send)
-            body = await read_body(request) if self._binding.has_body else b""
-            response = await self._threads.run(partial(self._respond, request, body))
-        except REQUEST_ERRORS as error:
+            return self._respond(request)
+        except ConflictError as error:
             response = error_response(error)
-            if response.status_code == 409 and {"if-match", "if-none-match"} & {*request.headers}:
-                response.status_code = 412
-        await response(scope, receive, send)
+            if {"if-match", "if-none-match"} & {*request.headers}:
+                response.status = 412
+            return response
 
-    def _arguments(self, request: Request, body: bytes = b"") -> dict[str, Any]:
+    def subscribe(self, request: ApiRequest) -> StreamReader:
+        caller = HttpCaller.of(self._find(), request)
+        return StreamReader(self._operation, caller, self._arguments(request))
+
+    def _arguments(self, request: ApiRequest) -> dict[str, Any]:
         if not self._binding.has_body:
             types = {each.name: each.type for each in self._operation.parameters}
-            given = {k: _parse_query(v, types.get(k)) for k, v in request.query_params.items()}
+            given = {k: _parse_query(v, types.get(k)) for k, v in request.query.items()}
         elif self._operation.cloudevents:
-            given = {"events": cloudevents.parse(request.headers, body)}
+            given = {"events": cloudevents.parse(request.headers, request.body)}
         else:
             try:
-                given = msgspec.json.decode(body, type=dict[str, Any])
+                given = msgspec.json.decode(request.body, type=dict[str, Any])
             except DECODE_ERRORS as error:
                 raise RejectedError(f"the request body must be a JSON object: {error}") from error
-        if repeated := given.keys() & request.path_params:
+        if repeated := given.keys() & request.names:
             raise RejectedError(f"{', '.join(sorted(repeated))} is already given in the path")
-        return given | {name: unquote(value) for name, value in request.path_params.items()}
+        return given | {name: unquote(value) for name, value in request.names.items()}
 
-    def _respond(self, request: Request, body: bytes) -> Response:
-        operation, arguments = self._operation, self._arguments(request, body)
+    def _respond(self, request: ApiRequest) -> RawResponse:
+        operation, arguments = self._operation, self._arguments(request)
         caller, is_read = HttpCaller.of(self._find(), request), self._binding.method == "GET"
         result, meta = caller.wait_for(self._invoke(caller, arguments))
         if operation.cloudevents and not is_read:
-            return Response(status_code=204, headers=HEADERS)
+            return RawResponse(204, HEADERS)
         if operation.cloudevents:
             events = [cloudevents.to_json(event, caller.node.cluster) for event in result]
             return json_response(events, media_type=cloudevents.BATCH)
@@ -192,7 +191,7 @@ class OperationEndpoint:
         if self._version_reader and hasattr(result, "version"):
             response.headers["ETag"] = tag = f'"{result.version}"'
             if is_read and tag in request.headers.get("if-none-match", ""):
-                return Response(status_code=304, headers={**HEADERS, "ETag": tag})
+                return RawResponse(304, {**HEADERS, "ETag": tag})
         return response
 
     async def _invoke(self, caller: HttpCaller, arguments: dict[str, Any]) -> tuple[Any, Any]:
@@ -262,30 +261,6 @@ class OperationEndpoint:
         (kind,) = (each.type for each in self._operation.parameters if each.name == "if_version")
         return {"if_version": _parse_query(version, kind)}
 
-    async def _stream(self, request: Request, send: Send) -> None:
-        if self._readers >= self._operation.readers:
-            raise OverloadedError(
-                f"the node is already streaming {request.url.path} to {self._readers} readers; "
-                "close one of them"
-            )
-
-        def subscribe() -> StreamReader:
-            caller = HttpCaller.of(self._find(), request)
-            return StreamReader(self._operation, caller, self._arguments(request))
-
-        self._readers += 1
-        reader = None
-        try:
-            reader = await self._threads.run(subscribe)
-            # Waiting until the operation has started lets its errors determine the status.
-            chunks = _until_stopped(reader, await reader.read(READ_TIMEOUT), request)
-            response = StreamingResponse(chunks, headers=HEADERS, media_type="text/event-stream")
-            await response(request.scope, request.receive, send)
-        finally:
-            self._readers -= 1
-            if reader is not None:
-                reader.cancel()
-
 
 def _parse_query(text: str, kind: Any) -> Any:
     """Convert a query value. An invalid one is returned as it is, for `invoke` to report."""
@@ -313,13 +288,8 @@ class StreamReader:
         caller.started = partial(self._sender.send, self._STARTED)
         self.cancel = caller.node._portal.send(self._produce(), lambda: None).cancel
 
-    async def read(self, timeout: float) -> bytes:
-        """Return the next events, a comment after the timeout, or nothing at the end."""
-        return await anyio.to_thread.run_sync(
-            self._read, timeout, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)
-        )
-
-    def _read(self, timeout: float) -> bytes:
+    def read(self, timeout: float) -> bytes:
+        """Block until there are events and return them, a comment on timeout, or b"" at the end."""
         items = self._caller.wait_for(self._receive(timeout))
         if items is None:
             return b""
@@ -349,17 +319,3 @@ class StreamReader:
                 return None
         await self._caller.authorize(self._operation, self._arguments)  # The token may be revoked.
         return items
-
-
-async def _until_stopped(
-    reader: StreamReader, chunk: bytes, request: Request
-) -> AsyncIterator[bytes]:
-    # Uvicorn waits for all responses without telling them that it is stopping. In the main thread
-    # it handles signals itself, and `Server` runs it in another thread.
-    handler = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
-    server = getattr(request.app.state, "server", handler)
-    # It's too late for an error status. A client that reconnects receives the error.
-    with suppress(*REQUEST_ERRORS):
-        while chunk and not getattr(server, "should_exit", False):
-            yield chunk
-            chunk = await reader.read(HEARTBEAT)

@@ -24,67 +24,41 @@ import ipaddress
 from base64 import b64decode
 from binascii import Error
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from hmac import compare_digest
 from typing import Any
-from urllib.parse import quote
-
-from starlette.concurrency import run_in_threadpool
-from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos._base.types import parse_address
-from microos._telemetry.span_recorder import own_work
-from microos.errors import MicroosError, UnauthorizedError
-from microos.http._responses import error_response
-
-TOKEN = "microos.token"
-"""The key of the ASGI scope that holds the account's token, or "" for the token of the node."""
+from microos.errors import UnauthorizedError
 
 FORWARDED = (b"forwarded", b"via", b"x-real-ip")
 """Headers that only proxies add, with all that begin with `x-forwarded-`."""
 
 
-class Guard:
-    """ASGI middleware that rejects every request that isn't authenticated.
+def authenticate(scope: Mapping[str, Any], find: Callable[[], Any]) -> str:
+    """Return the verified token of the request's account, or "" if it has the token of the node.
 
     Args:
+        scope: The ASGI scope of the request.
         find: Returns a node of `microos.blocking`.
+
+    Raises:
+        UnauthorizedError: If the request has neither, or comes from a source that isn't allowed.
     """
-
-    def __init__(self, app: ASGIApp, find: Callable[[], Any]) -> None:
-        self._app = app
-        self._find = find
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        try:
-            scope[TOKEN] = await run_in_threadpool(self._authenticate, scope)
-        except (MicroosError, RuntimeError, ImportError) as error:
-            response = error_response(error)
-            if response.status_code == 401:
-                response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
-            await response(scope, receive, send)
-            return
-        # Names may contain a slash, so the routes see the path before `%2F` is decoded.
-        root, raw = scope["root_path"], scope["raw_path"].decode("ascii")
-        scope["path"] = root + raw[len(quote(root)) :]
-        with own_work() if scope.get("method") == "GET" else nullcontext():
-            await self._app(scope, receive, send)
-
-    def _authenticate(self, scope: Scope) -> str:
-        kind, token = _credentials_of(scope)
-        is_account = kind == "bearer" and b"." in token
-        if fault := _fault_of_page(scope) if is_account else _fault_of_source(scope):
-            raise UnauthorizedError(fault)
-        node = self._find()
-        if is_account:
-            node.auth.verify(token.decode("latin-1"))
-            return token.decode("latin-1")
-        if not node.http_token or not compare_digest(token, node.http_token.encode()):
-            raise UnauthorizedError(
-                "the API needs the token of the node; open the URL that `microos console` prints",
-                reason="unauthenticated",
-            )
-        return ""
+    kind, token = _credentials_of(scope)
+    is_account = kind == "bearer" and b"." in token
+    if fault := _fault_of_page(scope) if is_account else _fault_of_source(scope):
+        raise UnauthorizedError(fault)
+    node = find()
+    if is_account:
+        node.auth.verify(token.decode("latin-1"))
+        return token.decode("latin-1")
+    if not node.http_token or not compare_digest(token, node.http_token.encode()):
+        raise UnauthorizedError(
+            "the API needs the token of the node; open the URL that `microos console` prints",
+            reason="unauthenticated",
+        )
+    return ""
 
 
 def check_scope(account_token: str, scope: str) -> None:

@@ -19,7 +19,6 @@ from typing import Any, Literal
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
-from starlette.responses import Response
 
 from microos import errors
 from microos._admin.output import plain
@@ -63,8 +62,8 @@ STATUSES = {
 """The reasons that override the status of their class."""
 
 
-class RawResponse(Struct, frozen=True):
-    """A response of the console's files or of the authorization server."""
+class RawResponse(Struct):
+    """A response that is independent of the web framework."""
 
     status: int
     headers: dict[str, str]
@@ -119,11 +118,11 @@ def encode(content: Any) -> bytes:
 
 def json_response(
     content: Any, status: int = 200, media_type: str = "application/json"
-) -> Response:
-    return Response(encode(content), status, HEADERS, media_type)
+) -> RawResponse:
+    return RawResponse(status, {"Content-Type": media_type, **HEADERS}, encode(content))
 
 
-def error_response(error: Exception) -> Response:
+def error_response(error: Exception) -> RawResponse:
     kind, status = next((kind, status) for of, kind, status in KINDS if isinstance(error, of))
     shown, facts = type(error), error.facts if isinstance(error, errors.MicroosError) else {}
     if not isinstance(error, errors.MicroosError):

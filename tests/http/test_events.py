@@ -17,8 +17,6 @@ import trio
 from cloudevents.core.bindings import http
 from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import CloudEvent
-from starlette.requests import Request
-from starlette.responses import Response
 from starlette.testclient import TestClient
 
 import microos
@@ -29,11 +27,10 @@ from microos._base.limits import KEY_SIZE
 from microos._portal.proxy import handle_of
 from microos._security.keyring import key_text
 from microos.http import create_app
-from microos.http._endpoint import HttpCaller, OperationEndpoint, StreamReader
+from microos.http._application import BODY_MAX
+from microos.http._endpoint import ApiRequest, HttpCaller, OperationEndpoint, StreamReader
 from microos.http._events import BATCH, parse
-from microos.http._guard import TOKEN
-from microos.http._limits import BODY_MAX
-from microos.http._responses import error_response
+from microos.http._responses import RawResponse, error_response
 from tests.proc.processes import TIMEOUT
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -187,10 +184,10 @@ def test_requests_that_wait_do_not_keep_health_checks_from_an_answer(
 ) -> None:
     release, waiting = threading.Event(), threading.Semaphore(0)
 
-    def wait(*_: Any) -> Response:
+    def wait(*_: Any) -> RawResponse:
         waiting.release()
         release.wait(TIMEOUT)
-        return Response()
+        return RawResponse(200, {})
 
     monkeypatch.setattr(OperationEndpoint, "_respond", wait)
 
@@ -257,7 +254,7 @@ def test_a_batch_fails_with_503_only_if_none_of_it_was_published(stored: int, st
     with pytest.raises(microos.MicroosError) as raised:
         trio.run(lambda: publish_batch(node, events, caller=Mock(headers={})))
 
-    assert error_response(raised.value).status_code == status
+    assert error_response(raised.value).status == status
 
 
 def test_a_write_needs_the_token_and_has_a_limit(client: TestClient) -> None:
@@ -278,23 +275,22 @@ def test_new_events_can_be_followed_and_continued(node: blocking.Node, client: T
     node.event.topic("parcel.lost").publish("other topic")
 
     def follow(**arguments: Any) -> StreamReader:
-        scope = {"type": "http", "method": "GET", "headers": [], "path": "", "root_path": ""}
-        caller = HttpCaller.of(handle_of(node), Request({**scope, TOKEN: ""}))
+        caller = HttpCaller.of(handle_of(node), ApiRequest("GET", "/events/tail", "", {}, {}, {}))
         operation = registry.operations()["event.tail"]
         return StreamReader(operation, caller, {"topic": "parcel.sent", **arguments})
 
     def received(tail: StreamReader, count: int) -> list[Any]:
         lines: list[bytes] = []
         while len(lines) < count:
-            lines += re.findall(rb"data: (.*)\n\n", asyncio.run(tail.read(TIMEOUT)))
+            lines += re.findall(rb"data: (.*)\n\n", tail.read(TIMEOUT))
         return [msgspec.json.decode(line) for line in lines]
 
     tail = follow()
-    assert asyncio.run(tail.read(TIMEOUT)) == b":\n\n"
+    assert tail.read(TIMEOUT) == b":\n\n"
     topic.publish_many(["first", "second"])
     first, second = received(tail, 2)
     assert (first["data"], second["data"]) == ("first", "second")
-    assert asyncio.run(tail.read(0.0)) == b":\n\n"
+    assert tail.read(0.0) == b":\n\n"
     later = follow(after=int(first["sequence"]))
     assert [event["data"] for event in received(later, 1)] == ["second"]
     tail.cancel()

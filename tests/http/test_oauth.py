@@ -32,8 +32,8 @@ from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE
 from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import OverloadedError
 from microos.http import _application as application
-from microos.http import _limits, create_app
 from microos.http import _oauth as oauth
+from microos.http import create_app
 from microos.http._responses import RawResponse
 from tests.proc.processes import CLUSTER, Processes, eventually
 
@@ -375,8 +375,8 @@ def test_one_client_cannot_keep_others_from_logging_in() -> None:
 
 
 def test_a_request_does_not_run_long_after_it_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_limits, "WAIT", 0.01)
-    threads, release, ran = _limits.Threads(1, 1), threading.Event(), list[str]()
+    monkeypatch.setattr(application, "WAIT", 0.01)
+    threads, release, ran = application.Threads(1, 1), threading.Event(), list[str]()
 
     async def main() -> None:
         first = asyncio.create_task(threads.run(release.wait))

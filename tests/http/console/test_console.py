@@ -199,6 +199,25 @@ def test_new_log_lines_appear_without_a_gap(console: Console) -> None:
     assert numbers == list(range(numbers[0], numbers[-1] - 1, -10))  # Every tenth order is logged.
 
 
+def test_a_trace_a_key_and_a_record_show_their_details(console: Console) -> None:
+    page = console.page
+    show(page, "traces")
+    page.locator("main tbody a.cover").first.click()
+    expect(page.locator(".headline")).to_have_text(
+        re.compile(r"(Completed in|Failed after) [\d.]+ m?s")
+    )
+    expect(page.locator(".waterfall .ba.crit, .waterfall .ba.error").first).to_be_attached()
+
+    show(page, "store/carts")
+    expect(page.get_by_text("primary")).to_be_visible()
+
+    show(page, "databases")
+    ids = page.locator("main tbody td.strong")
+    first = ids.first.text_content() or ""
+    page.get_by_label("Record ID").fill(first)
+    expect(ids).to_have_text([first])
+
+
 def test_the_keyboard_reaches_everything(console: Console) -> None:
     page, keyboard = console.page, console.page.keyboard
     title = page.locator("h1 > .truncate")
