@@ -73,6 +73,8 @@ EXEMPT = {
     ),
     "_cli/": ("*", "a program: arguments, terminal, signals"),
     "_admin/doctor.py": ("_utc", "formats a given time"),
+    "_admin/operations/node_statistics.py": ("_rights", "formats a given time"),
+    "_admin/cluster_view.py": ("_TrafficCache", "a worker thread; only the HTTP API uses it"),
     "_admin/sealed.py": ("*", "the control client's socket within TLS"),
     "_admin/client.py": ("*", "the client side of the control connection"),
     "testing/": ("*", "controls real processes and the simulator"),
@@ -151,7 +153,10 @@ class Lint(ast.NodeVisitor):
         if self._skip(node.name):
             return
         self._arguments(node)
-        if any(isinstance(n, ast.Yield) for n in _own_nodes(node)):
+        # `Operation.invoke` always runs a generator to its end, so none is left to the collector.
+        calls = {_last(each.func) for each in node.decorator_list if isinstance(each, ast.Call)}
+        is_operation = bool(calls & {"operation", "view"})
+        if not is_operation and any(isinstance(n, ast.Yield) for n in _own_nodes(node)):
             self._add(node, f"async generator {node.name}")
         self._inside(node)
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec import Struct, field
 
-import microos
 from microos._admin.alerts import Alert, alerts_of
 from microos._admin.cluster_view import ClusterView, Period, doubled, health_of, milliseconds, worst
 from microos._admin.registry import Caller, view
@@ -71,13 +70,15 @@ class ClusterSummary(Struct):
 @view("view.cluster", "GET /cluster", scope="node:read", resource="status", local=True)
 async def summarize(node: Node) -> ClusterSummary:
     """Return the cluster's name and members, and the account of the request."""
+    from microos._telemetry.process_metrics import own_version
+
     cluster, account = ClusterView(node), user.get()
     nodes = [NodeState(*each) for each in cluster.states.items()]
     down = sum(health_of(instances) == "error" for instances in cluster.services.values())
     return ClusterSummary(
         name=node.cluster,
         address=node.address,
-        version=microos.__version__,
+        version=own_version(),
         secured=node._has_secret,
         user=ConsoleUser(account.name, sorted(account.scopes))
         if account
