@@ -85,9 +85,10 @@ class ClosableIterator(Handle, Generic[T]):
 
     async def _start(self) -> None:
         if not self._is_started:
-            self._token, self._process = trio.lowlevel.current_trio_token(), forks.process
-            self._release = await self._acquire()
-            self._is_started = True
+            release = await self._acquire()
+            if release is not None:  # Buckets on a server have none, and work without trio.
+                self._token = trio.lowlevel.current_trio_token()
+            self._process, self._release, self._is_started = forks.process, release, True
 
     async def _next(self) -> Any:
         if not (self._is_started or self._is_closed):
@@ -98,6 +99,8 @@ class ClosableIterator(Handle, Generic[T]):
 
     async def _unless_closed(self, wait: Awaitable[R]) -> R:
         """Await something that may take indefinitely, and stop iterating on `aclose`."""
+        if not trio.lowlevel.in_trio_task():
+            return await wait  # A bucket on a server polls, and checks `_is_closed` in between.
         with trio.CancelScope() as scope:
             self._waits += (scope,)
             try:

@@ -67,7 +67,7 @@ TIMEOUT_MAX = 1e9
 """Longer timeouts are cut to this [s], so that they fit into the fields of messages."""
 
 VERSIONS_END = 1 << 127
-"""Versions are below this, also if a faulty node has advanced the clock (`ring/version_clock.py`)."""
+"""Versions stay below this even if a faulty node advanced the clock (`ring/version_clock.py`)."""
 
 
 class Item(msgspec.Struct, Generic[T], frozen=True):

@@ -114,7 +114,7 @@ class KeyWatch(ClosableIterator[S]):
 
     async def _changed_entry(self) -> bytes | None:
         rereads = 0
-        while True:
+        while not self._is_closed:
             newest = await self._wait_for_newer(self._known) if self._known else b""
             try:
                 entry = await self._read()
@@ -133,3 +133,4 @@ class KeyWatch(ClosableIterator[S]):
             if newest and is_newer(newest, head):  # An owner has a write that is not complete.
                 await self._pause(REREAD_BACKOFF.delay(rereads))
                 rereads += 1
+        raise StopAsyncIteration

@@ -263,6 +263,17 @@ async def _in_this_thread(function: Callable[[], R]) -> R:
     return function()
 
 
+class _BlockingIterator(IteratorProxy):
+    """An iterator of a bucket for threads, whose block needs no node."""
+
+    def __enter__(self) -> Any:
+        self._bridge.run(self._handle.__aenter__())  # type: ignore[attr-defined]
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
 class _Blocking:
     """Runs the methods of a bucket in the thread that calls them (`_portal/proxy.py`)."""
 
@@ -284,7 +295,7 @@ class _Blocking:
         return argument
 
     def wrap(self, handle: Handle) -> Proxy:
-        kind = IteratorProxy if hasattr(handle, "__anext__") else Proxy
+        kind = _BlockingIterator if hasattr(handle, "__anext__") else Proxy
         return kind(handle, cast(Bridge, self))
 
 

@@ -219,3 +219,20 @@ def test_buckets_work_in_asyncio_and_in_threads() -> None:
     assert next(counters.watch("k")).value == 100
     with pytest.raises(ValueError, match="a bucket name on a server has no colon"):
         buckets.bucket("a:b")
+
+
+def test_iterators_of_buckets_without_a_node_can_be_closed() -> None:
+    async def main() -> None:
+        carts = buckets.bucket("carts", int)
+        async with carts.watch("ann") as states, carts.scan() as items:
+            assert (await anext(states), await anext(items)) == (item, ("ann", 1))
+        assert [state async for state in states] == []
+
+    buckets = memory.MemoryBuckets()
+    blocking = buckets.blocking_bucket("carts", int)
+    blocking.put("ann", 1)
+    item = blocking.read("ann")
+    with blocking.watch("ann") as states, blocking.scan() as items:
+        assert (next(states), next(items)) == (item, ("ann", 1))
+    assert list(states) == []
+    asyncio.run(main())
