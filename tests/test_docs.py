@@ -158,3 +158,16 @@ def test_metrics_in_alerts_and_tables_exist() -> None:
 
     assert len(named) > 15
     assert {re.sub("_(total|bucket|count)$", "", name) for name in named} <= known
+
+
+def test_cited_modules_exist() -> None:
+    """A citation is relative to the package, to the citing file or to a folder above it."""
+    sources = [*(ROOT / "microos").rglob("*.py"), *(ROOT / "tests").rglob("*.py")]
+    missing = [
+        f"{path.relative_to(ROOT)}: {cited}"
+        for path in [ROOT / "ARCHITECTURE.md", *sources]
+        for cited in re.findall(r"`([\w/]+\.py)`", path.read_text(encoding="utf-8"))
+        if not any((folder / cited).exists() for folder in (ROOT / "microos", *path.parents))
+    ]
+
+    assert missing == []

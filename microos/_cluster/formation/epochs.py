@@ -2,7 +2,7 @@
 
 An epoch ends when the state of the group is replaced: by a recovery from the files of one node
 (`recovery.py`), or by the restoration of a backup. The node then leaves its Raft group, sets its
-log aside and joins the new epoch as a learner. ARCHITECTURE.md has the rules that must hold.
+log aside and joins the new epoch as a learner. `docs/invariants.md` has the rules.
 """
 
 from __future__ import annotations
