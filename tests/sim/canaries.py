@@ -151,7 +151,7 @@ CANARIES = (
         replacement="if append.previous_index <= log.last_index:",
         world="quarrel",
         dies=("safety raft.log_matching",),
-        worlds=first(6, 20),
+        worlds=first(4, 20),
     ),
     Canary(
         name="commits-an-old-term-by-counting",
@@ -161,7 +161,7 @@ CANARIES = (
         replacement="return index",
         world="figure_8",
         dies=("safety raft.leader_completeness", "safety raft.state_machine_safety"),
-        worlds=first(3, 20),
+        worlds=first(0, 20),
     ),
     Canary(
         name="waits-until-a-configuration-is-applied",
@@ -223,7 +223,7 @@ CANARIES = (
         replacement="            if False:\n",
         world="nodes",
         dies=("liveness sync.abandoned",),
-        worlds=first(19, 40),
+        worlds=first(6, 40),
     ),
     Canary(
         name="owner-outlives-its-lease",
@@ -326,7 +326,7 @@ CANARIES = (
         replacement="needed = 1",
         world="bridged",
         dies=KV_BREACH,
-        worlds=first(0, 30),
+        worlds=first(3, 30),
     ),
     Canary(
         name="stays-on-the-old-chain",
@@ -356,7 +356,7 @@ CANARIES = (
         replacement="        if False:\n",
         world="moving",
         dies=KV_BREACH,
-        worlds=first(1, 30),
+        worlds=first(0, 30),
     ),
     Canary(
         name="writes-again-above-a-newer-version",
@@ -462,7 +462,7 @@ CANARIES = (
         replacement="if False:",
         world="moving",
         dies=("safety kv.boot", *KV_BREACH),
-        worlds=first(8, 30),
+        worlds=first(9, 30),
     ),
     Canary(
         name="forgets-a-delete-that-an-owner-has-not-heard-of",
@@ -492,7 +492,7 @@ CANARIES = (
         replacement="if owner not in whole:",
         world="moving",
         dies=("safety kv.all_clear",),
-        worlds=first(2, 10),
+        worlds=first(9, 10),
     ),
     Canary(
         name="uses-an-id-again",
@@ -555,7 +555,7 @@ CANARIES = (
         replacement="elif outcome:\n            failed = batch",
         world="streams",
         dies=("safety message.once",),
-        worlds=first(15, 12),
+        worlds=first(3, 12),
     ),
     Canary(
         name="counts-an-event-as-handled-while-its-handler-runs",
@@ -579,7 +579,7 @@ CANARIES = (
         replacement="else run())\n",
         world="deployed",
         dies=("safety sync.leader_task",),
-        worlds=first(1, 10),
+        worlds=first(8, 10),
     ),
     Canary(
         name="renews-leases-while-the-event-loop-is-hung",
@@ -648,7 +648,7 @@ CANARIES = (
         ),
         world="stored_events",
         dies=("safety event.missing", "safety event.reported"),
-        worlds=first(5, 20),
+        worlds=first(6, 20),
     ),
     Canary(
         name="accepts-a-refresh-token-again",
