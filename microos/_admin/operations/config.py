@@ -192,7 +192,8 @@ async def set_value(
     from microos.config._config import CHECK_TIMEOUT
 
     config, deadline = node.config, caller.clock.now() + caller.timeout
-    value = value if secret else as_stored(node, path, value)
+    if caller.sends_json and not secret:
+        value = as_stored(node, path, value)
     version = await config.set(
         path, value, if_version=if_version, reason=reason, secret=secret, timeout=caller.timeout
     )
