@@ -49,7 +49,7 @@ from microos._security.keyring import Keyring, SealError
 from microos.errors import RemoteProtocolError
 
 MAGIC = b"MO"
-VERSION = 3
+VERSION = 4
 PREFACE_SIZE = 8
 TLS = b"\x16\x03"
 """The first bytes of a TLS handshake."""

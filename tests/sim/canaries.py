@@ -790,7 +790,7 @@ CANARIES = (
         replacement="token, ttl=",
         world="features",
         dies=("safety kv.cache",),
-        worlds=first(17, 10),
+        worlds=first(0, 10),
     ),
     Canary(
         name="shows-a-watch-no-value-that-was-written-before-it-waits",

@@ -221,6 +221,7 @@ class FeatureUsers:
             for key in KEYS:
                 nursery.start_soon(self._watch, node, key)
             nursery.start_soon(self._follow, node)
+            nursery.start_soon(self._stampede, node)
             while await self._thinks():
                 with suppress(MicroosError):
                     await node.call(self._chance.choice((RARE, RARE, PRICE)), timeout=TIMEOUT)
@@ -228,6 +229,15 @@ class FeatureUsers:
                     with suppress(MicroosError):
                         await self._add(node)
                 self._checker.check_history(node)
+
+    async def _stampede(self, node: Node) -> None:
+        """Request the cached value at the same moments as all other nodes, in the quiet tail."""
+        clock = self._process.clock
+        for moment in range(self._stop - SERVED_AT_THE_END, self._stop, SECOND // 2):
+            if moment > self._world.now:
+                await clock.sleep_until(clock.now() + (moment - self._world.now) / SECOND)
+                with suppress(MicroosError):
+                    await node.call(PRICE, timeout=TIMEOUT)
 
     async def _lead(self, node: Node, lease: Lease) -> None:
         news, keys = node.kv.bucket("news", int), cycle(KEYS)
