@@ -89,8 +89,8 @@ def _start_logging(settings: Settings, file: str | None, *, as_json: bool) -> Lo
     """Send the log to standard output and to the log file, and return the former."""
     fields = {"service.name": "microos-node", "service.version": version("microos")}
     stream = StandardStream(None if sys.stdout is None else 1, "standard output")
-    formatter = EcsFormatter(fields) if as_json else ConsoleFormatter(has_colors=os.isatty(1))
-    outputs = [LogOutput(formatter, stream)]
+    text = ConsoleFormatter(has_colors=os.isatty(1), has_date=True)
+    outputs = [LogOutput(EcsFormatter(fields) if as_json else text, stream)]
     if file != NO_FILE and (file is not None or settings.data_dir is not None):
         path = Path(file) if file else Path(settings.data_dir or "") / LOG_FILE
         outputs.append(LogOutput(EcsFormatter(fields), RotatingLogFile(path, LOG_FILE_SIZE, DAY)))

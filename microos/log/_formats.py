@@ -123,20 +123,26 @@ class ConsoleFormatter(logging.Formatter):
 
     Args:
         has_colors: Whether the terminal shows colors.
+        has_date: Whether lines start with the UTC date and time instead of the local time of day.
     """
 
-    def __init__(self, *, has_colors: bool) -> None:
+    def __init__(self, *, has_colors: bool, has_date: bool = False) -> None:
         super().__init__()
         self._has_colors = has_colors
+        self._has_date = has_date
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the line, followed by the traceback if there is one."""
-        clock = time.strftime("%H:%M:%S", time.localtime(record.created))
+        milliseconds = f"{int(record.msecs):03}"
+        if self._has_date:
+            clock = time.strftime(f"%Y-%m-%dT%H:%M:%S.{milliseconds}Z", time.gmtime(record.created))
+        else:
+            clock = time.strftime(f"%H:%M:%S.{milliseconds}", time.localtime(record.created))
         level = record.levelname.lower()
         color = COLORS.get(level) if self._has_colors else None
         padded = f"{level:<7}" if color is None else f"\x1b[{color}m{level:<7}\x1b[0m"
         text = shown("\n".join([f"{record.name}: {event_of(record)}", *traces_of(record)]))
-        return f"{clock}.{int(record.msecs):03} {padded} {text}"
+        return f"{clock} {padded} {text}"
 
 
 class EcsFormatter(logging.Formatter):

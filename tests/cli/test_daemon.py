@@ -126,13 +126,27 @@ JOINED = Joined(NodeId("f1"), 'a b="c"\n', Address("::1", 7))
 def test_names_of_other_nodes_cannot_forge_log_lines() -> None:
     died = Died(NodeId("f1"), BootId(3), refused=True)
 
-    lines = formatted(ConsoleFormatter(has_colors=False), JOINED, died)
+    lines = formatted(ConsoleFormatter(has_colors=False, has_date=True), JOINED, died)
 
-    clock = f"{NOW.astimezone():%H:%M:%S}.678"
+    clock = "2026-01-02T03:04:05.678Z"
     assert lines == [
         f'{clock} info    microos: gossip.joined node=f1 name="a b=\\"c\\"\\n" address=[::1]:7',
         f'{clock} warning microos: gossip.died node="a b=\\"c\\"\\n" boot=3 refused=yes',
     ]
+
+
+def test_text_lines_start_with_the_utc_date_and_time() -> None:
+    code = (
+        "import logging; from microos._cli import daemon\n"
+        "daemon._run = lambda *_: logging.getLogger('microos').handle(logging.makeLogRecord(\n"
+        f"    dict(levelname='INFO', levelno=20, created={NOW.timestamp()}, msecs=678)))\n"
+        "daemon.main([])"
+    )
+    environment = {**os.environ, "TZ": "JST-9"}
+
+    output = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
+
+    assert output.startswith("2026-01-02T03:04:05.678Z info ")
 
 
 def test_the_json_log_has_one_object_per_line() -> None:
