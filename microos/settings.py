@@ -622,6 +622,14 @@ class Settings(Section, frozen=True, kw_only=True):
 KINDS = kinds(Settings)
 """The type of every field, by dotted name."""
 
+REMOVED = (
+    *("raft.pre_vote", "raft.check_quorum", "raft.append_bytes_max", "raft.inflight_bytes_max"),
+    *("raft.late_ratio", "raft.stall_after_ratio", "raft.clock_drift_max", "gossip.stall_ratio"),
+    *("gossip.suspicion_ceiling_factor", "gossip.confirmations_wanted", "gossip.awareness_max"),
+    "gossip.dial_timeout_min",
+)
+"""Former settings. They aren't typos, so suggesting a similar name would invite a wrong value."""
+
 SECTIONS: dict[str, Any] = {
     name: kind for name, kind in Settings.__annotations__.items() if is_section(kind)
 }
@@ -760,6 +768,8 @@ def _converted(given: Mapping[str, Given], faults: list[str]) -> dict[str, Any]:
             pass
         elif name in SECTIONS:
             faults.append(f"{name}{item.where}: expected a section [{name}], found {item.value!r}")
+        elif name in REMOVED:
+            faults.append(f"{name}{item.where}: no longer configurable; remove it")
         else:
             known = [other for other in (*KINDS, "preset") if other != name]
             spelled = _variable if item.source.startswith(PREFIX) else str
