@@ -17,6 +17,7 @@ from contextlib import AbstractAsyncContextManager
 from operator import attrgetter
 from typing import Any, cast
 
+from microos._base.exports import dir_of_exports
 from microos._node.node import Node, current_node
 from microos._node.open import opener
 from microos._portal.event_loop import AsyncioBridge, Block
@@ -26,6 +27,7 @@ from microos.service._service import Service
 from microos.settings import Settings
 
 __all__ = ["Node", "current_node", "open"]
+__dir__ = dir_of_exports(globals())
 
 
 def open(

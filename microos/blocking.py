@@ -21,7 +21,7 @@ from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
-from microos._base.exports import PUBLIC_MODULES
+from microos._base.exports import PUBLIC_MODULES, dir_of_exports
 from microos._base.handle import Handle
 from microos._node import node as _node
 from microos._node.node import Node
@@ -34,6 +34,7 @@ from microos.service._service import Service
 from microos.settings import Settings
 
 __all__ = ["LazyNode", "Node", "current_node", "lazy", "open"]
+__dir__ = dir_of_exports(globals())
 
 
 def open(

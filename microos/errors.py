@@ -31,9 +31,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
-from numbers import Real
-from pathlib import PurePath
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 __all__ = [
     "CircuitOpenError",
@@ -58,8 +56,6 @@ __all__ = [
     "root_cause",
 ]
 
-E = TypeVar("E", bound="MicroosError")
-
 
 class MicroosError(Exception):
     """Base class of all errors that microos raises on purpose."""
@@ -81,7 +77,7 @@ class MicroosError(Exception):
         error = super().__new__(cls, *args)
         creator = sys._getframe(1).f_globals.get("__name__", "")
         vars(error).update(
-            facts={}, _origin="microos" if is_microos_module(creator) else "application"
+            facts={}, _origin="microos" if creator.startswith("microos.") else "application"
         )
         return error
 
@@ -230,50 +226,7 @@ class SettingsError(MicroosError, ValueError):
         """One message for each invalid setting."""
 
 
-def by_name(name: str, message: str, reason: str) -> MicroosError:
-    """Return an error that was sent as the name of its class.
-
-    A name that this version does not know becomes a plain `MicroosError`.
-    """
-    return _BY_NAME.get(name, MicroosError)(message, reason=reason)
-
-
-_BY_NAME = {
-    name: kind
-    for name, kind in dict(globals()).items()
-    if isinstance(kind, type) and issubclass(kind, MicroosError) and kind is not SettingsError
-}
-
-
-def name_of(error: MicroosError) -> str:
-    """Return the name of the error's nearest class in this module, which every peer has too."""
-    return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == __name__)
-
-
-def importable_name(module: str) -> str:
-    """Return the name under which other processes know a module. It differs for a script."""
-    if module not in ("__main__", "__mp_main__"):  # The latter in processes of `multiprocessing`.
-        return module
-    script = sys.modules.get(module)
-    spec, path = getattr(script, "__spec__", None), getattr(script, "__file__", None)
-    return str(spec.name) if spec else PurePath(path or "__main__").stem
-
-
-def is_microos_module(module: str) -> bool:
-    """Return whether a module belongs to microos, as opposed to the application."""
-    return module.startswith("microos.")
-
-
-def about_request(error: E) -> E:
-    """Mark an error as describing the incoming request, so that the caller gets it unchanged.
-
-    Any other error that microos raises while it serves a call counts as a failure of the handler.
-    """
-    vars(error)["_origin"] = "request"
-    return error
-
-
-def causes(error: MicroosError) -> Iterator[MicroosError]:
+def _causes(error: MicroosError) -> Iterator[MicroosError]:
     """Yield an error and, if it is the failure of a handler, the errors that led to it."""
     seen: list[MicroosError] = []
     while not any(error is each for each in seen):  # Causes can form a cycle.
@@ -286,55 +239,8 @@ def causes(error: MicroosError) -> Iterator[MicroosError]:
 
 def root_cause(error: MicroosError) -> MicroosError:
     """Return the error at the end of a chain of failed handlers; any other error is its own."""
-    return [*causes(error)][-1]
+    return [*_causes(error)][-1]
 
 
-def require_text(argument: str, value: object) -> None:
-    """Raise a TypeError that names the argument unless `value` is a str."""
-    if not isinstance(value, str):
-        raise TypeError(
-            f"{argument} must be a str, found {type(value).__name__} {value!r}; "
-            "convert it with str()"
-        )
-
-
-def require_seconds(argument: str, value: object) -> None:
-    """Raise a TypeError that names the argument unless `value` is a number."""
-    if not isinstance(value, Real):
-        raise TypeError(
-            f"{argument} must be a number of seconds, found {type(value).__name__} {value!r}"
-        )
-
-
-def require_count(argument: str, value: object) -> None:
-    """Raise an error that names the argument unless `value` is a whole number from 0."""
-    if not isinstance(value, int):
-        raise TypeError(
-            f"{argument} must be a whole number, found {type(value).__name__} {value!r}"
-        )
-    if value < 0:
-        raise ValueError(f"{argument} must be 0 or more, found {value}")
-
-
-def report_shutdown(failure: ShutdownError, error: BaseException) -> None:
-    """Make an incomplete handover visible although the node's block has raised `error`.
-
-    A real error keeps priority and gets a note. Cancellation, Ctrl-C and `sys.exit(0)` only ask the
-    process to stop and usually end in exit code 0, so `failure` is raised in their place.
-    """
-    if (
-        isinstance(error, Exception | GeneratorExit)
-        or (isinstance(error, SystemExit) and error.code)
-        or (isinstance(error, BaseExceptionGroup) and error.subgroup(Exception))
-    ):
-        if error is not failure:
-            error.add_note(f"the shutdown was also incomplete: {failure}")
-    else:
-        raise failure from error
-
-
-def without_groups(error: BaseException) -> BaseException:
-    """Return the only exception in a group, which nurseries raise, or the error itself."""
-    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
-    return error
+def __dir__() -> list[str]:
+    return [*__all__, *(name for name in globals() if name.startswith("__"))]

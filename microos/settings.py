@@ -22,6 +22,7 @@ from msgspec import Meta
 from msgspec.structs import asdict, force_setattr
 
 from microos._base import limits
+from microos._base.exports import dir_of_exports
 from microos._base.fields import (
     SECRET,
     Fault,
@@ -37,7 +38,7 @@ from microos._base.fields import (
     replaced,
     unknown,
 )
-from microos._base.types import Address, parse_address
+from microos._base.types import DEFAULT_NODE, Address, is_loopback, parse_address
 from microos.errors import SettingsError
 
 __all__ = [
@@ -54,21 +55,19 @@ __all__ = [
     "SyncSettings",
     "TraceSettings",
 ]
+__dir__ = dir_of_exports(globals())
 
-FILE = "microos.toml"
+_FILE = "microos.toml"
 """Read from the working directory if it exists and no other file is given."""
 
-PREFIX = "MICROOS_"
-OTHER_VARIABLES = ("MICROOS_NODE", "MICROOS_TIMEOUT", "MICROOS_TOKEN", "MICROOS_FENCING_TOKEN")
+_PREFIX = "MICROOS_"
+_OTHER_VARIABLES = ("MICROOS_NODE", "MICROOS_TIMEOUT", "MICROOS_TOKEN", "MICROOS_FENCING_TOKEN")
 """Environment variables of the command line. They are not settings."""
 
-DEFAULT_NODE = "127.0.0.1:7946"
-"""The node that clients and the command line use by default."""
-
-DEFAULT_BIND = "127.0.0.1:0"
-DEFAULT_CLUSTER = "local"
-SEEDS_MAX = 64
-VOTERS_MAX = 5
+_DEFAULT_BIND = "127.0.0.1:0"
+_DEFAULT_CLUSTER = "local"
+_SEEDS_MAX = 64
+_VOTERS_MAX = 5
 
 _Seconds = Annotated[float, Meta(gt=0.0, le=1e9)]
 _Pause = Annotated[float, Meta(ge=0.0, le=1e9)]
@@ -213,7 +212,7 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     @property
     def copies(self) -> int:
         """How many nodes hold a copy of the log."""
-        return (self.voters or VOTERS_MAX) + self.learners
+        return (self.voters or _VOTERS_MAX) + self.learners
 
 
 class ConfigSettings(Section, frozen=True, kw_only=True):
@@ -422,7 +421,7 @@ class Settings(Section, frozen=True, kw_only=True):
     digits of the node's id. A client appends these digits to the name, because the workers of an
     application share their settings."""
 
-    bind: str = DEFAULT_BIND
+    bind: str = _DEFAULT_BIND
     """IP address and port to listen on, for TCP and UDP. Port 0 picks a free one."""
 
     advertise: str = ""
@@ -438,7 +437,7 @@ class Settings(Section, frozen=True, kw_only=True):
     node alone (`solo`), or never by this node (`join`). `tokens`: by this node alone, and other
     machines join with a `join_token`. They need no secret."""
 
-    cluster: str = DEFAULT_CLUSTER
+    cluster: str = _DEFAULT_CLUSTER
     """Label of the cluster. Nodes with different labels ignore each other."""
 
     secret: _Secret = None
@@ -481,23 +480,23 @@ class Settings(Section, frozen=True, kw_only=True):
         plain, sections = nested(_checked(flat(asdict(self), "")))
         for name, value in plain.items():
             force_setattr(self, name, value)
-        for name, kind in SECTIONS.items():
+        for name, kind in _SECTIONS.items():
             force_setattr(self, name, kind(**sections.get(name, {})))
 
     @classmethod
     def local(cls, **changes: Any) -> "Settings":
         """Return settings for nodes on one machine: short timeouts."""
-        return cls(**PRESETS["local"]).replace(**changes)
+        return cls(**_PRESETS["local"]).replace(**changes)
 
     @classmethod
     def lan(cls, **changes: Any) -> "Settings":
         """Return settings for nodes in one local network: the default of every field."""
-        return cls(**PRESETS["lan"]).replace(**changes)
+        return cls(**_PRESETS["lan"]).replace(**changes)
 
     @classmethod
     def wan(cls, **changes: Any) -> "Settings":
         """Return settings for nodes at distant sites: long timeouts."""
-        return cls(**PRESETS["wan"]).replace(**changes)
+        return cls(**_PRESETS["wan"]).replace(**changes)
 
     @classmethod
     def load(
@@ -529,7 +528,7 @@ class Settings(Section, frozen=True, kw_only=True):
             **_from_environment(variables),
             **flat(arguments, "argument"),
         }
-        bind = given.get("bind", Given(DEFAULT_BIND, "default"))
+        bind = given.get("bind", Given(_DEFAULT_BIND, "default"))
         if "join_token" in given and bind.source == "default":
             # A machine that joins another one listens at the address from which it reaches that
             # one. Connecting a UDP socket sends nothing.
@@ -616,13 +615,13 @@ class Settings(Section, frozen=True, kw_only=True):
 
         Loading the text gives the same settings, except for the secret, which is left out.
         """
-        return EXPLANATION + explained(self)
+        return _EXPLANATION + explained(self)
 
 
-KINDS = kinds(Settings)
+_KINDS = kinds(Settings)
 """The type of every field, by dotted name."""
 
-REMOVED = (
+_REMOVED = (
     *("raft.pre_vote", "raft.check_quorum", "raft.append_bytes_max", "raft.inflight_bytes_max"),
     *("raft.late_ratio", "raft.stall_after_ratio", "raft.clock_drift_max", "gossip.stall_ratio"),
     *("gossip.suspicion_ceiling_factor", "gossip.confirmations_wanted", "gossip.awareness_max"),
@@ -630,11 +629,11 @@ REMOVED = (
 )
 """Former settings. They aren't typos, so suggesting a similar name would invite a wrong value."""
 
-SECTIONS: dict[str, Any] = {
+_SECTIONS: dict[str, Any] = {
     name: kind for name, kind in Settings.__annotations__.items() if is_section(kind)
 }
 
-EXPLANATION = """\
+_EXPLANATION = """\
 # Settings of one microos node. Every line is optional; `preset` (local, lan or wan) sets the
 # defaults. The environment variables MICROOS_<FIELD> and MICROOS_<SECTION>__<FIELD> override
 # this file. Arguments override both.
@@ -643,7 +642,7 @@ EXPLANATION = """\
 
 # Presets: their differences from the defaults of the fields. `lan` has none.
 
-PRESETS: dict[str, dict[str, Any]] = {
+_PRESETS: dict[str, dict[str, Any]] = {
     "local": {
         "gossip": {
             "probe_interval": 0.5,
@@ -691,7 +690,7 @@ PRESETS: dict[str, dict[str, Any]] = {
 
 
 def _from_file(path: Path | str | None, faults: list[str]) -> dict[str, Given]:
-    file = Path(FILE if path is None else path)
+    file = Path(_FILE if path is None else path)
     if path is None and not file.is_file():
         return {}
     import tomllib  # Imported here because only a settings file needs it.
@@ -716,8 +715,8 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Given]:
     given: dict[str, Given] = {}
     assignments: list[str] = []
     for variable in sorted(environment):
-        if variable.startswith(PREFIX) and variable not in OTHER_VARIABLES:
-            name = variable.removeprefix(PREFIX).lower().replace("__", ".", 1)
+        if variable.startswith(_PREFIX) and variable not in _OTHER_VARIABLES:
+            name = variable.removeprefix(_PREFIX).lower().replace("__", ".", 1)
             value: Any = environment[variable]
             if name.startswith("config.") and "__" in name:
                 # A value of a document. Settings of the section have one name only.
@@ -730,13 +729,13 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Given]:
                 value = value or None
             given[name] = Given(value, variable, strict=False)
     if assignments:
-        given["config.values"] = Given(tuple(assignments), f"{PREFIX}CONFIG__*", strict=False)
+        given["config.values"] = Given(tuple(assignments), f"{_PREFIX}CONFIG__*", strict=False)
     return given
 
 
 def _variable(name: str) -> str:
     """Return the environment variable of a field."""
-    return PREFIX + name.upper().replace(".", "__")
+    return _PREFIX + name.upper().replace(".", "__")
 
 
 def _combined(given: Mapping[str, Given], faults: list[str]) -> Settings:
@@ -744,14 +743,14 @@ def _combined(given: Mapping[str, Given], faults: list[str]) -> Settings:
     changes = _converted({name: given[name] for name in given if name != "preset"}, faults)
     preset = given.get("preset")
     if preset is None:
-        chosen = "local" if is_loopback(changes.get("bind", DEFAULT_BIND)) else "lan"
+        chosen = "local" if is_loopback(changes.get("bind", _DEFAULT_BIND)) else "lan"
     else:
         chosen = preset.value
-        if not isinstance(chosen, str) or chosen not in PRESETS:
-            known = ", ".join(PRESETS)
+        if not isinstance(chosen, str) or chosen not in _PRESETS:
+            known = ", ".join(_PRESETS)
             faults.append(f"preset{preset.where}: expected one of {known}, found {chosen!r}")
             chosen = "lan"
-    settings: Settings = replaced(Settings(**PRESETS[chosen]), changes)
+    settings: Settings = replaced(Settings(**_PRESETS[chosen]), changes)
     return settings
 
 
@@ -759,20 +758,20 @@ def _converted(given: Mapping[str, Given], faults: list[str]) -> dict[str, Any]:
     """Return every valid value, converted; add a fault for each of the others."""
     values: dict[str, Any] = {}
     for name, item in given.items():
-        if name in KINDS:
+        if name in _KINDS:
             try:
-                values[name] = converted(name, KINDS[name], item)
+                values[name] = converted(name, _KINDS[name], item)
             except Fault as fault:
                 faults.append(str(fault))
-        elif name in SECTIONS and item.value == {}:
+        elif name in _SECTIONS and item.value == {}:
             pass
-        elif name in SECTIONS:
+        elif name in _SECTIONS:
             faults.append(f"{name}{item.where}: expected a section [{name}], found {item.value!r}")
-        elif name in REMOVED:
+        elif name in _REMOVED:
             faults.append(f"{name}{item.where}: no longer configurable; remove it")
         else:
-            known = [other for other in (*KINDS, "preset") if other != name]
-            spelled = _variable if item.source.startswith(PREFIX) else str
+            known = [other for other in (*_KINDS, "preset") if other != name]
+            spelled = _variable if item.source.startswith(_PREFIX) else str
             faults.append(str(unknown(name, item, known, spelled)))
     return values
 
@@ -791,15 +790,6 @@ def _checked(given: Mapping[str, Given]) -> dict[str, Any]:
 
 
 # Checking.
-
-
-def is_loopback(address: str) -> bool:
-    """Return whether HOST:PORT is a loopback address. The only such name is localhost."""
-    try:
-        host = parse_address(address).host
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def _faults_of_node(settings: Settings) -> Iterator[str]:
@@ -837,8 +827,8 @@ def _faults_of_node(settings: Settings) -> Iterator[str]:
     for seed, count in Counter(settings.seeds).items():
         if count > 1:
             yield f"seeds: expected each address once, found {seed!r} {count} times"
-    if len(settings.seeds) > SEEDS_MAX:
-        yield f"seeds: expected at most {SEEDS_MAX}, found {len(settings.seeds)}; a few are enough"
+    if len(settings.seeds) > _SEEDS_MAX:
+        yield f"seeds: expected at most {_SEEDS_MAX}, found {len(settings.seeds)}; a few are enough"
     if settings.bootstrap == "join" and not (settings.seeds or settings.join_token):
         yield "bootstrap: join needs seeds to find a cluster by, found none; set seeds"
     if settings.raft.observer and (settings.data_dir or not settings.seeds):
@@ -896,10 +886,10 @@ def _faults_of_bind(settings: Settings) -> Iterator[str]:
             "make one with `microos keygen` and give it to every node as MICROOS_SECRET, "
             "or bind 127.0.0.1"
         )
-    if settings.cluster == DEFAULT_CLUSTER and settings.join_token is None:
+    if settings.cluster == _DEFAULT_CLUSTER and settings.join_token is None:
         yield (
             f"cluster: binding {host} for other machines needs a separate cluster label, "
-            f"found the default {DEFAULT_CLUSTER!r}; set cluster"
+            f"found the default {_DEFAULT_CLUSTER!r}; set cluster"
         )
 
 

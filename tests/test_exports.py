@@ -96,8 +96,14 @@ def test_public_names_match_the_snapshot() -> None:
 @pytest.mark.parametrize("name", [name for name in MODULES if name.count(".") == 1])
 def test_a_package_offers_only_its_exports(name: str) -> None:
     module = import_module(name)
+    body = syntax_of(name).body
+    defined = {each.name for each in body if isinstance(each, ast.FunctionDef | ast.ClassDef)}
+    defined |= {each for each, _ in assignments(body)}
+
+    assert [each for each in dir(module) if each[0] != "_"] == sorted(module.__all__)
+    assert {each for each in defined if each[0] != "_"} <= {*module.__all__}
     if hasattr(module, "__path__"):
-        assert [each for each in dir(module) if each[0] != "_"] == sorted(module.__all__)
+        assert {each for each in vars(module) if each[0].isalpha()} <= {*module.__all__}
         files = [path.name for path in Path(module.__path__[0]).glob("*.py")]
         assert [file for file in files if file[0] != "_"] == []
 

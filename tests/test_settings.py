@@ -18,7 +18,7 @@ from microos._base.limits import KEY_SIZE
 from microos._security.keyring import key_text
 from microos.errors import SettingsError
 from microos.settings import (
-    KINDS,
+    _KINDS,
     GossipSettings,
     RaftSettings,
     RingSettings,
@@ -363,7 +363,7 @@ def test_output_of_explain_can_be_loaded(
 def test_explain_describes_every_field() -> None:
     text = Settings().explain()
 
-    for name, kind in KINDS.items():
+    for name, kind in _KINDS.items():
         field = name.rpartition(".")[2]
         words = wanted(kind)
         assert f"\n# {words[0].upper()}{words[1:]}.\n{field} = " in text or (
@@ -379,5 +379,5 @@ def test_every_field_is_used() -> None:
         if file.name != "settings.py"
     )
 
-    fields = {name.rpartition(".")[2] for name in KINDS}
+    fields = {name.rpartition(".")[2] for name in _KINDS}
     assert {field for field in fields if not re.search(rf"\.{field}\b", code)} == set()

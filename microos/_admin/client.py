@@ -38,7 +38,7 @@ from microos._admin.frames import (
 from microos._admin.registry import operations
 from microos._base import limits
 from microos._base.hashing import label_hash
-from microos._base.types import parse_address
+from microos._base.types import DEFAULT_NODE, parse_address
 from microos._net import wire
 from microos._net.local import NAME, sockets
 from microos._net.wire import Channel, FrameReader
@@ -52,7 +52,6 @@ from microos.errors import (
 )
 from microos.rpc.failure import error_of
 from microos.rpc.messages import FOREVER_MS, Answer, Call, Cancel, CancelReason, Failure
-from microos.settings import DEFAULT_NODE
 
 GRACE = 1.0
 """Extra time that the client waits, so that the more precise error of the node arrives [s]."""

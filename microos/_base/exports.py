@@ -8,6 +8,7 @@ imports runs when its name is first used.
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from importlib import import_module
 from types import CodeType
 from typing import Any
@@ -33,7 +34,13 @@ def export_lazily(namespace: dict[str, Any]) -> None:
         return value
 
     namespace["__getattr__"] = __getattr__
-    namespace["__dir__"] = lambda: [*namespace["__all__"], *(n for n in namespace if n[:2] == "__")]
+    namespace["__dir__"] = dir_of_exports(namespace)
+    del namespace["TYPE_CHECKING"], namespace["export_lazily"]
+
+
+def dir_of_exports(namespace: dict[str, Any]) -> Callable[[], list[str]]:
+    """Return a module's `__dir__`, which hides its imports from `dir()` and tab completion."""
+    return lambda: [*namespace["__all__"], *(name for name in namespace if name.startswith("__"))]
 
 
 PUBLIC_MODULES = (

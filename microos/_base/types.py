@@ -10,6 +10,7 @@ signed 64-bit column.
           0 | cluster epoch  | index in the Raft log
 """
 
+import ipaddress
 from collections.abc import MutableSequence, Sequence
 from typing import Any, NewType, Protocol, TypeVar
 
@@ -37,6 +38,9 @@ SessionId = NewType("SessionId", int)
 
 FencingToken = NewType("FencingToken", int)
 """Each grant of any lock has its own token. Tokens only increase, for the lifetime of a cluster."""
+
+DEFAULT_NODE = "127.0.0.1:7946"
+"""The node that clients and the command line use by default."""
 
 INDEX_BITS = 38
 
@@ -126,3 +130,12 @@ class Random(Protocol):
     def choice(self, seq: Sequence[T], /) -> T: ...
     def sample(self, population: Sequence[T], k: int) -> list[T]: ...
     def shuffle(self, x: MutableSequence[Any]) -> None: ...
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether HOST:PORT is a loopback address. The only such name is localhost."""
+    try:
+        host = parse_address(address).host
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False

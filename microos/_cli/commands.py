@@ -18,13 +18,13 @@ import msgspec
 from microos._admin.output import missing
 from microos._admin.parameters import parse_label
 from microos._base.limits import EVENTS_TOGETHER, KEY_SIZE
+from microos._base.types import DEFAULT_NODE
 from microos._cli import access, backup, completion, console, lock, overview, route  # noqa: F401
 from microos._cli.derived import LOCAL, CommandTable, custom, nonempty, word_type
 from microos._cli.exits import INTERRUPTED, USAGE, failed, unwritten
 from microos._cli.target import Target, click, print_data, write
 from microos._security.keyring import key_id, key_text
 from microos.errors import MicroosError, UnavailableError, UncertainError
-from microos.settings import DEFAULT_NODE
 
 
 def run(arguments: Sequence[str]) -> int:

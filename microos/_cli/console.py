@@ -6,11 +6,10 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from microos._base.types import Address, parse_address
+from microos._base.types import Address, is_loopback, parse_address
 from microos._cli.derived import custom
 from microos._cli.target import Target, click
 from microos.errors import MicroosError, RejectedError
-from microos.settings import is_loopback
 
 
 @custom("console")

@@ -29,7 +29,7 @@ from microos.errors import MicroosError, SettingsError
 from microos.log._file import DAY, RotatingLogFile
 from microos.log._formats import NODE, ConsoleFormatter, EcsFormatter
 from microos.log._output import LogOutput, StandardStream, install, log_node_event, uninstall
-from microos.settings import PRESETS, Settings
+from microos.settings import _PRESETS, Settings
 
 BIND = "127.0.0.1:7946"
 """The address that `microos` asks by default."""
@@ -154,7 +154,7 @@ def parser() -> argparse.ArgumentParser:
     )
     add(
         "--preset",
-        choices=tuple(PRESETS),
+        choices=tuple(_PRESETS),
         help="defaults for one machine, one network or distant sites; "
         "default: local if bound to loopback, else lan",
     )

@@ -19,12 +19,11 @@ import msgspec
 from microos._admin.client import Client
 from microos._admin.output import Notice, Output, TextTable, by_shape
 from microos._admin.registry import REQUIRED, operations
-from microos._base.types import parse_address
+from microos._base.types import DEFAULT_NODE, parse_address
 from microos._cli.secrets import read_secret
 from microos._security.keyring import Keyring, parse_keys
 from microos._telemetry.log_record import shown
 from microos.errors import UnavailableError
-from microos.settings import DEFAULT_NODE
 
 TIMEOUT = 5.0
 SECRET = "microos.secret"

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from microos._base.forks import close_in_children
 from microos._base.hashing import label_hash
-from microos.settings import DEFAULT_NODE
+from microos._base.types import DEFAULT_NODE
 
 NAME = "control.sock"
 

@@ -15,10 +15,11 @@ from types import SimpleNamespace
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, overload
 from weakref import WeakKeyDictionary
 
+from microos._base.arguments import require_seconds
+from microos._base.exceptions import importable_name
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
 from microos._values import Codec, codec_of, hints_of
-from microos.errors import importable_name, require_seconds
 from microos.kv._cache import Cache, Lookup
 from microos.kv._fingerprint import fingerprint, qualified_name
 from microos.service._current import current_node

@@ -21,6 +21,7 @@ import trio
 from microos._admin.connections import ControlConnections
 from microos._admin.node_service import node_service
 from microos._base import limits
+from microos._base.arguments import require_seconds, require_text
 from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._cluster.calls.incoming import Handler, Incoming
 from microos._cluster.calls.outgoing import CallerStreams
@@ -37,12 +38,7 @@ from microos.auth._driver import AuthDriver
 from microos.config._config import Config
 from microos.db._databases import Databases
 from microos.discovery._discovery import Discovery
-from microos.errors import (
-    NoQuorumError,
-    RejectedError,
-    require_seconds,
-    require_text,
-)
+from microos.errors import NoQuorumError, RejectedError
 from microos.event._events import Events
 from microos.event._log import EventLog
 from microos.event._messages import MessageReader, Messages, Subscriber

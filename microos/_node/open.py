@@ -27,7 +27,8 @@ import trio
 
 from microos._base import forks
 from microos._base.clock import SystemClock
-from microos._base.types import Address
+from microos._base.exceptions import report_shutdown, without_groups
+from microos._base.types import DEFAULT_NODE, Address
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
 from microos._cluster.notes import NoLocalSocket
@@ -44,18 +45,12 @@ from microos._telemetry.identity import identify
 from microos._telemetry.log_record import NoteConverter
 from microos._telemetry.metric_registry import Family, registry
 from microos._telemetry.span_recorder import recorders
-from microos.errors import (
-    NoMemberError,
-    NoQuorumError,
-    UnavailableError,
-    report_shutdown,
-    without_groups,
-)
+from microos.errors import NoMemberError, NoQuorumError, UnavailableError
 from microos.log._output import log_node_event
 from microos.service import _current as current
 from microos.service._service import Service
 from microos.service._types import is_async
-from microos.settings import DEFAULT_NODE, Settings
+from microos.settings import Settings
 
 CONNECT_TIMEOUT = 2.0
 """Longest wait for the cluster when a node opens [s]."""

@@ -22,9 +22,10 @@ from typing import Any, Protocol
 import trio
 
 from microos._base import forks
+from microos._base.exceptions import report_shutdown
 from microos._base.handle import Handle, call_with_bridge, is_for_any_thread
 from microos._portal.portal import Portal
-from microos.errors import ShutdownError, report_shutdown
+from microos.errors import ShutdownError
 
 
 class Adapter(Protocol):

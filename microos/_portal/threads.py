@@ -24,6 +24,7 @@ import msgspec
 import trio
 
 from microos._base import forks, limits
+from microos._base.exceptions import about_request
 from microos._base.handle import Handle, call_depth, call_with_bridge, runs_in_caller
 from microos._portal.activity import current_activity
 from microos._portal.portal import CANCELLED, Portal, Request, interrupted
@@ -37,7 +38,7 @@ from microos._portal.proxy import (
     note_failure,
     to_program,
 )
-from microos.errors import OverloadedError, UnavailableError, about_request
+from microos.errors import OverloadedError, UnavailableError
 
 ANSWER_TIMEOUT = 10.0
 """Longest wait for a function that reads the state of the node [s]."""

@@ -31,6 +31,7 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from microos._base import limits
+from microos._base.exceptions import without_groups
 from microos._base.types import Random
 from microos._telemetry.log_record import text_of
 from microos._telemetry.span import Span, SpanEvent
@@ -42,7 +43,7 @@ from microos._telemetry.trace_context import (
     parent_of,
     passed_on,
 )
-from microos.errors import RejectedError, without_groups
+from microos.errors import RejectedError
 from microos.settings import TraceSettings
 
 PLAIN = {int, float, bool, type(None)}

@@ -9,13 +9,14 @@ from urllib.parse import urlsplit
 import msgspec
 
 from microos._base import limits
+from microos._base.arguments import require_text
 from microos._base.handle import Handle, any_thread
 from microos._security.access import ADMIN
 from microos.auth import _passwords as passwords
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
 from microos.auth._messages import Account, Create, Delete, Update
-from microos.errors import ConflictError, RejectedError, UnauthorizedError, require_text
+from microos.errors import ConflictError, RejectedError, UnauthorizedError
 
 PASSWORD_MIN = 8
 """The minimum number of characters in a user's password."""

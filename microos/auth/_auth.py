@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+from microos._base.arguments import require_seconds
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, Identity
@@ -29,7 +30,7 @@ from microos.auth._log import TIMEOUT
 from microos.auth._logins import Logins, login_of
 from microos.auth._messages import Revoke
 from microos.auth._policy import AccessPolicy
-from microos.errors import UnauthorizedError, require_seconds
+from microos.errors import UnauthorizedError
 
 
 class Auth(Handle):

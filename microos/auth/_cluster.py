@@ -9,13 +9,14 @@ from collections.abc import Collection
 
 import msgspec
 
+from microos._base.arguments import require_count, require_seconds
 from microos._base.handle import Handle, any_thread
 from microos._cluster.admission.admission import Admission
 from microos._cluster.kernel import Kernel
 from microos._security.keyring import key_text
 from microos.auth._accounts import require_list
 from microos.auth._log import TIMEOUT
-from microos.errors import RejectedError, require_count, require_seconds
+from microos.errors import RejectedError
 
 TOKEN_LIFETIME_MAX = 1e9
 """The maximum lifetime of a join token, in seconds."""

@@ -6,11 +6,12 @@ from math import inf
 
 import trio
 
+from microos._base.arguments import require_seconds
 from microos._cluster.kernel import Kernel
 from microos._security.access import About
 from microos.auth._machine import AuthMachine
 from microos.auth._messages import Command, Done, Granted
-from microos.errors import MicroosError, require_seconds
+from microos.errors import MicroosError
 
 TIMEOUT = 5.0
 """Seconds that a change waits for its commit by default."""

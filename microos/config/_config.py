@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from microos._base.arguments import require_seconds
 from microos._base.handle import (
     Executor,
     Handle,
@@ -43,7 +44,6 @@ from microos.config._secrets import (
     Secrets,
 )
 from microos.config._value import ConfigFault, DeclaredValues, Value
-from microos.errors import require_seconds
 
 T = TypeVar("T")
 

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
+from microos._base.arguments import require_seconds, require_text
 from microos._base.codec import encode_in_order
 from microos._base.hlc import HybridClock
 from microos._base.types import Version
@@ -38,7 +39,7 @@ from microos.config._secrets import (
     seal,
     sealed_again,
 )
-from microos.errors import ConflictError, RejectedError, require_seconds, require_text
+from microos.errors import ConflictError, RejectedError
 
 TIMEOUT = 5.0
 """Seconds that a change waits for its commit by default."""

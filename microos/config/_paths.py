@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from microos._base import limits
-from microos.errors import LimitError, require_text
+from microos._base.arguments import require_text
+from microos.errors import LimitError
 
 DEFAULT = "default"
 """The namespace of applications, and the only one that has layers outside the cluster."""

@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from microos._base import limits
+from microos._base.arguments import require_seconds
 from microos._base.codec import Decoder, encode, encode_in_order, type_name
 from microos._base.handle import (
     Executor,
@@ -36,7 +37,7 @@ from microos.config._secrets import (
     may_contain_secrets,
 )
 from microos.config._typed import converted
-from microos.errors import RejectedError, require_seconds
+from microos.errors import RejectedError
 
 T = TypeVar("T")
 

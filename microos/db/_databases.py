@@ -17,6 +17,7 @@ from typing import Any, TypeVar, overload
 
 import msgspec
 
+from microos._base.arguments import require_count, require_text
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
@@ -25,14 +26,7 @@ from microos.config._config import Config
 from microos.db._backend import FieldKind
 from microos.db._table import Table
 from microos.discovery._discovery import Discovery
-from microos.errors import (
-    ConflictError,
-    MicroosError,
-    NoMemberError,
-    RejectedError,
-    require_count,
-    require_text,
-)
+from microos.errors import ConflictError, MicroosError, NoMemberError, RejectedError
 from microos.event._events import Events
 from microos.router._router import Router
 from microos.service._service import Service

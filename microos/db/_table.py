@@ -20,13 +20,14 @@ from uuid import UUID
 import msgspec
 
 from microos._base import limits
+from microos._base.arguments import require_seconds, require_text
 from microos._base.codec import Decoder, type_name
 from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._values import UNTYPED, Codec, InvalidValueError, codec_of
 from microos._values.shapes import Shape, members_of
 from microos.db._backend import NEVER, FieldKind, StoredRow
 from microos.db._messages import NAME, Found, Mode, Schema, Search
-from microos.errors import LimitError, RejectedError, require_seconds, require_text
+from microos.errors import LimitError, RejectedError
 from microos.event._events import Events
 from microos.event._record import Record as EventRecord
 from microos.event._topic import check_own_topic

@@ -19,22 +19,14 @@ from typing import Any, Generic, TypeVar, overload
 import msgspec
 
 from microos._base import limits
+from microos._base.arguments import require_count, require_seconds, require_text
 from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread, in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator
 from microos._cluster.kernel import Kernel
 from microos._telemetry.durations import Durations
 from microos._values import UNTYPED, Codec, codec_of
-from microos.errors import (
-    LimitError,
-    MicroosError,
-    RejectedError,
-    UnavailableError,
-    UncertainError,
-    require_count,
-    require_seconds,
-    require_text,
-)
+from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.event._chunk import Selection
 from microos.event._consumer import DeadLetter
 from microos.event._group_machine import Forget, Group, GroupMachine

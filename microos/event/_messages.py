@@ -26,6 +26,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.arguments import require_text
 from microos._base.codec import Decoder, encode, type_name
 from microos._base.handle import in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator, Release
@@ -46,7 +47,6 @@ from microos.errors import (
     RejectedError,
     RemoteProtocolError,
     UnavailableError,
-    require_text,
 )
 from microos.event._topic import (
     DEAD_LETTERS,

@@ -16,8 +16,8 @@ from typing import Literal
 import msgspec
 
 from microos._base import limits
+from microos._base.arguments import require_text
 from microos._security.access import Access
-from microos.errors import require_text
 
 OWN = "microos."
 """Topics of microos itself begin with it."""

@@ -26,18 +26,12 @@ from typing import Any, Generic, Literal, TypeVar, overload
 import msgspec
 
 from microos._base import limits
+from microos._base.arguments import require_seconds, require_text
 from microos._base.codec import type_name
 from microos._base.handle import Handle, any_thread, caller_executor, in_caller, in_node, run_here
 from microos._base.types import Version
 from microos._values import Codec, InvalidValueError, codec_of
-from microos.errors import (
-    LimitError,
-    MicroosError,
-    RejectedError,
-    UncertainError,
-    require_seconds,
-    require_text,
-)
+from microos.errors import LimitError, MicroosError, RejectedError, UncertainError
 from microos.kv._iterators import KeyWatch, Scan
 from microos.ring.entry import (
     NO_VERSION,

@@ -28,7 +28,7 @@ from uuid import UUID
 
 import msgspec
 
-from microos.errors import importable_name
+from microos._base.exceptions import importable_name
 
 _BY_REPR = (float, complex, Decimal, date, timedelta, range)
 """Classes whose own `repr` is complete. That of a subclass may not be."""

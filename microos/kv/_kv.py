@@ -6,10 +6,11 @@ from typing import Any, TypeVar, cast, overload
 
 import msgspec
 
+from microos._base.arguments import require_seconds
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
-from microos.errors import RejectedError, require_seconds
+from microos.errors import RejectedError
 from microos.gossip.members import State
 from microos.kv._bucket import Bucket, Level
 from microos.kv._cache import Cache

@@ -61,3 +61,4 @@ __all__ = [
 export_lazily(globals())
 
 registry.add_source(process_metrics.collect)
+del process_metrics

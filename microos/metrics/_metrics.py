@@ -18,6 +18,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode_in_order
+from microos._base.exceptions import by_name
 from microos._base.handle import Handle
 from microos._base.types import BootId
 from microos._cluster.calls.broadcast import call_all
@@ -30,7 +31,7 @@ from microos._telemetry.metric import Histogram
 from microos._telemetry.metric_registry import Family, Sample
 from microos._telemetry.metric_registry import registry as process_registry
 from microos._telemetry.span_recorder import CANCELLED
-from microos.errors import UnavailableError, by_name
+from microos.errors import UnavailableError
 from microos.gossip.members import State
 from microos.metrics._traffic import service_of
 

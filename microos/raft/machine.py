@@ -12,8 +12,9 @@ from typing import Generic, Protocol, TypeVar, get_args
 import msgspec
 
 from microos._base.codec import Decoder, encode
+from microos._base.exceptions import by_name, name_of
 from microos._base.types import NodeId, SessionId
-from microos.errors import MicroosError, RemoteProtocolError, by_name, name_of
+from microos.errors import MicroosError, RemoteProtocolError
 from microos.raft.entry import Stamp
 
 C = TypeVar("C")

@@ -26,8 +26,9 @@ from msgspec import field
 from msgspec.structs import replace
 
 from microos._base import limits
+from microos._base.exceptions import by_name
 from microos._base.types import NodeId, Version
-from microos.errors import OverloadedError, by_name
+from microos.errors import OverloadedError
 from microos.ring.conditional_write import uncertain
 from microos.ring.entry import NO_VERSION, number_of
 from microos.ring.messages import AnyAnswer, Code, Did, Do, Forward, Request, RequestId

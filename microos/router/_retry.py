@@ -34,7 +34,7 @@ from microos.errors import (
     RemoteError,
     UnavailableError,
     UncertainError,
-    causes,
+    _causes,
     root_cause,
 )
 from microos.router._budget import Budget
@@ -117,7 +117,7 @@ class Tries:
 
     def may_repeat(self, error: MicroosError) -> bool:
         """Return whether a retry after this error is safe and useful."""
-        if any(cause.facts.get("retried") for cause in causes(error)):
+        if any(cause.facts.get("retried") for cause in _causes(error)):
             return False
         if never_started(error):
             return True

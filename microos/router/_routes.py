@@ -25,13 +25,14 @@ from typing import Any
 
 import msgspec
 
+from microos._base.arguments import require_text
 from microos._base.codec import encode
 from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import call_all
 from microos._cluster.calls.incoming import Incoming
 from microos._cluster.kernel import Kernel
 from microos.config._config import Config
-from microos.errors import MicroosError, require_text
+from microos.errors import MicroosError
 from microos.gossip.members import State
 from microos.router._router import Router
 from microos.router._split import Outcomes

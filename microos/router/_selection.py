@@ -7,8 +7,8 @@ from typing import Literal
 
 import msgspec
 
+from microos._base.arguments import require_text
 from microos.discovery._discovery import Instance
-from microos.errors import require_text
 
 Fallback = Literal["none", "any"]
 """The instances that may be called if no selected one is usable."""

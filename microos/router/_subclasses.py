@@ -19,8 +19,9 @@ from contextlib import suppress
 from inspect import get_annotations
 from typing import Any, get_type_hints
 
+from microos._base.exceptions import importable_name, is_microos_module
 from microos._values import UNTYPED, Codec, codec_of
-from microos.errors import MicroosError, causes, importable_name, is_microos_module
+from microos.errors import MicroosError, _causes
 from microos.rpc.failure import CAPTURED, RECEIVED
 from microos.rpc.messages import CLASSES_MAX, Subclass
 
@@ -38,7 +39,7 @@ def is_application_error(error: MicroosError) -> bool:
 
 def has_application_errors(error: MicroosError) -> bool:
     """Return whether an error or one of its causes needs `capture` or `restore`."""
-    return any(map(is_application_error, causes(error)))
+    return any(map(is_application_error, _causes(error)))
 
 
 # At the callee.
@@ -46,7 +47,7 @@ def has_application_errors(error: MicroosError) -> bool:
 
 def capture(error: MicroosError) -> None:
     """Encode the class and the attributes of an error and its causes, ready to be sent."""
-    for each in filter(is_application_error, causes(error)):
+    for each in filter(is_application_error, _causes(error)):
         kind = type(each)
         bases = (base for base in kind.__mro__ if issubclass(base, MicroosError))
         names = [
@@ -84,7 +85,7 @@ def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
 def restore(error: MicroosError) -> MicroosError:
     """Return a received error, and its causes, as the most specific classes that are imported."""
     cause = None
-    for each in reversed([*causes(error)]):
+    for each in reversed([*_causes(error)]):
         restored = _restore(each)
         object.__setattr__(restored, "__cause__", cause)
         cause = restored

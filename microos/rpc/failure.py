@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from msgspec.structs import asdict
 
-from microos import errors
 from microos._base.codec import encode
-from microos.errors import MicroosError
+from microos._base.exceptions import by_name, name_of
+from microos.errors import MicroosError, _causes
 from microos.rpc.messages import (
     CAUSES_MAX,
     ERROR_TEXT,
@@ -44,7 +44,7 @@ INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
 
 def failure_of(id: int, error: MicroosError, load: Load | None) -> Failure:
     """Return the frame that fails call `id` at its caller."""
-    _, *chain = errors.causes(error)
+    _, *chain = _causes(error)
     del chain[CAUSES_MAX - 1 : -1]  # The root cause decides about retries, so it always stays.
     room = FACTS_BYTES // (len(chain) + 1)
     causes = [_pack(cause, room - CAUSE_MESSAGE_BYTES, CAUSE_MESSAGE_BYTES) for cause in chain]
@@ -68,7 +68,7 @@ def _pack(error: MicroosError, room: int, message_bytes: int) -> Cause:
         after = -1.0
     sendable = _sendable(facts, room)
     return Cause(
-        errors.name_of(error),
+        name_of(error),
         _truncate(error.reason, ERROR_TEXT),
         _truncate(error, message_bytes),
         after,
@@ -79,7 +79,7 @@ def _pack(error: MicroosError, room: int, message_bytes: int) -> Cause:
 
 
 def _unpack(packed: Failure | Cause) -> MicroosError:
-    error = errors.by_name(packed.error, packed.message, packed.reason)
+    error = by_name(packed.error, packed.message, packed.reason)
     error.facts.update(packed.facts or {})
     error.facts.update(packed.blobs or {})
     if packed.retry_after >= 0.0:

@@ -20,9 +20,10 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS, encode, type_name
+from microos._base.exceptions import about_request
 from microos._values import UNTYPED, InvalidValueError, codec_of
 from microos._values.writer import Format
-from microos.errors import MicroosError, RejectedError, RemoteProtocolError, about_request
+from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 from microos.rpc.messages import JSON, RETURNS_ITEMS, TAKES_ITEMS
 from microos.service import _types as types
 from microos.service._protection import Rate

@@ -29,9 +29,9 @@ from typing import Any, TypeVar, get_origin, overload
 import msgspec
 
 from microos._base import limits
+from microos._base.arguments import require_count, require_seconds, require_text
 from microos._base.types import Address
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
-from microos.errors import require_count, require_seconds, require_text
 from microos.event._record import Event
 from microos.event._topic import ATTEMPTS, DurableSubscription, Start, check_patterns
 from microos.monitor._checks import Check

@@ -4,7 +4,7 @@
 
 An error must tell the caller the truth about *its* request, so only these are sent unchanged:
 
-- an error of microos about the request itself, such as invalid arguments (`errors.about_request`);
+- an error of microos about the request itself, such as invalid arguments (`about_request`);
 - a `RejectedError` that the application has created, or whose class it has defined;
 - an `UnavailableError` that middleware creates before the handler has started.
 
@@ -34,6 +34,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.contexts import in_context
+from microos._base.exceptions import about_request, without_groups
 from microos._cluster.calls.incoming import NO_METADATA, Handler, Incoming
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.activity import activity_context
@@ -47,8 +48,6 @@ from microos.errors import (
     RemoteError,
     UnauthorizedError,
     UnavailableError,
-    about_request,
-    without_groups,
 )
 from microos.monitor._checks import BoundCheck, Check
 from microos.router._middleware import compose

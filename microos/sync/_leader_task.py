@@ -25,11 +25,12 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
+from microos._base.exceptions import without_groups
 from microos._base.types import FencingToken
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import Activity
 from microos._telemetry.log_record import text_of
-from microos.errors import MicroosError, without_groups
+from microos.errors import MicroosError
 from microos.sync._lock import Lease, Sync
 
 RESTART_BACKOFF = Backoff(1.0, 60.0)

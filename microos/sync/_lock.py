@@ -30,6 +30,7 @@ from types import TracebackType
 import trio
 
 from microos._base import forks, limits
+from microos._base.arguments import require_seconds, require_text
 from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.handle import Handle, any_thread
@@ -47,8 +48,6 @@ from microos.errors import (
     NoQuorumError,
     UnavailableError,
     UncertainError,
-    require_seconds,
-    require_text,
 )
 from microos.raft.composite import Restored
 from microos.settings import SyncSettings

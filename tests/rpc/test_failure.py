@@ -130,7 +130,7 @@ def test_a_long_chain_of_large_causes_fits_into_a_frame_and_keeps_its_root() -> 
         cause, error = error, RemoteError("é" * 9999, traceback="x" * 99_999, id="x" * 3000)
         error.__cause__ = cause
 
-    *outer, root = errors.causes(sent_and_decoded(error))
+    *outer, root = errors._causes(sent_and_decoded(error))
 
     assert len(encode(failure_of(1, error, None))) <= limits.RPC_FRAME_MAX
     assert len(outer) == CAUSES_MAX

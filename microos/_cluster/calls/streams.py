@@ -32,6 +32,7 @@ from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode, type_name
+from microos._base.exceptions import about_request
 from microos._base.handle import Handle, in_caller, in_node, in_node_now
 from microos._values import InvalidValueError
 from microos.errors import (
@@ -40,7 +41,6 @@ from microos.errors import (
     RejectedError,
     RemoteProtocolError,
     UncertainError,
-    about_request,
 )
 from microos.rpc.failure import error_of, failure_of
 from microos.rpc.messages import ITEMS, Answer, Count, Failure, Id

@@ -20,9 +20,10 @@ import trio
 
 from microos._base.clock import Clock, next_second
 from microos._base.codec import Decoder
+from microos._base.exceptions import by_name
 from microos._base.types import NodeId, Revision, SessionId, packed
 from microos._cluster.calls.peer import Later
-from microos.errors import MicroosError, by_name
+from microos.errors import MicroosError
 from microos.raft.entry import Stamp
 from microos.raft.machine import TypedMachine
 from microos.ring.epochs import (

@@ -14,11 +14,11 @@ from itertools import chain
 
 import trio
 
-from microos._base.types import Address, parse_address
+from microos._base.types import Address, is_loopback, parse_address
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.runtime import Runtime
 from microos.gossip.reconnect import Answer
-from microos.settings import Settings, is_loopback
+from microos.settings import Settings
 
 
 class Seeds:

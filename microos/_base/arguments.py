@@ -1,0 +1,30 @@
+"""Type checks for the arguments of public functions."""
+
+from numbers import Real
+
+
+def require_text(argument: str, value: object) -> None:
+    """Raise a TypeError that names the argument unless `value` is a str."""
+    if not isinstance(value, str):
+        raise TypeError(
+            f"{argument} must be a str, found {type(value).__name__} {value!r}; "
+            "convert it with str()"
+        )
+
+
+def require_seconds(argument: str, value: object) -> None:
+    """Raise a TypeError that names the argument unless `value` is a number."""
+    if not isinstance(value, Real):
+        raise TypeError(
+            f"{argument} must be a number of seconds, found {type(value).__name__} {value!r}"
+        )
+
+
+def require_count(argument: str, value: object) -> None:
+    """Raise an error that names the argument unless `value` is a whole number from 0."""
+    if not isinstance(value, int):
+        raise TypeError(
+            f"{argument} must be a whole number, found {type(value).__name__} {value!r}"
+        )
+    if value < 0:
+        raise ValueError(f"{argument} must be 0 or more, found {value}")

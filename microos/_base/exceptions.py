@@ -1,0 +1,77 @@
+"""Helpers that classify, name and unwrap exceptions. The classes are in `microos.errors`."""
+
+import sys
+from pathlib import PurePath
+from typing import TypeVar
+
+from microos import errors
+from microos.errors import MicroosError, SettingsError, ShutdownError
+
+E = TypeVar("E", bound="MicroosError")
+
+
+_BY_NAME = {
+    name: kind
+    for name, kind in vars(errors).items()
+    if isinstance(kind, type) and issubclass(kind, MicroosError) and kind is not SettingsError
+}
+
+
+def by_name(name: str, message: str, reason: str) -> MicroosError:
+    """Return an error that was sent as the name of its class.
+
+    A name that this version does not know becomes a plain `MicroosError`.
+    """
+    return _BY_NAME.get(name, MicroosError)(message, reason=reason)
+
+
+def name_of(error: MicroosError) -> str:
+    """Return the name of the error's nearest class in `microos.errors`, which every peer has."""
+    return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
+
+
+def importable_name(module: str) -> str:
+    """Return the name under which other processes know a module. It differs for a script."""
+    if module not in ("__main__", "__mp_main__"):  # The latter in processes of `multiprocessing`.
+        return module
+    script = sys.modules.get(module)
+    spec, path = getattr(script, "__spec__", None), getattr(script, "__file__", None)
+    return str(spec.name) if spec else PurePath(path or "__main__").stem
+
+
+def is_microos_module(module: str) -> bool:
+    """Return whether a module belongs to microos, as opposed to the application."""
+    return module.startswith("microos.")
+
+
+def about_request(error: E) -> E:
+    """Mark an error as describing the incoming request, so that the caller gets it unchanged.
+
+    Any other error that microos raises while it serves a call counts as a failure of the handler.
+    """
+    vars(error)["_origin"] = "request"
+    return error
+
+
+def report_shutdown(failure: ShutdownError, error: BaseException) -> None:
+    """Make an incomplete handover visible although the node's block has raised `error`.
+
+    A real error keeps priority and gets a note. Cancellation, Ctrl-C and `sys.exit(0)` only ask the
+    process to stop and usually end in exit code 0, so `failure` is raised in their place.
+    """
+    if (
+        isinstance(error, Exception | GeneratorExit)
+        or (isinstance(error, SystemExit) and error.code)
+        or (isinstance(error, BaseExceptionGroup) and error.subgroup(Exception))
+    ):
+        if error is not failure:
+            error.add_note(f"the shutdown was also incomplete: {failure}")
+    else:
+        raise failure from error
+
+
+def without_groups(error: BaseException) -> BaseException:
+    """Return the only exception in a group, which nurseries raise, or the error itself."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error
