@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
 
 
-def as_stored(node: Node, path: str, edited: Any) -> Any:
+async def as_stored(node: Node, path: str, edited: Any) -> Any:
     """Return the submitted value, with its unedited parts in the form in which they are stored.
 
     An editor submits the JSON that it was shown, in which bytes and decimals are strings and NaN is
@@ -23,14 +23,20 @@ def as_stored(node: Node, path: str, edited: Any) -> Any:
     stored = []
     with suppress(UnauthorizedError):
         stored = [version.value for version in node.config.history(path)]
+    # Comparing large documents would block the node's event loop.
+    return await node._kernel.runtime.work(lambda: _merge(stored, edited))
+
+
+def _merge(stored: list[Any], edited: Any) -> Any:
+    submitted = _as_json(edited)
     for earlier in stored:  # The console rolls back by submitting an earlier version.
-        if isinstance(earlier, dict) and _is_shown_as(earlier, edited):
+        if isinstance(earlier, dict) and _as_json(earlier) == submitted:
             return earlier
     return _with_unedited(stored[0], edited) if stored else edited
 
 
 def _with_unedited(stored: Any, edited: Any) -> Any:
-    if _is_shown_as(stored, edited):
+    if _as_json(stored) == _as_json(edited):
         return stored
     if isinstance(stored, dict) and isinstance(edited, dict):
         keys = {shown: key for key in stored for shown in plain({key: None})}
@@ -43,10 +49,11 @@ def _with_unedited(stored: Any, edited: Any) -> Any:
     if isinstance(stored, list | tuple) and isinstance(edited, list):
         if len(stored) == len(edited):
             return list(map(_with_unedited, stored, edited))
-        return [next((old for old in stored if _is_shown_as(old, new)), new) for new in edited]
+        items = {_as_json(old): old for old in reversed(stored)}
+        return [items.get(_as_json(new), new) for new in edited]
     return edited
 
 
-def _is_shown_as(stored: Any, edited: Any) -> bool:
+def _as_json(value: Any) -> str:
     # Compare the encodings, because `==` ignores the order of keys and equates 1 with true.
-    return json_text(plain(stored)) == json_text(plain(edited))
+    return json_text(plain(value))

@@ -56,6 +56,7 @@ STREAM_BUFFER = 16
 """Items that wait for a slow reader before the operation is blocked."""
 
 ETAG = r'"[0-9]{1,38}"'
+CONDITIONS = {"if-match", "if-none-match"}
 
 
 @dataclass(frozen=True)
@@ -153,7 +154,7 @@ class OperationEndpoint:
             return self._respond(request)
         except ConflictError as error:
             response = error_response(error)
-            if {"if-match", "if-none-match"} & {*request.headers}:
+            if CONDITIONS & {*request.headers}:
                 response.status = 412
             return response
 
@@ -162,6 +163,7 @@ class OperationEndpoint:
         return StreamReader(self._operation, caller, self._arguments(request))
 
     def _arguments(self, request: ApiRequest) -> dict[str, Any]:
+        self._reject_unused(request)
         if not self._binding.has_body:
             types = {each.name: each.type for each in self._operation.parameters}
             given = {k: _parse_query(v, types.get(k)) for k, v in request.query.items()}
@@ -175,6 +177,16 @@ class OperationEndpoint:
         if repeated := given.keys() & request.names:
             raise RejectedError(f"{', '.join(sorted(repeated))} is already given in the path")
         return given | {name: unquote(value) for name, value in request.names.items()}
+
+    def _reject_unused(self, request: ApiRequest) -> None:
+        """Reject input that a write doesn't read, because it may be a condition on that write."""
+        method, headers = self._binding.method, request.headers
+        if self._binding.has_body and request.query:
+            raise RejectedError(f"{method} takes no query; send its parameters in the body")
+        if method == "DELETE" and headers.get("content-length", "0") != "0":
+            raise RejectedError("DELETE takes no body; send its parameters in the query")
+        if method != "GET" and not self._version_reader and CONDITIONS & {*headers}:
+            raise RejectedError(f"{request.path} has no `ETag`; remove the conditional header")
 
     def _respond(self, request: ApiRequest) -> RawResponse:
         operation, arguments = self._operation, self._arguments(request)

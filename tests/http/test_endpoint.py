@@ -7,11 +7,12 @@ from typing import Any
 
 import msgspec
 import pytest
+import trio
 from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos._admin import registry
+from microos._admin import json_edits, registry
 from microos._admin.registry import operation, operations
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import key_text
@@ -149,6 +150,38 @@ def test_replacing_any_version_needs_only_the_scope_of_the_write(connect: Connec
     assert client.put("/store/carts/ann", json={"value": 1}, headers=existing).status_code == 412
     assert client.put("/store/carts/ann", json={"value": 1}).status_code == 200
     assert client.put("/store/carts/ann", json={"value": 2}, headers=existing).status_code == 200
+
+
+def test_a_write_rejects_a_condition_that_it_would_ignore(connect: Connect) -> None:
+    client, path = connect("admin"), "/store/visits/home"
+    assert client.put(path, json={"value": 1}).status_code == 200
+
+    responses = [
+        client.put(f"{path}?if_absent=true", json={"value": 2}),
+        client.request("DELETE", path, json={"if_version": "5"}),
+        client.post("/counters/visits/home", json={}, headers={"If-Match": '"5"'}),
+    ]
+
+    assert [response.status_code for response in responses] == [422] * 3
+    assert client.get(path).json()["data"]["value"] == 1
+
+
+def test_comparing_an_edited_list_takes_linear_time_outside_the_node(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, hosts, in_node = connect("admin"), list(range(100)), []
+    assert client.put("/config/blocked", json={"value": {"hosts": hosts}}).status_code == 200
+
+    def recording_plain(value: Any) -> Any:
+        in_node.append(trio.lowlevel.in_trio_run())
+        return value
+
+    monkeypatch.setattr(json_edits, "plain", recording_plain)
+    edited = {"value": {"hosts": [*hosts, 100]}}
+    assert client.post("/config/blocked/validate", json=edited).status_code == 200
+
+    assert 0 < len(in_node) < 3 * len(hosts)
+    assert not any(in_node)
 
 
 def test_only_application_values_have_an_open_schema(connect: Connect) -> None:

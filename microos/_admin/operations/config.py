@@ -193,7 +193,7 @@ async def set_value(
 
     config, deadline = node.config, caller.clock.now() + caller.timeout
     if caller.sends_json and not secret:
-        value = as_stored(node, path, value)
+        value = await as_stored(node, path, value)
     version = await config.set(
         path, value, if_version=if_version, reason=reason, secret=secret, timeout=caller.timeout
     )

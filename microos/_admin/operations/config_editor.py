@@ -86,6 +86,7 @@ async def validate(node: Node, path: Path, value: Json) -> DocumentValidation:
     from microos.config._value import ConfigFault
 
     try:
-        return DocumentValidation(list(await node.config.check(path, as_stored(node, path, value))))
+        value = await as_stored(node, path, value)
+        return DocumentValidation(list(await node.config.check(path, value)))
     except (RejectedError, TypeError) as error:
         return DocumentValidation([ConfigFault(path, str(error))])
