@@ -13,7 +13,7 @@
 
 JSON is stored like the values that programs publish, so handlers need not know the difference.
 
-The CloudEvents SDK parses, validates and renders events. It lacks the batch format, and it is more
+The CloudEvents SDK parses and validates events. It lacks the batch format, and it is more
 lenient than a server may be, so this module adds both the batches and a few checks.
 
 Sources: CloudEvents 1.0.2, its JSON event format and its HTTP protocol binding.
@@ -21,7 +21,6 @@ Sources: CloudEvents 1.0.2, its JSON event format and its HTTP protocol binding.
 
 from __future__ import annotations
 
-import json
 import re
 from base64 import b64decode
 from collections.abc import Mapping
@@ -213,13 +212,10 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
     }
     if event.content_type or event.value is not None:
         found["datacontenttype"] = event.content_type or JSON
-    data = event.value
-    if isinstance(data, bytes):
+    # The SDK's writer would emit NaN, and Python's `repr` for types such as `image/svg+json`.
+    if isinstance(event.value, bytes):
         found["datacontenttype"] = event.content_type or "application/octet-stream"
-    else:
-        data = plain(data)
-    # The SDK writes NaN and Infinity, which aren't JSON.
-    rendered: dict[str, Any] = json.loads(
-        _FORMAT.write(_create(found, data)), parse_constant=lambda _: None
-    )
-    return rendered
+        found["data_base64"] = event.value
+    elif event.value is not None:
+        found["data"] = plain(event.value)
+    return found

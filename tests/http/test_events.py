@@ -145,6 +145,17 @@ def test_a_value_that_is_not_what_its_type_says_can_be_read(
     assert (found.get_data(), found.get_datacontenttype()) == (b"{", "application/json")
 
 
+@pytest.mark.parametrize("kind", ["Application/JSON", "application/json ; a=b", "model/gltf+json"])
+def test_data_of_every_json_media_type_is_returned_as_json(
+    node: blocking.Node, client: TestClient, kind: str
+) -> None:
+    node.event.topic("model.sent").publish('{"a": true}', key=kind, content_type=kind)
+
+    (event,) = client.get("/events", params={"key": kind}).json()
+
+    assert event["data"] == {"a": True}
+
+
 def test_values_that_json_cannot_represent_do_not_hide_the_other_events(
     node: blocking.Node, client: TestClient
 ) -> None:
