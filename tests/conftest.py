@@ -92,11 +92,8 @@ def configured_logging() -> Iterator[None]:
     level = root.level
     log.setup(console=False)
     yield
-    assert output._handler is not None
-    root.removeHandler(output._handler)
+    output.uninstall()
     root.setLevel(level)
-    output._handler.close()
-    output._handler = None
 
 
 @pytest.fixture

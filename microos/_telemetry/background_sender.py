@@ -73,7 +73,7 @@ class BackgroundSender(Generic[T]):
         _senders.add(self)
 
     def _start(self) -> None:
-        self._queue: SimpleQueue[T | _Signal] = SimpleQueue()
+        self._queue: SimpleQueue[T | _Signal | threading.Event] = SimpleQueue()
         self._stopping = threading.Event()
         self._consecutive_failures = 0
         # The counts are separate because different threads update them.
@@ -112,12 +112,16 @@ class BackgroundSender(Generic[T]):
             self._queue.put(_Signal.STOP)
 
     def _items(self) -> Iterator[T]:
-        while (item := self._queue.get()) is not _Signal.STOP:
-            if self._queue.empty():
-                time.sleep(LINGER)
-            yield item
-        while not self._queue.empty():
-            if (item := self._queue.get()) is not _Signal.STOP:
+        is_stopped = False
+        while not (is_stopped and self._queue.empty()):
+            item = self._queue.get()
+            if item is _Signal.STOP:
+                is_stopped = True
+            elif isinstance(item, threading.Event):  # `drain` waits for it.
+                item.set()
+            else:
+                if self._queue.empty():
+                    time.sleep(LINGER)
                 yield item
 
     def _run(self) -> None:
@@ -169,6 +173,15 @@ class PeriodicSender(BackgroundSender[None]):
 
 
 _senders: WeakSet[BackgroundSender[Any]] = WeakSet()
+
+
+def drain(senders: Iterable[BackgroundSender[Any]]) -> None:
+    """Wait up to `FLUSH_TIMEOUT` for the items that are queued now. The senders keep running."""
+    deadline = time.monotonic() + FLUSH_TIMEOUT
+    for sender in senders:
+        if not sender._stopping.is_set():
+            sender._queue.put(reached := threading.Event())
+            reached.wait(max(0.0, deadline - time.monotonic()))
 
 
 def flush(senders: Iterable[BackgroundSender[Any]] = _senders) -> None:

@@ -25,7 +25,7 @@ from typing import Any
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
-from microos._telemetry.background_sender import BackgroundSender, flush
+from microos._telemetry.background_sender import BackgroundSender, drain, flush
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord, text_of
 from microos.log._file import DAY, RotatingLogFile
@@ -164,9 +164,19 @@ class BackgroundHandler(logging.Handler):
                 sender.put(record, is_urgent)
 
     def close(self) -> None:
-        """Write the queued lines. Later ones are written synchronously."""
-        flush(self._senders)
+        """Write the queued lines, and keep running.
+
+        `logging.config.dictConfig`, which uvicorn and Django call, closes every handler without
+        removing it.
+        """
+        drain(self._senders)
         super().close()
+
+    def stop(self) -> None:
+        """Write the queued lines, end the threads, and close the outputs."""
+        flush(self._senders)
+        for output in self.outputs:
+            output.destination.close()
 
 
 def log_node_event(event: LogRecord, *, emit: bool = True) -> None:
@@ -257,9 +267,7 @@ def uninstall() -> None:
     global _handler
     if _handler is not None:
         logging.getLogger().removeHandler(_handler)
-        _handler.close()
-        for output in _handler.outputs:
-            output.destination.close()
+        _handler.stop()
         _handler = None
 
 

@@ -249,6 +249,24 @@ def test_logging_continues_after_a_library_has_closed_all_handlers(
     assert [line["message"] for line in lines_of(file)] == ["order placed"]
 
 
+def test_a_handler_that_a_library_has_closed_still_writes_in_the_background(
+    restored: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writers: list[str] = []
+    monkeypatch.setattr(
+        log_file.RotatingLogFile,
+        "write",
+        lambda *_: writers.append(threading.current_thread().name),
+    )
+    log.setup(console=False, file=tmp_path / "shop.json")
+    assert output._handler is not None
+
+    for count in (1, 2):
+        log.get("shop").info("order placed")
+        output._handler.close()
+        assert writers == ["microos-log"] * count
+
+
 def test_a_file_that_is_too_old_is_replaced(restored: None, tmp_path: Path) -> None:
     file = tmp_path / "shop.json"
     log.setup(console=False, file=file, age_max=0.0)
@@ -517,8 +535,7 @@ def test_the_file_of_a_node_is_opened_as_soon_as_it_can_be(
     file.parent.mkdir()
     monkeypatch.setattr(log_file, "WATCH_INTERVAL", 0.0)
     handler.handle(record_of_node(LogRecord("info", "node.left", {})))
-    handler.close()
-    destination.close()
+    handler.stop()
 
     messages = [json.loads(line)["message"] for line in file.read_text().splitlines()]
     assert messages == ["log lines were dropped", "node.left"]
