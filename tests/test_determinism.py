@@ -14,7 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parents[1] / "microos"
 
-# Exempt code: file or folder, the exempt definition ("*": all of them), reason.
+# Exempt code: file or folder, the exempt definitions ("*": all of them), reason.
 EXEMPT = {
     "_base/clock.py": ("SystemClock", "the real clock; everything else takes a Clock"),
     "_net/system.py": ("*", "real sockets"),
@@ -41,7 +41,6 @@ EXEMPT = {
     "db/_backend.py": ("*", "the type of times; it reads no clock"),
     "db/_fields.py": ("*", "converts times; it reads no clock"),
     "db/_cassandra.py": ("*", "real servers"),
-    "db/_opensearch.py": ("*", "the type of times; real servers"),
     "db/_sql.py": ("*", "real servers and files"),
     "db/_sqlite.py": ("*", "the type of times; real files"),
     "db/_workers.py": ("*", "threads; the simulator uses databases that do not block"),
@@ -49,15 +48,15 @@ EXEMPT = {
     "http/": ("*", "a server for real clients"),
     "config/_sources.py": ("*", "real files and servers, in threads"),
     "log/_levels.py": ("*", "the loggers of the process; unused in the simulator"),
-    "log/": ("*", "the log of real programs; nodes report notes"),
+    "log/_file.py": ("*", "real files"),
+    "log/_formats.py": ("*", "formats given times"),
+    "log/_logger.py": ("*", "the loggers of real applications; nodes report notes"),
+    "log/_output.py": ("*", "the log handlers of the process"),
     "_telemetry/metric.py": (
         "*",
         "locks and timers of programs; nodes use `_telemetry/durations.py`",
     ),
     "_telemetry/span_recorder.py": ("*", "the spans of programs without a node"),
-    "trace/_export.py": ("*", "a thread that sends traces to real servers"),
-    "trace/_web.py": ("*", "requests to real programs"),
-    "trace/_otel.py": ("*", "the spans of real programs"),
     "_telemetry/background_sender.py": ("*", "real threads"),
     "auth/_new_secret.py": ("*", "called by applications, never by a node"),
     "_telemetry/process_metrics.py": ("*", "figures of the real process"),
@@ -75,7 +74,10 @@ EXEMPT = {
     "_admin/output.py": ("local_time", "formats a given time for the command line"),
     "_admin/parameters.py": ("parse_time", "runs in the command line"),
     "_admin/operations/config.py": ("_parse_age", "runs in the command line"),
-    "_admin/registry.py": ("*", "declarations, which are the same for all nodes of a process"),
+    "_admin/registry.py": (
+        "_operations operations _run_typing_imports",
+        "declarations, which are the same for all nodes of a process",
+    ),
     "_admin/doctor.py": ("_utc", "formats a given time"),
     "_admin/operations/node_statistics.py": ("_rights", "formats a given time"),
     "_admin/cluster_view.py": ("_TrafficCache", "a worker thread; only the HTTP API uses it"),
@@ -106,7 +108,7 @@ SET_METHODS = {"union", "intersection", "difference", "symmetric_difference"}
 
 
 def exempt(path: Path) -> str | None:
-    """Return the exempt definition of a file: its name, "*" for all, or None."""
+    """Return the exempt definitions of a file: their names, "*" for all, or None."""
     name = path.relative_to(ROOT).as_posix()
     for prefix, (names, _) in EXEMPT.items():
         if name == prefix or (prefix.endswith("/") and name.startswith(prefix)):
@@ -127,7 +129,7 @@ class Lint(ast.NodeVisitor):
         self.found.append((node.lineno, what))
 
     def _skip(self, name: str) -> bool:
-        return self._exempt_name == name
+        return name in (self._exempt_name or "").split()
 
     def visit_Import(self, node: ast.Import) -> None:
         if self._exempt_name is None:
@@ -291,6 +293,11 @@ MODULES = sorted(path for path in ROOT.rglob("*.py") if exempt(path) != "*")
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_modules_do_not_access_time_randomness_or_io_directly(path: Path) -> None:
     assert lint(path.read_text(), exempt(path)) == []
+
+
+@pytest.mark.parametrize("name", [name for name in EXEMPT if not name.endswith("/")])
+def test_every_exempt_file_needs_its_exemption(name: str) -> None:
+    assert lint((ROOT / name).read_text()) != []
 
 
 def test_exemption_marks_are_few_and_give_a_reason() -> None:

@@ -16,7 +16,7 @@ ROOT = Path(__file__).parent.parent / "microos"
 # The required distributions. All others are optional.
 REQUIRED = {"cryptography", "msgspec", "sortedcontainers", "trio", "xxhash"}
 
-MODULES = sorted(p for p in ROOT.rglob("*.py") if p.stem != "__init__")
+MODULES = sorted(p for p in ROOT.rglob("*.py") if p != ROOT / "__init__.py")
 
 
 def unit(path: Path) -> str:
@@ -50,7 +50,8 @@ def imports(path: Path) -> list[str]:
 
 def test_no_import_is_for_types_only() -> None:
     # The command line reads the declarations of admin operations, and must not import a node.
-    for path in (path for path in MODULES if unit(path) != "_admin"):
+    # Packages export their names lazily, and import them only for type checkers.
+    for path in (p for p in MODULES if unit(p) != "_admin" and p.stem != "__init__"):
         assert "typing.TYPE_CHECKING" not in imports(path), (
             f"{path}: import cycles are not allowed for types either"
         )
@@ -59,7 +60,7 @@ def test_no_import_is_for_types_only() -> None:
 def test_modules_have_no_import_cycles() -> None:
     names = {module(path): path for path in MODULES}
     graph = {
-        name: {part for i in imports(path) for part in (i, i.rpartition(".")[0])} & names.keys()
+        name: {i if i in names else i.rpartition(".")[0] for i in imports(path)} & names.keys()
         for name, path in names.items()
     }
     TopologicalSorter(graph).prepare()  # Raises CycleError, which names the cycle.
@@ -94,6 +95,21 @@ def test_module_names_are_specific(word: str) -> None:
 
 # A protocol core keeps its state in one object, so that every transition is one synchronous call.
 PROTOCOL_CORES = {"gossip", "raft", "ring", "rpc"}
+
+# An allowlist, because other modules of `_base` import trio.
+PURE_MODULES = (
+    *("errors", "settings", "_base.backoff", "_base.codec", "_base.deadlines"),
+    *("_base.hashing", "_base.hlc", "_base.limits", "_base.types"),
+)
+
+
+@pytest.mark.parametrize("core", sorted(PROTOCOL_CORES))
+def test_a_core_imports_only_pure_modules(core: str) -> None:
+    allowed = tuple(f"microos.{name}." for name in (core, *PURE_MODULES))
+    found = {f"{name}." for path in MODULES if unit(path) == core for name in imports(path)}
+
+    assert {n for n in found if n.startswith("microos.") and not n.startswith(allowed)} == set()
+
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 

@@ -355,10 +355,45 @@ def test_control_characters_are_visible_and_links_cannot_run_scripts(console: Co
         assert page.get_by_text("Details").get_attribute("href") is None
 
 
+def test_the_histogram_counts_the_log_lines_of_the_time_range(console: Console) -> None:
+    line = {"logger": "shop", "text": "sold", "fields": {}, "trace": "", "node": "a"}
+    ages = [(901, "info"), (900, "info"), (440, "critical"), (439, "info"), (-1, "error")]
+    lines = [{**line, "time": NOW - age, "level": level} for age, level in ages]
+    with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
+        serve(page, "logs[?]", {"lines": lines})
+
+        show(page, "logs")
+
+        bars = page.locator(".bars i").evaluate_all(
+            "bars => bars.map(bar => [...bar.children].map(part => part.style.height).join(' '))"
+        )
+    # Each bar has the errors, then the other lines. A clock that is ahead lands in the last one.
+    shown = {index: bar for index, bar in enumerate(bars) if bar != "0% 0%"}
+    assert shown == {0: "0% 50%", 30: "50% 50%", 59: "50% 0%"}
+
+
+def test_locks_show_the_state_of_their_holders(console: Console) -> None:
+    owner = {"namespace": "default", "since": NOW, "token": 1, "waiters": 0}
+    owners = [{**owner, "name": f"of-{node}", "node": node} for node in ("entry", "departed")]
+    with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
+        serve(page, "locks", owners)
+
+        show(page, "locks")
+
+        for node, state in ("entry", "alive"), ("departed", "left"):
+            icon = page.get_by_role("row", name=f"of-{node}").get_by_role("img")
+            expect(icon).to_have_attribute("aria-label", state)
+        expect(page.locator("main .note.warn")).to_contain_text(["departed is left"])
+
+
+NOW = 1_800_000_000
+"""The Unix time of the responses that `serve` invents."""
+
+
 def serve(page: Page, pattern: str, data: object) -> None:
     """Respond with `data` to the API requests whose path matches a regular expression."""
     meta = {"coordinator": "a", "duration_ms": 1, "nodes": 1, "responded": 1, "missing": []}
-    body = {"meta": meta, "data": data}
+    body = {"meta": {**meta, "time": 1000 * NOW}, "data": data}
     page.route(re.compile(f"/api/v1/{pattern}"), lambda route: route.fulfill(json=body))
 
 
