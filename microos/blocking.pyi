@@ -32,8 +32,8 @@ from microos.discovery._discovery import Change, Heartbeat, Instance
 from microos.discovery._record import Subscription
 from microos.event._events import GroupInfo
 from microos.event._machine import Retention
-from microos.event._messages import Message
 from microos.event._record import Event
+from microos.event._transient import Message
 from microos.gossip.members import Member
 from microos.kv._bucket import Item, Level
 from microos.kv._durable import DurableUsage

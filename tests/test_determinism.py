@@ -36,7 +36,7 @@ EXEMPT = {
     "blocking.py": ("*", "programs with threads"),
     "event/_redis.py": ("*", "clients of real servers"),
     "kv/_server_bucket.py": ("*", "clients of real servers"),
-    "kv/_memory.py": ("*", "clients of real servers"),
+    "kv/_memory_bucket.py": ("*", "clients of real servers"),
     "kv/_memcached.py": ("*", "clients of real servers"),
     "db/_backend.py": ("*", "the type of times; it reads no clock"),
     "db/_fields.py": ("*", "converts times; it reads no clock"),
@@ -81,7 +81,7 @@ EXEMPT = {
     "_admin/doctor.py": ("_utc", "formats a given time"),
     "_admin/operations/node_statistics.py": ("_rights", "formats a given time"),
     "_admin/cluster_view.py": ("_TrafficCache", "a worker thread; only the HTTP API uses it"),
-    "_admin/sealed.py": ("*", "the control client's socket within TLS"),
+    "_admin/tls_socket.py": ("*", "the control client's socket within TLS"),
     "_admin/client.py": ("*", "the client side of the control connection"),
     "testing/": ("*", "controls real processes and the simulator"),
 }

@@ -79,7 +79,7 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
     ("name", "importers"),
     [
         ("ssl", {"microos._net.tls", "microos.db._cassandra"}),  # The driver needs a context.
-        ("cryptography.x509", {"microos._net.identity"}),
+        ("cryptography.x509", {"microos._net.certificates"}),
     ],
 )
 def test_few_modules_import_ssl_or_x509(name: str, importers: set[str]) -> None:

@@ -316,7 +316,7 @@ def _connected(address: str, cluster: str, timeout: float, *, has_secret: bool) 
         raise RejectedError(f"--node: {error}") from error
     if has_secret:
         # Before the connection, because the node waits only briefly for the handshake.
-        import_module("microos._admin.sealed")
+        import_module("microos._admin.tls_socket")
     try:
         return socket.create_connection((parsed.host, parsed.port), timeout)
     except OSError as error:
@@ -343,7 +343,7 @@ def _connected_locally(path: Path, timeout: float) -> socket.socket:
 def _sealed(plain: socket.socket, address: str, cluster: str, secret: str) -> Socket:
     """Return the socket with TLS, after verifying that the node knows the secret."""
     # Imported here because OpenSSL takes long to import and only a secret needs it.
-    from microos._admin.sealed import SealedSocket
+    from microos._admin.tls_socket import SealedSocket
     from microos._security.keyring import SealError
 
     try:

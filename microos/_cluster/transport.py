@@ -24,7 +24,7 @@ from microos._net.handshake import Connection, Hello, LinkMessage
 from microos._net.links import Links
 from microos._net.network import Stream
 from microos._net.notes import DialFailed, Foreign, LinkLost, LinkNote, LinkUp, SameIdentity
-from microos._net.sealed import Sealer
+from microos._net.tls_stream import Sealer
 from microos._net.wire import Channel
 from microos.errors import StorageError
 from microos.gossip.core import Gossip

@@ -6,7 +6,7 @@
       Use, frames … ──────────────────────▶                   (or Bye: it only probed the address)
                      ◀───────────────────── frames …
 
-With a secret, a TLS handshake comes first and protects all of these messages (`sealed.py`).
+With a secret, a TLS handshake comes first and protects all of these messages (`tls_stream.py`).
 
 The dialler decides whether the connection becomes a link, after it has read the Hello of the other
 node. Dialling only to check an address therefore never disturbs a link in use.
@@ -42,7 +42,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
 from microos._net.network import Stream
-from microos._net.sealed import Session, seal
+from microos._net.tls_stream import Session, seal
 from microos._net.wire import Channel, FrameReader
 from microos.errors import RemoteProtocolError
 

@@ -52,7 +52,7 @@ from microos._net.notes import (
 )
 from microos._net.outbox import Outbox
 from microos._net.peer import Peer
-from microos._net.sealed import Sealer, TlsError
+from microos._net.tls_stream import Sealer, TlsError
 from microos._net.wire import Channel, WrongClusterError
 from microos._security.keyring import SealError
 from microos.errors import RemoteProtocolError

@@ -4,7 +4,7 @@
                             ├─   OpenSSL  ──┤
     bytes to send ◀─ taken ─┘               └◀─ write ◀─ data for the peer
 
-Both sides always present a certificate of the cluster (`identity.py`), and no option disables a
+Both sides always present a certificate of the cluster (`certificates.py`), and no option disables a
 check. The peer must use TLS 1.3 and the ALPN protocol `microos/1`. Its certificate must be signed
 by the authority of one of our keys and contain exactly one name of this cluster. `links.py` checks
 that this name matches the peer's `Hello`. OpenSSL's check of validity dates is disabled.
@@ -24,7 +24,7 @@ from contextlib import contextmanager
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from microos._net.identity import (
+from microos._net.certificates import (
     SERIAL_BITS,
     authority,
     key_of,

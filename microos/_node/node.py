@@ -41,8 +41,8 @@ from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError, RejectedError
 from microos.event._events import Events
 from microos.event._log import EventLog
-from microos.event._messages import MessageReader, Messages, Subscriber
 from microos.event._record import Event
+from microos.event._transient import MessageReader, Messages, Subscriber
 from microos.gossip.members import Member
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore

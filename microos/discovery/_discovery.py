@@ -27,8 +27,8 @@ from microos._cluster.membership.health import Health, HealthAdvert, health_of
 from microos._cluster.membership.ring_membership import advert_of
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import Refused
-from microos.discovery._guard import Guard
 from microos.discovery._record import ServiceRecord, Subscription, decode_record, is_internal
+from microos.discovery._self_preservation import Guard
 from microos.errors import LimitError, RemoteProtocolError, UnauthorizedError
 from microos.gossip.members import Member, State, listed_members
 

@@ -7,9 +7,9 @@ from microos._base.exports import export_lazily
 if TYPE_CHECKING:
     from microos.event._events import EventReader, Events, GroupInfo, Topic
     from microos.event._machine import Retention
-    from microos.event._messages import Message, MessageReader
     from microos.event._record import Event
     from microos.event._topic import Start
+    from microos.event._transient import Message, MessageReader
 
 __all__ = [
     "Event",

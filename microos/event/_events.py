@@ -3,7 +3,7 @@
     await node.event.topic("order.placed", Order).publish(order, key=order.id)
 
 An event is first stored (`event/_log.py`). Then it goes to the subscribers of messages, at most
-once (`event/_messages.py`), and to the groups of durable subscribers, at least once
+once (`event/_transient.py`), and to the groups of durable subscribers, at least once
 (`event/_subscriber.py`).
 """
 
@@ -32,7 +32,6 @@ from microos.event._consumer import DeadLetter
 from microos.event._group_machine import Forget, Group, GroupMachine
 from microos.event._log import EventLog
 from microos.event._machine import Keep, Retention
-from microos.event._messages import MessageFailed, Messages
 from microos.event._record import (
     FAILED_ATTEMPTS,
     FAILED_WHY,
@@ -54,6 +53,7 @@ from microos.event._topic import (
     check_topic,
     require_read,
 )
+from microos.event._transient import MessageFailed, Messages
 
 T = TypeVar("T")
 

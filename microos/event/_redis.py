@@ -31,9 +31,9 @@ from microos.errors import (
 from microos.event._chunk import Chunk, Selection
 from microos.event._ids import WINDOW
 from microos.event._machine import Keep, Published, Retention
-from microos.event._messages import MessageFailed
 from microos.event._record import Found, decode_record, key_hash
 from microos.event._store import Page
+from microos.event._transient import MessageFailed
 
 R = TypeVar("R")
 

@@ -54,7 +54,6 @@ from microos.event._group_machine import (
     Leave,
     Report,
 )
-from microos.event._messages import MessageFailed, Subscriber
 from microos.event._record import (
     FAILED_GROUP,
     Found,
@@ -67,6 +66,7 @@ from microos.event._record import (
 )
 from microos.event._store import READ_WAIT, EventStore
 from microos.event._topic import DEAD_LETTERS, OWN, DurableSubscription, require_read
+from microos.event._transient import MessageFailed, Subscriber
 from microos.raft.composite import Restored
 from microos.rpc.messages import JSON
 

@@ -6,9 +6,9 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.http._application import create_app
-    from microos.http._client import HttpxTransport
-    from microos.http._identity import AsgiAuthMiddleware, WsgiAuthMiddleware, requires
-    from microos.http._session import RequestsAdapter
+    from microos.http._authentication import AsgiAuthMiddleware, WsgiAuthMiddleware, requires
+    from microos.http._httpx import HttpxTransport
+    from microos.http._requests import RequestsAdapter
 
 __all__ = [
     "AsgiAuthMiddleware",

@@ -53,7 +53,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.http._identity import printable
+from microos.http._authentication import printable
 from microos.http._responses import RawResponse
 
 PARAMETERS_MAX = 50

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from microos.kv._kv import Kv, KvStatistics
     from microos.kv._losses import DataLoss
     from microos.kv._memcached import MemcachedBuckets
-    from microos.kv._memory import MemoryBuckets
+    from microos.kv._memory_bucket import MemoryBuckets
     from microos.kv._redis import RedisBuckets
 
 __all__ = [

@@ -43,7 +43,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.kv._rollout import draining_owners, handover_backlog, missing_replicas
+from microos.kv._handover import draining_owners, handover_backlog, missing_replicas
 from microos.kv._watches import KeyWatches
 from microos.ring.core import (
     AnswerMissing,
@@ -213,7 +213,7 @@ class StoreDriver:
     def is_ready(self) -> bool:
         """Whether this process is in the ring, and no slot of the ring lacks a copy.
 
-        Unlike the node's readiness (`_rollout.py`), this describes the whole ring and doesn't
+        Unlike the node's readiness (`_handover.py`), this describes the whole ring and doesn't
         latch. A node that owns no keys only waits for the ring to exist.
         """
         if not self._participates:

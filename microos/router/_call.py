@@ -27,11 +27,11 @@ from microos._cluster.kernel import Kernel
 from microos._security.access import actor
 from microos._telemetry.durations import Durations
 from microos.errors import MicroosError, UnavailableError, UncertainError
+from microos.router._error_classes import has_application_errors, restore
 from microos.router._hedges import Hedgeable, Hedges, post_request
 from microos.router._middleware import CallMiddleware, Contract, OutgoingCall, compose, of_kind
 from microos.router._retry import Tries, lacks_endpoint, never_started
 from microos.router._selection import Selection
-from microos.router._subclasses import has_application_errors, restore
 from microos.router._view import Attempt, EndpointView
 from microos.rpc.messages import COMMAND, Answer
 from microos.rpc.metadata import Metadata

@@ -1,9 +1,9 @@
 """Encode the errors of a callee for its caller, and decode them.
 
 An error of `microos.errors` arrives as the same class, with its reason, message and facts. A
-`RemoteError` also brings its chain of causes, and `router/_subclasses.py` handles the application's
-own classes. Facts of types that the protocol does not support arrive as strings. Long strings are
-truncated rather than rejected, because the caller needs an error in any case.
+`RemoteError` also brings its chain of causes, and `router/_error_classes.py` handles the
+application's own classes. Facts of types that the protocol does not support arrive as strings. Long
+strings are truncated rather than rejected, because the caller needs an error in any case.
 """
 
 from __future__ import annotations

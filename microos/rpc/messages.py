@@ -166,7 +166,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Subclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The application's own class of an error, and its attributes (`router/_subclasses.py`)."""
+    """The application's own class of an error, and its attributes (`router/_error_classes.py`)."""
 
     names: Annotated[list[str], Meta(max_length=CLASSES_MAX)]
     """`module:qualname` of the class and its bases outside microos, the most specific first."""

@@ -50,8 +50,8 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.monitor._checks import BoundCheck, Check
+from microos.router._error_classes import capture, has_application_errors, is_application_error
 from microos.router._middleware import compose
-from microos.router._subclasses import capture, has_application_errors, is_application_error
 from microos.rpc.messages import JSON, Reply
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context

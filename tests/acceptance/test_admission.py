@@ -22,8 +22,8 @@ from microos._cluster.consensus.group import Group
 from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.local_node import open_local_node
 from microos._cluster.membership.ring_membership import STATE_RING, RingAdvert
+from microos._net.certificates import CONTROL
 from microos._net.handshake import CHUNK, Bye, Connection, link_frame
-from microos._net.identity import CONTROL
 from microos._net.tls import Tls
 from microos._net.wire import FLAG_CONTROL, pack_preface
 from microos._security.join_token import parse_token

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 import trio
 
-from microos.event._messages import MessageFailed
+from microos.event._transient import MessageFailed
 from microos.service._service import Service
 from tests.sim.scenario import Cluster, run_cluster
 

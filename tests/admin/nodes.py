@@ -49,7 +49,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.event._messages import Message
+from microos.event._transient import Message
 from microos.gossip.members import Member as GossipMember
 from microos.gossip.members import State as MemberState
 from microos.kv._bucket import Item, Level

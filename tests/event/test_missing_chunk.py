@@ -7,7 +7,7 @@ import pytest
 from microos.event._chunk import Chunk
 from microos.event._log import EventLog
 from microos.event._machine import ClosedChunk
-from microos.event._messages import MessageFailed
+from microos.event._transient import MessageFailed
 from microos.service._service import Service
 from tests.sim.scenario import Cluster, run_cluster
 

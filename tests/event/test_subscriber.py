@@ -14,7 +14,7 @@ from microos._base.backoff import Backoff
 from microos.errors import UnavailableError
 from microos.event import _consumer as consumer
 from microos.event._events import Events
-from microos.event._messages import IN_FLIGHT_MAX
+from microos.event._transient import IN_FLIGHT_MAX
 from tests.sim.scenario import Cluster, run_cluster
 
 

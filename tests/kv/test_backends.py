@@ -18,7 +18,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos.errors import ConflictError, RejectedError, UnavailableError
 from microos.kv import _memcached as memcached
-from microos.kv import _memory as memory
+from microos.kv import _memory_bucket as memory
 from microos.kv import _redis as redis
 from microos.kv._bucket import Bucket
 from microos.kv._server_bucket import ServerBuckets, _entry, _next_version

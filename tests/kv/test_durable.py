@@ -14,7 +14,7 @@ from microos._base import limits
 from microos._cluster.notes import InMemoryDataDropped
 from microos.kv._bucket import Bucket
 from tests.acceptance.test_client import start_client
-from tests.kv.test_rollout import noted
+from tests.kv.test_handover import noted
 from tests.sim.scenario import Cluster, run_cluster
 from tests.sim.workloads.node_durable import KEYS, DurableHistory
 

@@ -15,9 +15,9 @@ from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import Address
 from microos._net.network import Listener, Network, Stream
-from microos._net.sealed import Session, seal
 from microos._net.system import SystemNetwork
 from microos._net.tls import Tls
+from microos._net.tls_stream import Session, seal
 from microos._security.keyring import Keyring
 from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from microos._base.clock import SystemClock
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
-from microos._net import identity, wire
+from microos._net import certificates, wire
 from microos._net.handshake import Bye, Connection, Hello, Use, introduce, link_frame
 from microos._net.links import FOREIGN_INTERVAL, HANDSHAKE_TIMEOUT
 from microos._net.network import LOCAL, Stream
@@ -179,7 +179,7 @@ async def test_command_line_certificate_cannot_open_a_link(
     node = await world.node("a", 1)
 
     connection = await outsider(world, node)
-    await connection.seal(tls(identity.CONTROL).dial(), SystemClock())
+    await connection.seal(tls(certificates.CONTROL).dial(), SystemClock())
     answer = await introduce(connection, LABEL, HELLO)
 
     assert answer == Bye("identity")
@@ -222,7 +222,7 @@ async def test_remote_control_connection_requires_the_secret(
 
     node.on_control = serve
     connection = await outsider(world, node, ip="10.0.0.2")
-    await connection.seal(tls(identity.CONTROL).dial(), SystemClock())
+    await connection.seal(tls(certificates.CONTROL).dial(), SystemClock())
     await connection.stream.send_all(CONTROL)
 
     assert await read_all(connection.stream) == b"answer"

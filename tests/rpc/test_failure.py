@@ -20,7 +20,7 @@ from microos.errors import (
     RemoteError,
     SettingsError,
 )
-from microos.router._subclasses import capture, restore
+from microos.router._error_classes import capture, restore
 from microos.rpc.failure import error_of, failure_of
 from microos.rpc.messages import CAUSES_MAX, FACT_BYTES, Failure, Load, Subclass, decode_frame
 

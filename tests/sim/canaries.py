@@ -291,7 +291,7 @@ CANARIES = (
     Canary(
         name="is-ready-without-its-replicas",
         breaks="The readiness probe passes while the node is still filling its replicas.",
-        module="microos.kv._rollout",
+        module="microos.kv._handover",
         text="if not all(map(anti_entropy.is_beyond_repair, unsynced)):",
         replacement="if False:",
         world="rollout",
@@ -550,7 +550,7 @@ CANARIES = (
     Canary(
         name="repeats-a-message-with-an-unknown-outcome",
         breaks="A message that may have arrived is sent to another member of its group.",
-        module="microos.event._messages",
+        module="microos.event._transient",
         text="elif isinstance(outcome, UnavailableError):\n            failed = batch",
         replacement="elif outcome:\n            failed = batch",
         world="streams",
@@ -755,7 +755,7 @@ CANARIES = (
     Canary(
         name="drops-all-instances-at-once",
         breaks="A node that is cut off removes the instances of all services.",
-        module="microos.discovery._guard",
+        module="microos.discovery._self_preservation",
         text="return {node: end for node, end in ends.items() if now < end}",
         replacement="return {}",
         world="vanished",

@@ -27,7 +27,7 @@ from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSetti
 from microos.testing._sim.network import Weather
 from microos.testing._sim.world import MILLISECOND, SECOND
 from tests.acceptance import test_kv_operations, test_routes
-from tests.discovery import test_guard
+from tests.discovery import test_self_preservation
 from tests.sim import swarm as swarms
 from tests.sim.cores import CoresWorld
 from tests.sim.disk_faults import corrupt
@@ -902,7 +902,9 @@ def vanished(number: int) -> Outcome:
     return _tested(
         number,
         "discovery.guard",
-        lambda: test_guard.test_dead_members_are_kept_if_most_vanish_together("aadddd", 4, True),
+        lambda: test_self_preservation.test_dead_members_are_kept_if_most_vanish_together(
+            "aadddd", 4, True
+        ),
     )
 
 

@@ -53,7 +53,7 @@ from microos._net.handshake import (
     LinkMessage,
     Registered,
 )
-from microos._net.sealed import Sealer
+from microos._net.tls_stream import Sealer
 from microos._security.access import About, Access
 from microos._security.join_token import SECRET_SIZE, JoinToken
 from microos._security.keyring import key_id
@@ -202,7 +202,7 @@ class Admission:
             ConflictError: There is no such member (`absent`).
             UnavailableError: Too few voters would remain.
         """
-        from microos._net.identity import sealed_for
+        from microos._net.certificates import sealed_for
 
         deadline = self._clock.now() + timeout
         while True:
@@ -373,7 +373,7 @@ class Admission:
 
     async def _register(self) -> None:
         """Register this node with its own key."""
-        from microos._net.identity import sealed_for
+        from microos._net.certificates import sealed_for
 
         me, key = self._me, self.keys.credentials.cluster.traffic
         copy = sealed_for(me.key, key, self._runtime.entropy(32))

@@ -26,7 +26,7 @@ from microos._net.handshake import (
     Registered,
     link_frame,
 )
-from microos._net.sealed import Sealer
+from microos._net.tls_stream import Sealer
 from microos._net.wire import FLAG_ADMISSION, pack_preface
 from microos._security.join_token import parse_token
 from microos._security.keyring import Keyring, key_id, parse_keys
@@ -103,7 +103,7 @@ async def obtain(
         return None
     if is_member:
         raise _mode_mismatch("without join tokens", "remove bootstrap=tokens or the join token")
-    from microos._net.identity import MemberKey
+    from microos._net.certificates import MemberKey
 
     # Before the request: without an answer, it is repeated with the same key.
     await write_small(runtime.disk, FILE, encode(saved))

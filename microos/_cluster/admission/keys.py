@@ -53,7 +53,7 @@ class ClusterKeys:
     def __init__(
         self, local: LocalNode, credentials: Credentials, access_control: AccessControl
     ) -> None:
-        from microos._net.identity import MemberKey
+        from microos._net.certificates import MemberKey
 
         self._runtime = local.runtime
         self._clock = local.runtime.clock
@@ -103,7 +103,7 @@ class ClusterKeys:
 
     def is_valid(self, node: NodeId, announcement: bytes, proof: bytes) -> bool:
         """Return whether a member has made an announcement. Others are counted."""
-        from microos._net.identity import is_signed
+        from microos._net.certificates import is_signed
 
         member = self.members.get(node)
         if member is None or member.revoked:

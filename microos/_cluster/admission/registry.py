@@ -3,9 +3,9 @@
     Found ─▶ first member      Offer ─▶ token ──Join──▶ member ──Rotate──▶ excluded
 
 The traffic key seals datagrams, and its derived authority signs the certificates of all members
-(`_net/identity.py`). It is in the log only as a copy for each member, which no other node can open.
-So a member that is excluded cannot read the key that replaces it. The secrets that seal stored
-values are sealed with the traffic key.
+(`_net/certificates.py`). It is in the log only as a copy for each member, which no other node can
+open. So a member that is excluded cannot read the key that replaces it. The secrets that seal
+stored values are sealed with the traffic key.
 
 All ends are log time, so all nodes agree on them.
 """

@@ -30,7 +30,7 @@ from microos._base.limits import KEY_SIZE
 from microos._security.access import Identity, acting_as
 from microos._security.keyring import key_text
 from microos.auth import current_identity
-from microos.http._identity import (
+from microos.http._authentication import (
     AsgiAuthMiddleware,
     WsgiAuthMiddleware,
     requires,

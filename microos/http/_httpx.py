@@ -4,7 +4,7 @@
     client.get("http://billing/invoices")
 
 `_attempts.py` has the rules. Each request carries the trace. Requests to other hosts are sent as
-they are. The same for requests: `_session.py`.
+they are. The same for requests: `_requests.py`.
 """
 
 from __future__ import annotations

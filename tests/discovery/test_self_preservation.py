@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos.discovery._guard import KEPT_MAX, Guard
+from microos.discovery._self_preservation import KEPT_MAX, Guard
 from microos.gossip.members import Member, State
 from microos.settings import GossipSettings
 from tests.discovery.fake import member

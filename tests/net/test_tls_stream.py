@@ -20,10 +20,10 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import Address
-from microos._net import identity
+from microos._net import certificates
 from microos._net.network import Stream
-from microos._net.sealed import SealedStream, seal
 from microos._net.tls import ALPN, Session, Tls, _pem_file
+from microos._net.tls_stream import SealedStream, seal
 from microos._security.keyring import Keyring, SealError
 from microos.errors import RemoteProtocolError
 from microos.testing._sim.memory_network import MemoryNetwork
@@ -108,7 +108,7 @@ async def test_nodes_with_the_same_key_authenticate_each_other(autojump_clock: M
 async def test_certificates_do_not_expire(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(identity, "_END", datetime(1971, 1, 1, tzinfo=UTC))
+    monkeypatch.setattr(certificates, "_END", datetime(1971, 1, 1, tzinfo=UTC))
 
     a, b = await handshake(tls("n1").dial(), tls("n2").accept())
 
@@ -117,7 +117,7 @@ async def test_certificates_do_not_expire(
 
 
 async def test_command_line_is_authenticated_without_a_node_id(autojump_clock: MockClock) -> None:
-    _, b = await handshake(tls(identity.CONTROL).dial(), tls("n2").accept())
+    _, b = await handshake(tls(certificates.CONTROL).dial(), tls("n2").accept())
 
     assert isinstance(b, SealedStream)
     assert b.node == ""
@@ -186,8 +186,10 @@ def unverified_session(
     context.verify_mode = ssl.CERT_NONE
     seeds = valid._keyring.authorities()
     [(id, seed)] = seeds.items()
-    uri = identity.sealed_uri(identity.uri_of("shop", "orders", "n1"), valid._keyring, b"n" * 12)
-    with _pem_file(b"".join(identity.leaf(seed, id, uri, secret=b"l" * 32, serial=1))) as path:
+    uri = certificates.sealed_uri(
+        certificates.uri_of("shop", "orders", "n1"), valid._keyring, b"n" * 12
+    )
+    with _pem_file(b"".join(certificates.leaf(seed, id, uri, secret=b"l" * 32, serial=1))) as path:
         context.load_cert_chain(path)
     context.set_alpn_protocols([ALPN])
     change(context)
@@ -237,10 +239,10 @@ def with_elliptic_curve_key(context: ssl.SSLContext) -> None:
     """Use a key of another kind in a certificate that is valid apart from that."""
     keyring = Keyring((A,), "shop")
     [(id, seed)] = keyring.authorities().items()
-    uri = identity.sealed_uri(identity.uri_of("shop", "orders", "n1"), keyring, b"n" * 12)
-    usual = x509.load_pem_x509_certificate(identity.leaf(seed, id, uri, secret=A, serial=1)[0])
+    uri = certificates.sealed_uri(certificates.uri_of("shop", "orders", "n1"), keyring, b"n" * 12)
+    usual = x509.load_pem_x509_certificate(certificates.leaf(seed, id, uri, secret=A, serial=1)[0])
     key = ec.generate_private_key(ec.SECP256R1())
-    builder = identity._certificate_builder(usual.subject, usual.issuer, 1)
+    builder = certificates._certificate_builder(usual.subject, usual.issuer, 1)
     for extension in usual.extensions:
         builder = builder.add_extension(extension.value, critical=extension.critical)
     signed = builder.public_key(key.public_key()).sign(
@@ -293,11 +295,11 @@ def test_certificate_names_round_trip(label: str, name: str, node: str) -> None:
         (label + name).encode()
     except UnicodeEncodeError:
         return
-    uri = identity.uri_of(label, name, node)
+    uri = certificates.uri_of(label, name, node)
 
     assert uri.isascii()
-    assert identity.node_of([("URI", uri)], label) == node
-    assert identity.node_of([("URI", identity.uri_of(label, name, ""))], label) == ""
+    assert certificates.node_of([("URI", uri)], label) == node
+    assert certificates.node_of([("URI", certificates.uri_of(label, name, ""))], label) == ""
 
 
 @pytest.mark.parametrize(
@@ -318,7 +320,7 @@ def test_certificate_must_name_exactly_one_node_of_this_cluster(
     names: list[tuple[str, str]],
 ) -> None:
     with pytest.raises(SealError) as caught:
-        identity.node_of(names, "shop")
+        certificates.node_of(names, "shop")
 
     assert caught.value.reason == "unauthenticated"
 
@@ -326,23 +328,23 @@ def test_certificate_must_name_exactly_one_node_of_this_cluster(
 def test_authority_certificate_is_deterministic() -> None:
     seed = b"s" * 32
 
-    assert identity.authority(seed, 7) == identity.authority(seed, 7)
-    assert identity.authority(seed, 7) != identity.authority(b"t" * 32, 7)
+    assert certificates.authority(seed, 7) == certificates.authority(seed, 7)
+    assert certificates.authority(seed, 7) != certificates.authority(b"t" * 32, 7)
 
 
 @given(st.binary(min_size=32, max_size=32), st.integers(0, 2**64 - 1))
 @settings(max_examples=30)
 def test_certificates_have_a_constant_size(secret: bytes, serial: int) -> None:
-    uri = identity.uri_of("shop", "orders", "f" * 32)
+    uri = certificates.uri_of("shop", "orders", "f" * 32)
 
     sizes = {
         len(part)
         for chance, number in ((secret, serial), (b"s" * 32, 1))
-        for part in identity.leaf(b"s" * 32, 7, uri, secret=chance, serial=number)
+        for part in certificates.leaf(b"s" * 32, 7, uri, secret=chance, serial=number)
     }
 
     assert len(sizes) == 2
-    pem, _ = identity.leaf(b"s" * 32, 7, uri, secret=secret, serial=serial)
+    pem, _ = certificates.leaf(b"s" * 32, 7, uri, secret=secret, serial=serial)
     assert x509.load_pem_x509_certificate(pem).serial_number == 1 << 64 | serial
 
 

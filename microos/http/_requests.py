@@ -4,7 +4,7 @@
     session.get("http://billing/invoices")
 
 `_attempts.py` has the rules. Each request carries the trace. Requests to other hosts are sent as
-they are. The same for httpx: `_client.py`.
+they are. The same for httpx: `_httpx.py`.
 """
 
 from __future__ import annotations

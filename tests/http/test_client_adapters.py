@@ -19,8 +19,8 @@ import microos
 from microos import testing
 from microos.errors import NoMemberError
 from microos.http._attempts import is_service
-from microos.http._client import HttpxTransport
-from microos.http._session import RequestsAdapter
+from microos.http._httpx import HttpxTransport
+from microos.http._requests import RequestsAdapter
 from microos.trace import headers
 from tests.proc.processes import free_port
 

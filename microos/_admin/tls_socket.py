@@ -12,7 +12,7 @@ import socket
 import threading
 
 from microos._base import limits
-from microos._net.identity import CONTROL
+from microos._net.certificates import CONTROL
 from microos._net.tls import Tls
 from microos._security.keyring import Keyring, parse_keys
 from microos.errors import RemoteProtocolError

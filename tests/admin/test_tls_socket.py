@@ -96,7 +96,7 @@ async def test_an_invalid_secret_is_a_settings_error() -> None:
 
 
 def test_importing_the_tls_client_imports_no_event_loop() -> None:
-    code = "import microos._admin.sealed, sys; print({'trio', 'asyncio'} & set(sys.modules))"
+    code = "import microos._admin.tls_socket, sys; print({'trio', 'asyncio'} & set(sys.modules))"
 
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
 
