@@ -99,7 +99,7 @@ PROTOCOL_CORES = {"gossip", "raft", "ring", "rpc"}
 # An allowlist, because other modules of `_base` import trio.
 PURE_MODULES = (
     *("errors", "settings", "_base.backoff", "_base.codec", "_base.deadlines"),
-    *("_base.hashing", "_base.hlc", "_base.limits", "_base.types"),
+    *("_base.exceptions", "_base.hashing", "_base.hlc", "_base.limits", "_base.types"),
 )
 
 
