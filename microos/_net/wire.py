@@ -5,7 +5,7 @@ Datagram, big-endian. The payload is one MessagePack array of gossip messages, s
 | offset | size | field |
 |---|---|---|
 | 0 | 2 | magic `MO` |
-| 2 | 1 | protocol version, 3 |
+| 2 | 1 | protocol version, 4 |
 | 3 | 1 | flags: 1 sealed, 8 contact (for the replay guard); receivers ignore others |
 | 4 | 4 | label hash: low 32 bits of xxh64 of the cluster label |
 | 8 | 1 | key id; 0: plain |
