@@ -270,9 +270,10 @@ class Logger:
 def _write_outputs() -> None:
     """Write and close all outputs of `logging`, then those of Python."""
     logging.shutdown()
-    for stream in (sys.stdout, sys.stderr):
+    # After `dictConfig`, `shutdown` no longer knows the handlers that were created before it.
+    for output in (sys.stdout, sys.stderr, *logging.getLogger().handlers):
         with suppress(Exception):  # It may be closed, or replaced by any object.
-            stream.flush()
+            output.flush()
 
 
 def get(name: str) -> Logger:

@@ -163,17 +163,16 @@ class BackgroundHandler(logging.Handler):
             else:
                 sender.put(record, is_urgent)
 
-    def close(self) -> None:
-        """Write the queued lines, and keep running.
-
-        `logging.config.dictConfig`, which uvicorn and Django call, closes every handler without
-        removing it.
-        """
+    def flush(self) -> None:
+        """Wait for the queued lines to be written. `logging.shutdown` calls this."""
         drain(self._senders)
-        super().close()
 
     def stop(self) -> None:
-        """Write the queued lines, end the threads, and close the outputs."""
+        """Write the queued lines, end the threads, and close the outputs.
+
+        This isn't `close`, because `logging.config.dictConfig`, which uvicorn and Django call,
+        closes every handler without removing it.
+        """
         flush(self._senders)
         for output in self.outputs:
             output.destination.close()

@@ -263,8 +263,22 @@ def test_a_handler_that_a_library_has_closed_still_writes_in_the_background(
 
     for count in (1, 2):
         log.get("shop").info("order placed")
+        output._handler.flush()
         output._handler.close()
         assert writers == ["microos-log"] * count
+
+
+def test_the_line_of_fatal_is_written_after_dict_config(tmp_path: Path) -> None:
+    file = tmp_path / "shop.json"
+    code = f"""
+import logging.config
+from microos import log
+log.setup(console=False, file={str(file)!r})
+logging.config.dictConfig({{"version": 1}})
+log.get("shop").fatal("out of stock", exit_code=3)
+"""
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 3
+    assert json.loads(file.read_text())["message"] == "out of stock"
 
 
 def test_a_file_that_is_too_old_is_replaced(restored: None, tmp_path: Path) -> None:
