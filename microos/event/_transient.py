@@ -501,7 +501,10 @@ class _Inbox:
 
 
 class MessageReader(ClosableIterator[Message[T]]):
-    """Iterates over the messages of a subscription. `Node.subscribe` returns it."""
+    """Iterates over the messages of a subscription. `Node.subscribe` returns it.
+
+    Messages that arrived before it was closed can still be read afterwards.
+    """
 
     def __init__(self, messages: Messages, subscription: Subscription, type: Any) -> None:
         self._inbox = _Inbox(subscription)
@@ -524,6 +527,10 @@ class MessageReader(ClosableIterator[Message[T]]):
             except (InvalidValueError, MicroosError) as error:
                 why = f"the message is not of type {type_name(self._type)}: {error}"
                 in_node_now(partial(self._messages.failed, sent, RejectedError(why)))
+
+    async def _next(self) -> Any:
+        # These messages were acknowledged to their publishers, so closing must not drop them.
+        return await (self._receive() if self._inbox.waiting else super()._next())
 
     async def _receive(self) -> Sent:
         inbox = self._inbox
