@@ -17,12 +17,11 @@ import socket
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from importlib import import_module
 from math import ceil
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Protocol, Self
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -53,20 +52,14 @@ from microos.errors import (
 from microos.rpc.failure import error_of
 from microos.rpc.messages import FOREVER_MS, Answer, Call, Cancel, CancelReason, Failure
 
+if TYPE_CHECKING:
+    from microos._admin.sealed import SealedSocket
+
 GRACE = 1.0
 """Extra time that the client waits, so that the more precise error of the node arrives [s]."""
 
 
-class Socket(Protocol):
-    """A connected socket, with or without TLS."""
-
-    def sendall(self, data: bytes, /) -> None: ...
-    def recv(self, size_max: int, /) -> bytes: ...
-    def settimeout(self, timeout: float, /) -> None: ...
-    def close(self) -> None: ...
-
-
-class Client:
+class Client(AbstractContextManager["Client"]):
     """One connection to one node. A context manager."""
 
     def __init__(
@@ -104,20 +97,16 @@ class Client:
         self._assembler = MessageAssembler()
         self._head: bytes | None = b""
         plain = _connected(address, cluster, timeout, has_secret=secret is not None)
-        self._socket: Socket = plain
+        self._socket: socket.socket | SealedSocket = plain
         if secret is not None and plain.family != socket.AF_UNIX:
-            self._socket = _sealed(plain, address, cluster, secret)
+            try:
+                self._socket = _sealed(plain, address, cluster, secret)
+            except MicroosError:
+                plain.close()
+                raise
         self._send(wire.pack_preface(label_hash(cluster), wire.FLAG_CONTROL))
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -184,7 +173,10 @@ class Client:
         while not self._replies:
             left = deadline - time.monotonic()
             if left <= 0:
-                raise self._timed_out()
+                raise UnavailableError(
+                    f"the node at {self.address} did not answer within {self.timeout:g} s; "
+                    "try another with --node or wait longer with --timeout"
+                )
             # The operating system refuses very long timeouts.
             self._socket.settimeout(min(left, 3600.0))
             try:
@@ -220,12 +212,6 @@ class Client:
             return error
         return error_of(reply) if isinstance(reply, Failure) else None
 
-    def _timed_out(self) -> UnavailableError:
-        return UnavailableError(
-            f"the node at {self.address} did not answer within {self.timeout:g} s; "
-            "try another with --node or wait longer with --timeout"
-        )
-
     def _closed(self, error: OSError | None) -> UnavailableError:
         why = f": {error.strerror or error}" if error else ""
         return UnavailableError(
@@ -233,7 +219,7 @@ class Client:
         )
 
 
-class Stream:
+class Stream(AbstractContextManager["Stream"], Iterator[Any]):
     """The values of a running request: a context manager and an iterator."""
 
     def __init__(self, client: Client, operation: str, request: int) -> None:
@@ -244,23 +230,12 @@ class Stream:
         self.silence_max = SILENCE
         """Time without any message after which the node is given up [s]."""
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
         try:
             self.close()
         except MicroosError:
             if error is None:
                 raise
-
-    def __iter__(self) -> Iterator[Any]:
-        return self
 
     def __next__(self) -> Any:
         """Return the next value.
@@ -340,7 +315,7 @@ def _connected_locally(path: Path, timeout: float) -> socket.socket:
         ) from error
 
 
-def _sealed(plain: socket.socket, address: str, cluster: str, secret: str) -> Socket:
+def _sealed(plain: socket.socket, address: str, cluster: str, secret: str) -> SealedSocket:
     """Return the socket with TLS, after verifying that the node knows the secret."""
     # Imported here because OpenSSL takes long to import and only a secret needs it.
     from microos._admin.tls_socket import SealedSocket
@@ -349,20 +324,17 @@ def _sealed(plain: socket.socket, address: str, cluster: str, secret: str) -> So
     try:
         return SealedSocket(plain, cluster=cluster, secret=secret)
     except SealError as error:
-        plain.close()
         raise UnauthorizedError(
             f"the node at {address} does not belong to cluster {cluster!r} or has another secret; "
             "pass its label with --cluster LABEL, or its secret with --secret-file FILE",
             reason="unauthenticated",
         ) from error
     except OSError as error:
-        plain.close()
         raise UnavailableError(
             f"the node at {address} closed the connection during the TLS handshake "
             f"({error.strerror or error}); try again, and if it has no secret, pass none here"
         ) from error
     except ValueError as error:
-        plain.close()
         raise SettingsError([f"secret: {error}"]) from error
 
 

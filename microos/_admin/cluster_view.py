@@ -59,9 +59,12 @@ class TrafficSummary:
 
     Args:
         callers: The service on whose behalf each node calls, by node name.
+        is_live: Cover only the two newest points, including the one that is still being filled.
     """
 
-    def __init__(self, reports: Reports, period: int, callers: Mapping[str, str]) -> None:
+    def __init__(
+        self, reports: Reports, period: int, callers: Mapping[str, str], *, is_live: bool = False
+    ) -> None:
         from microos.discovery._record import is_internal
         from microos.metrics._traffic import Calls, Traffic, service_of
 
@@ -73,7 +76,7 @@ class TrafficSummary:
             service = callee(kind, name)
             return (callers.get(node, node), service) if service else None
 
-        traffic = Traffic(reports, period)
+        traffic = Traffic(reports, period, is_live=is_live)
         self.reports = reports
         self.idle = traffic.nothing()
         self.kinds = {kind: traffic.of(kind) for kind in ("rpc", "kv", "commit")}

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
@@ -197,16 +198,15 @@ async def look(node: Node, clock: Clock, timeout: float) -> Picture:
 
 def findings(seen: Picture) -> list[Finding]:
     """Return what needs an operator, most urgent first."""
-    found = [
-        Finding(level, problem, advice) for rule in RULES for level, problem, advice in rule(seen)
-    ]
+    found = [finding for rule in RULES for finding in rule(seen)]
     return sorted(found, key=lambda finding: finding.level != "critical")
 
 
-Found = Iterator[tuple[Level, str, str]]
+_critical = partial(Finding, "critical")
+_warning = partial(Finding, "warning")
 
 
-def _leader(seen: Picture) -> Found:
+def _leader(seen: Picture) -> Iterator[Finding]:
     own = seen.own
     living = {node.name: node for node in seen.nodes if node.state != "dead"}
     down = [name for name in own.voters if name not in living]
@@ -215,8 +215,7 @@ def _leader(seen: Picture) -> Found:
     remedies += [_disk_remedy(node) for node in voters if not node.advert.writable]
     advice = " and ".join(remedies) or "start the voters that are down"
     if not own.leader:
-        yield (
-            "critical",
+        yield _critical(
             f"{own.name} knows no leader, so it cannot change config, locks and events: "
             f"{own.reason}",
             f"{advice}; if more than half of the voters are lost for good, run "
@@ -227,28 +226,25 @@ def _leader(seen: Picture) -> Found:
             "the config",
         )
     elif len(own.voters) > 2 and not own.voters_may_fail:
-        yield (
-            "critical",
+        yield _critical(
             f"one more failure among the voters {_list(own.voters)} stops config, locks and events"
             + (f", because {_list(down)} cannot be reached" if down else ""),
             f"{advice}, and stop no other one",
         )
 
 
-def _dead(seen: Picture) -> Found:
+def _dead(seen: Picture) -> Iterator[Finding]:
     """A dead node that has been replaced needs no operator."""
     group = {*seen.own.voters, *seen.own.learners}
     has_observers = any(not node.advert.has_log and node.state == "alive" for node in seen.nodes)
     for node in seen.nodes:
         if node.state == "dead" and node.owns_keys:
-            yield (
-                "critical",
+            yield _critical(
                 f"{node.name} is dead and has copies of keys",
                 f"start it again; if it is lost, run `microos ring gone {node.name} --yes`",
             )
         elif node.state == "dead" and node.name in group:
-            yield (
-                "critical",
+            yield _critical(
                 f"{node.name} is dead and belongs to the Raft group",
                 "start it again, or wait until an observer takes its place (`raft.dead_after`)"
                 if has_observers
@@ -256,45 +252,40 @@ def _dead(seen: Picture) -> Found:
             )
 
 
-def _store(seen: Picture) -> Found:
+def _store(seen: Picture) -> Iterator[Finding]:
     if seen.is_paused:
-        yield (
-            "critical",
+        yield _critical(
             "too many owners of keys have died at once, so none of them is replaced",
             "start the dead nodes again, or run `microos ring gone NAME --yes` for each lost one",
         )
     elif seen.lacking:
-        yield (
-            "critical",
+        yield _critical(
             f"{seen.lacking} of {SLOTS} slots of the store may lack a copy",
             "stop no other node until `microos ring show` shows 0 `under_replicated`",
         )
 
 
-def _memory(seen: Picture) -> Found:
+def _memory(seen: Picture) -> Iterator[Finding]:
     if seen.memory > MEMORY_SHARE:
-        yield (
-            "warning",
+        yield _warning(
             f"the store is nearly full: {seen.own.name} uses {seen.memory:.0%} of its memory",
             "delete keys, raise `kv.memory` on all nodes, or start more nodes",
         )
 
 
-def _durable_quota(seen: Picture) -> Found:
+def _durable_quota(seen: Picture) -> Iterator[Finding]:
     used, quota = seen.durable.size, seen.durable.quota
     if used > MEMORY_SHARE * quota > 0:
-        yield (
-            "warning",
+        yield _warning(
             f"the durable buckets use {used / quota:.0%} of their quota of "
             f"{quota / limits.MIB:.3g} MiB",
             "delete keys, or raise `kv.durable_quota` on the voters",
         )
 
 
-def _data_loss(seen: Picture) -> Found:
+def _data_loss(seen: Picture) -> Iterator[Finding]:
     if seen.loss is not None:
-        yield (
-            "warning",
+        yield _warning(
             f"in-memory data was lost, detected at {_utc(seen.loss.time)}: all replicas of "
             f"{seen.loss.slots} of the {SLOTS} slots had stopped",
             "write the missing keys again; keep data that must survive in a bucket with "
@@ -302,31 +293,29 @@ def _data_loss(seen: Picture) -> Found:
         )
 
 
-def _silent(seen: Picture) -> Found:
+def _silent(seen: Picture) -> Iterator[Finding]:
     for node in seen.nodes:
         if node.state != "dead" and node.usage is None:
-            yield (
-                "critical",
+            yield _critical(
                 f"{node.name} does not answer",
                 f"run `microos status --node {node.address}`; if that fails, restart the node",
             )
         # Without a leader, all nodes give the same reason.
         elif node.usage and node.usage.reason and node.advert.writable and seen.own.leader:
-            yield (
-                "critical",
+            yield _critical(
                 f"{node.name} cannot serve: {node.usage.reason}",
                 f"run `microos status --node {node.address}`",
             )
 
 
-def _disks(seen: Picture) -> Found:
+def _disks(seen: Picture) -> Iterator[Finding]:
     for node in seen.nodes:
         free, needed = _space(node)
         if node.state != "dead" and not node.advert.writable:
             why = f": {node.usage.reason}" if node.usage and node.usage.reason else ""
-            yield "critical", f"{node.name} cannot write to its disk{why}", _disk_remedy(node)
+            yield _critical(f"{node.name} cannot write to its disk{why}", _disk_remedy(node))
         elif free < 2 * needed:
-            yield (
+            yield Finding(
                 "critical" if free < needed else "warning",
                 f"the disk of {node.name} is nearly full: {free / limits.MIB:.0f} MiB are free",
                 f"{_disk_remedy(node)}, or keep fewer events: `microos event keep --size 500MB`",
@@ -347,48 +336,44 @@ def _disk_remedy(node: NodePicture) -> str:
     return f"repair the disk of {node.name} and restart the node"
 
 
-def _services(seen: Picture) -> Found:
+def _services(seen: Picture) -> Iterator[Finding]:
     for service in seen.services:
         if service.critical:
-            yield (
-                "critical",
+            yield _critical(
                 f"the service {service.service} is critical on {_count(service.critical, 'node')}",
                 f"run `microos health {service.service}`",
             )
 
 
-def _restarts(seen: Picture) -> Found:
+def _restarts(seen: Picture) -> Iterator[Finding]:
     present = {each.service: each.passing + each.warning + each.critical for each in seen.services}
     for service, count in seen.starts.items():
         if count >= RESTARTS and count > 2 * present.get(service, 0):
-            yield (
-                "warning",
+            yield _warning(
                 f"{service} has started {count} times in the last {RECENT / 60:.0f} minutes",
                 f"see why its processes end; `microos services {service} --history` names them",
             )
 
 
-def _logged(seen: Picture) -> Found:
+def _logged(seen: Picture) -> Iterator[Finding]:
     for line in seen.logged:
-        yield (
-            "warning",
+        yield _warning(
             f"{line.node} has logged: {LogRecord(line.level, line.text, line.fields)}",
             "run `microos logs --level warning` for more",
         )
 
 
-def _voters(seen: Picture) -> Found:
+def _voters(seen: Picture) -> Iterator[Finding]:
     voters = [node for node in seen.nodes if node.name in seen.own.voters]
     if seen.own.leader and len(seen.own.voters) < 3:
-        yield (
-            "warning",
+        yield _warning(
             f"one failure can stop config and locks: only {_list(seen.own.voters)} can vote",
             f"start nodes until there are three: {seen.start}",
         )
     if names := [node.name for node in voters if not node.advert.durable]:
         # Durable buckets get here through a restore, or when the nodes with a directory leave.
         buckets = "durable buckets, " if seen.durable.keys else ""
-        yield (
+        yield Finding(
             "critical" if buckets and seen.durable.requires_data_dir else "warning",
             f"these voters have no data directory: {_list(names)}; {buckets}config, locks and "
             "events are lost if most voters stop",
@@ -401,8 +386,7 @@ def _voters(seen: Picture) -> Found:
     for kind, places in (("region", regions), ("zone", zones)):
         for place, count in Counter(filter(None, places)).most_common(1):
             if len(voters) > 2 and 2 * count > len(voters):
-                yield (
-                    "warning",
+                yield _warning(
                     f"{kind} {place} has {count} of {len(voters)} voters, so its failure stops "
                     "config, locks and events",
                     f"start nodes in at least three {kind}s; one small node in the third is "
@@ -411,30 +395,28 @@ def _voters(seen: Picture) -> Found:
                 return  # Nodes in other regions are in other zones, too.
 
 
-def _other_clusters(seen: Picture) -> Found:
+def _other_clusters(seen: Picture) -> Iterator[Finding]:
     for node in seen.own.other_clusters:
-        yield (
-            "warning",
+        yield _warning(
             f"{node} has the same label and secret, but belongs to another cluster",
             "keep one of the clusters: stop the nodes of the other one, empty their data "
             f"directories, and start them with `microos-node --join {seen.own.address}`",
         )
 
 
-def _clocks(seen: Picture) -> Found:
+def _clocks(seen: Picture) -> Iterator[Finding]:
     clocks = {node.name: node.ahead for node in seen.nodes if node.usage}
     usual = sorted(clocks.values())[(len(clocks) - 1) // 2] if clocks else 0.0  # The median.
     for name, ahead in clocks.items():
         if abs(ahead - usual) > CLOCK_SKEW_MAX:
             direction = "ahead of" if ahead > usual else "behind"
-            yield (
-                "warning",
+            yield _warning(
                 f"the clock of {name} is {abs(ahead - usual):.1f} s {direction} the others",
                 f"synchronize it: run `timedatectl set-ntp true` on the machine of {name}",
             )
 
 
-def _links(seen: Picture) -> Found:
+def _links(seen: Picture) -> Iterator[Finding]:
     addresses = {node.name: node.address for node in seen.nodes}
     pairs = {
         tuple(sorted((node.name, other)))
@@ -443,15 +425,14 @@ def _links(seen: Picture) -> Found:
         for other in node.usage.unheard
     }
     for one, other in sorted(pairs):
-        yield (
-            "warning",
+        yield _warning(
             f"the connection between {one} and {other} fails, but others reach both",
             f"check the firewall between {addresses[one]} and {addresses.get(other, other)}, for "
             "TCP and UDP",
         )
 
 
-def _versions(seen: Picture) -> Found:
+def _versions(seen: Picture) -> Iterator[Finding]:
     own = seen.own
     versions = {node.usage.version for node in seen.nodes if node.usage}
     # The version of a node that has not been heard is unknown. `_dead` reports it.
@@ -460,59 +441,52 @@ def _versions(seen: Picture) -> Found:
     # A replaced node shares its successor's name, and its version may be unknown, but it can't
     # hold back a cluster that is already at the latest level.
     if held_by and own.feature_level < LEVEL:
-        yield (
-            "warning",
+        yield _warning(
             f"new features are refused, because {_list(held_by)} run an older version of microos",
             "upgrade these nodes, one after the other",
         )
     elif len(versions) > 1:
-        yield (
-            "warning",
+        yield _warning(
             f"nodes run different versions of microos: {_list(sorted(versions))}",
             "upgrade all nodes to the newest one, one after the other",
         )
 
 
-def _files(seen: Picture) -> Found:
+def _files(seen: Picture) -> Iterator[Finding]:
     for node in seen.nodes:
         if node.usage and node.usage.open_files > FILES_SHARE * node.usage.files_max > 0:
-            yield (
-                "warning",
+            yield _warning(
                 f"{node.name} has opened {node.usage.open_files} of at most {node.usage.files_max} "
                 "files",
                 "restart it with a higher limit: `ulimit -n 65536`, or `LimitNOFILE` in systemd",
             )
 
 
-def _events(seen: Picture) -> Found:
+def _events(seen: Picture) -> Iterator[Finding]:
     if seen.events_fault and seen.own.ready:
-        yield (
-            "warning",
+        yield _warning(
             f"durable events cannot be read: {seen.events_fault}",
             "check the server in the setting `event.backend`",
         )
     for group in seen.groups:
         if group.behind and not group.members:
-            yield (
-                "warning",
+            yield _warning(
                 f"the group {group.name} has no members, and {_count(group.behind, 'event')} wait",
                 f"start its service, or run `microos event forget {group.name}`",
             )
         elif group.behind > BEHIND:
-            yield (
-                "warning",
+            yield _warning(
                 f"the group {group.name} is {group.behind} events behind",
                 "start more instances of its service",
             )
         if group.failing:
-            yield (
-                "warning",
+            yield _warning(
                 f"the group {group.name} fails to handle {_count(group.failing, 'event')}",
                 "run `microos logs --level warning` for the reason",
             )
 
 
-RULES: tuple[Callable[[Picture], Found], ...] = (
+RULES: tuple[Callable[[Picture], Iterator[Finding]], ...] = (
     *(_leader, _dead, _store, _silent, _disks, _memory, _services, _restarts),
     *(_data_loss, _durable_quota),
     *(_voters, _other_clusters, _clocks, _links, _versions, _files, _logged, _events),

@@ -82,7 +82,7 @@ class Operation:
     check: Callable[[Arguments], None] | None = None
     """Raises ValueError if arguments contradict each other. The command runs it, too."""
     resource: str = ""
-    """The name under which policy rules know the operation, if that isn't `name`."""
+    """The name under which policy rules know the operation. Defaults to `name`."""
     scope_for: Callable[[Arguments], str] | None = None
     """Returns the scope for the unvalidated arguments of one request, if it depends on them."""
     anonymous: bool = False
@@ -117,12 +117,12 @@ class Operation:
         return "\n\n".join(each for each in self._paragraphs if not each.startswith("Args:"))
 
     @cached_property
-    def parameters(self) -> tuple[OperationParameter, ...]:
+    def parameters(self) -> dict[str, OperationParameter]:
         section = "".join(each for each in self._paragraphs if each.startswith("Args:"))
         entries = section.replace("\n        ", " ").split("\n    ")[1:]
         helps = dict(entry.split(": ", 1) for entry in entries)
-        return tuple(
-            OperationParameter(
+        return {
+            name: OperationParameter(
                 name,
                 self._evaluate(each.annotation),
                 each.default,
@@ -131,14 +131,14 @@ class Operation:
             )
             for name, each in list(self._signature.parameters.items())[1:]
             if name not in INJECTED
-        )
+        }
 
     @cached_property
     def arguments(self) -> type[msgspec.Struct]:
         """A struct with one field per parameter, for validation and JSON schemas."""
         fields: list[Any] = [
             (each.name, each.type) + (() if each.default is REQUIRED else (each.default,))
-            for each in self.parameters
+            for each in self.parameters.values()
         ]
         name = self.name.title().replace(".", "") + "Arguments"
         return msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=True)
@@ -149,6 +149,9 @@ class Operation:
         _run_typing_imports(self.function.__module__)
         returned = self._evaluate(self._signature.return_annotation)
         return get_args(returned)[0] if self.is_stream else returned
+
+    def required_scope(self, arguments: Arguments) -> str:
+        return self.scope_for(arguments) if self.scope_for else self.scope
 
     async def invoke(self, caller: Caller, arguments: Arguments) -> Any:
         """Authorize a request, validate its arguments, and run the operation for its account.
@@ -233,15 +236,13 @@ class Caller:
     async def authorize(self, operation: Operation, arguments: Arguments) -> Identity | None:
         """Return the account that the token names, or raise UnauthorizedError."""
         access = self.access
-        scope = operation.scope_for(arguments) if operation.scope_for else operation.scope
-        if operation.anonymous:
-            scope = ""
+        scope = "" if operation.anonymous else operation.required_scope(arguments)
         # A node that has missed newer rules would otherwise let anyone change them.
         if scope == ADMIN or (scope and not access.is_known and not operation.before_join):
             await access.learn(min(self.timeout, LEARNING))
         identity, fault = await access.identify(self.token)
         if scope:
-            access.check_command(operation.resource or operation.name, identity, scope, fault=fault)
+            access.check_command(operation.resource, identity, scope, fault=fault)
         return identity
 
 
@@ -251,7 +252,7 @@ def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], 
     def register(function: Function) -> Function:
         if name in _operations:
             raise ValueError(f"the admin operation {name!r} is declared twice; rename one of them")
-        _operations[name] = Operation(function, name, scope, **options)
+        _operations[name] = Operation(function, name, scope, **{"resource": name, **options})
         return function
 
     return register

@@ -21,7 +21,7 @@ from typing import Any
 
 from microos._base import limits
 from microos._base.extras import missing_extra
-from microos._base.types import Address, parse_address
+from microos._base.types import DEFAULT_NODE, Address, parse_address
 from microos._cli.exits import failed, unwritten
 from microos._cli.secrets import read_secret
 from microos._telemetry.log_record import record
@@ -30,9 +30,6 @@ from microos.log._file import DAY, RotatingLogFile
 from microos.log._formats import NODE, ConsoleFormatter, EcsFormatter
 from microos.log._output import LogOutput, StandardStream, install, log_node_event, uninstall
 from microos.settings import _PRESETS, Settings
-
-BIND = "127.0.0.1:7946"
-"""The address that `microos` asks by default."""
 
 LOG_FILE = "log.json"
 """Name of the log file in the data directory."""
@@ -67,7 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser().parse_args(arguments)
     try:
         given = _settings_from(options)
-        settings = Settings.load(options.settings, defaults={"bind": BIND}, **given)
+        settings = Settings.load(options.settings, defaults={"bind": DEFAULT_NODE}, **given)
     except MicroosError as error:
         sys.exit(failed("microos-node", error))
     if options.print_settings:
@@ -113,7 +110,7 @@ def parser() -> argparse.ArgumentParser:
     add(
         "--bind",
         metavar="HOST:PORT",
-        help=f"IP address and port to listen on; port 0 picks a free one; default: {BIND}",
+        help=f"IP address and port to listen on; port 0 picks a free one; default: {DEFAULT_NODE}",
     )
     add(
         "--advertise",
@@ -232,18 +229,10 @@ def _settings_from(options: argparse.Namespace) -> dict[str, Any]:
     Raises:
         SettingsError: The secret file cannot be used.
     """
-    fields = (
-        "name",
-        "bind",
-        "advertise",
-        "cluster",
-        "data_dir",
-        "leave_on_stop",
-        "bootstrap",
-        "join_token",
-        "preset",
-    )
-    given = {field: value for field in fields if (value := getattr(options, field)) is not None}
+    fields = {*Settings.__struct_fields__, "preset"}
+    given = {
+        key: value for key, value in vars(options).items() if key in fields and value is not None
+    }
     seeds = [seed for join in options.join for part in join.split(",") if (seed := part.strip())]
     if options.join:
         given["seeds"] = tuple(seeds)

@@ -97,7 +97,7 @@ def _help(docstring: str) -> str:
 def _command(name: str, operation: Operation | None, own: click.Command | None) -> click.Command:
     extras = own.params if own else []
     replaced = {each.name for each in extras}
-    parameters = operation.parameters if operation else ()
+    parameters = operation.parameters.values() if operation else ()
     syntaxes = [_Syntax(each) for each in parameters if each.name not in replaced]
     syntaxes = [each for each in syntaxes if not each.cli.hidden]
     params = [each.declare() for each in syntaxes if not each.cli.prompt] + extras

@@ -8,20 +8,20 @@ compares fencing tokens rejects what such a command still writes.
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from types import FrameType
-from typing import Any, Self
+from signal import SIGHUP, SIGINT, SIGTERM
+from typing import Any
 
 from microos._admin.client import Client, Stream
 from microos._admin.frames import HEARTBEAT_INTERVAL, SILENCE
 from microos._admin.output import json_text, local_time
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
+from microos._cli.signals import handling
 from microos._cli.target import Seconds, Target, click, without_defaults
 from microos._telemetry.log_record import shown
 from microos.errors import LeaseLostError, MicroosError
@@ -105,13 +105,27 @@ def hold(
 
 
 def _run(command: Sequence[str], variables: dict[str, str], stream: Stream) -> int:
-    with _Forwarding() as forwarding:
+    process: subprocess.Popen[bytes] | None = None
+    early: list[int] = []
+
+    def forward(number: int, _: object) -> None:
+        if process is None:
+            early.append(number)
+        else:
+            process.send_signal(number)
+
+    # The command must not learn the cluster secret.
+    inherited = {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
+    # The handlers are installed before the command starts, because a signal in between would end
+    # only this process. SIGINT isn't forwarded, since a terminal sends it to the command as well.
+    with handling({SIGTERM: forward, SIGHUP: forward, SIGINT: lambda *_: None}):
         try:
-            process = subprocess.Popen(command, env={**_environment(), **variables})
+            process = subprocess.Popen(command, env=inherited | variables)
         except OSError as error:
             sys.stderr.write(f"microos: cannot run {command[0]}: {error.strerror}\n")
             return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        forwarding.start(process)
+        for number in early:
+            process.send_signal(number)
         done = threading.Event()
         lost: list[MicroosError] = []
         watcher = threading.Thread(target=_watch, args=(stream, process, done, lost), daemon=True)
@@ -125,11 +139,6 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: Stream) -> i
     if lost:
         raise lost[0]
     return 128 - code if code < 0 else code
-
-
-def _environment() -> dict[str, str]:
-    """Return the environment without the cluster secret, which the command must not learn."""
-    return {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
 
 
 def _watch(
@@ -156,39 +165,3 @@ def _watch(
         process.wait(TERMINATE_TIMEOUT)
     except subprocess.TimeoutExpired:
         process.kill()
-
-
-class _Forwarding:
-    """Forwards SIGTERM and SIGHUP to the command.
-
-    SIGINT is ignored here: a terminal sends it to the command as well. The handlers are installed
-    before the command starts. Otherwise a signal in between would end this process only.
-    """
-
-    def __init__(self) -> None:
-        self._process: subprocess.Popen[bytes] | None = None
-        self._early: list[int] = []
-
-    def __enter__(self) -> Self:
-        self._previous = [
-            (signal.SIGTERM, signal.signal(signal.SIGTERM, self._forward)),
-            (signal.SIGHUP, signal.signal(signal.SIGHUP, self._forward)),
-            (signal.SIGINT, signal.signal(signal.SIGINT, lambda number, frame: None)),
-        ]
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for number, handler in self._previous:
-            signal.signal(number, handler)
-
-    def start(self, process: subprocess.Popen[bytes]) -> None:
-        """Forward signals to this process, beginning with those received so far."""
-        self._process = process
-        for number in self._early:
-            process.send_signal(number)
-
-    def _forward(self, number: int, frame: FrameType | None) -> None:
-        if self._process is None:
-            self._early.append(number)
-        else:
-            self._process.send_signal(number)

@@ -51,10 +51,8 @@ def overview(target: Target) -> int:
         facts.append(f"{services} services" if services != 1 else "1 service")
     facts.append(f"leader {status['leader']}" if status["leader"] else "no leader")
     click.echo(shown(f"cluster {target.cluster}: {', '.join(facts)}"))
-    for problem in problems[:PROBLEMS]:
-        click.echo(shown(f"{problem['level']}: {problem['problem']}"))
-        click.echo(shown(f"  {problem['advice']}"))
+    target.render("doctor", problems[:PROBLEMS])
     if len(problems) > PROBLEMS:
         click.echo(f"and {len(problems) - PROBLEMS} more: microos doctor")
-    click.echo(NEXT if problems else f"nothing is wrong\n{NEXT}")
+    click.echo(NEXT)
     return 0

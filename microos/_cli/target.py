@@ -93,7 +93,7 @@ class Target(NamedTuple):
 
 def defaults(name: str) -> dict[str, Any]:
     """Return the default arguments of an admin operation."""
-    parameters = operations()[name].parameters
+    parameters = operations()[name].parameters.values()
     return {each.name: each.default for each in parameters if each.default is not REQUIRED}
 
 

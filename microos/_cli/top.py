@@ -21,17 +21,15 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from microos._cli.tables import LiveScreen
+from microos._admin.cluster_view import CallRates, TrafficSummary, rates_of
+from microos._cli.signals import handling
+from microos._cli.tables import WIDTH, LiveScreen
 from microos._cli.target import Target
 from microos._telemetry.log_record import shown
-from microos.discovery._record import is_internal
-from microos.metrics._traffic import PERIODS, Reports, Traffic, figures_of, service_of
+from microos.metrics._traffic import PERIODS, Reports, Series
 
 REFRESH = 1.0
 """Time between two refreshes [s]."""
-
-WIDTH = 200
-"""Width of a table that is not printed to a terminal."""
 
 NAME_MIN = 16
 """Columns on the right are left out, so that names have at least this width."""
@@ -100,32 +98,25 @@ def read(target: Target) -> dict[str, Any]:
         members = client.call("members")
         known = [found["service"] for found in client.call("services")]
         reports = msgspec.convert(client.call("history"), Reports)
-    traffic = Traffic(reports, PERIODS[0], is_live=True)
-    endpoints = traffic.by(
-        lambda node, kind, name: (
-            name if kind == "rpc" and not is_internal(service_of(name)) else None
-        )
-    )
-    services = traffic.by(
-        lambda node, kind, name: service_of(name) or None if name in endpoints else None
-    )
-    nodes = []
+    traffic = TrafficSummary(reports, PERIODS[0], {}, is_live=True)
+    services, nodes = dict.fromkeys([*known, *traffic.services]), []
     for member in members:
         row = {"name": member["name"], "state": member["state"]}
         report = reports.nodes.get(member["name"])
         if report is not None:
-            row["cpu"] = traffic.cpu(member["name"])[-1]
+            row["cpu"] = traffic.cpu[member["name"]][-1]
             row |= {"memory_bytes": report.memory, "running": sum(report.running.values())}
         nodes.append(row)
     return {
-        "services": [
-            {"name": name, **figures_of(services.get(name, traffic.nothing()))}
-            for name in {**dict.fromkeys(known), **services}
-        ],
-        "endpoints": [{"name": name, **figures_of(found)} for name, found in endpoints.items()],
+        "services": [_row(name, traffic.of_service(name)) for name in services],
+        "endpoints": [_row(name, series) for name, series in traffic.endpoints.items()],
         "nodes": nodes,
         "missing": reports.missing,
     }
+
+
+def _row(name: str, series: Series) -> Row:
+    return {"name": name, **msgspec.structs.asdict(CallRates(*rates_of(series)))}
 
 
 # The text.
@@ -207,9 +198,6 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
     """
     terminal = sys.stdin.fileno()
     before = termios.tcgetattr(terminal)
-    # These signals would end the process at once, without the end of the block.
-    ends = (signal.SIGTERM, signal.SIGHUP)
-    handlers = {number: signal.signal(number, _end) for number in ends}
 
     def key(timeout: float) -> str | None:
         if not select.select([terminal], [], [], max(0.0, timeout))[0]:
@@ -217,21 +205,21 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
         # Nothing to read: the terminal was closed.
         return os.read(terminal, 1).decode("ascii", "replace") or "q"
 
-    try:
-        tty.setcbreak(terminal)
-        # A suspended program would leave its screen behind.
-        changed = termios.tcgetattr(terminal)
-        changed[6][termios.VSUSP] = b"\0"
-        termios.tcsetattr(terminal, termios.TCSANOW, changed)
-        screen.start()
-        yield key
-    finally:
-        interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
-        with suppress(OSError, termios.error):  # The terminal was closed.
-            termios.tcsetattr(terminal, termios.TCSADRAIN, before)
-            screen.stop()
-        for number, handler in {**handlers, signal.SIGINT: interrupt}.items():
-            signal.signal(number, handler)
+    # These signals would otherwise end the process without restoring the terminal.
+    with handling({signal.SIGTERM: _end, signal.SIGHUP: _end}):
+        try:
+            tty.setcbreak(terminal)
+            # A suspended program would leave its screen behind.
+            changed = termios.tcgetattr(terminal)
+            changed[6][termios.VSUSP] = b"\0"
+            termios.tcsetattr(terminal, termios.TCSANOW, changed)
+            screen.start()
+            yield key
+        finally:
+            # The terminal may have been closed.
+            with handling({signal.SIGINT: signal.SIG_IGN}), suppress(OSError, termios.error):
+                termios.tcsetattr(terminal, termios.TCSADRAIN, before)
+                screen.stop()
 
 
 def _end(number: int, frame: object) -> None:

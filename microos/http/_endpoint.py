@@ -77,15 +77,16 @@ class HttpBinding:
 
     @property
     def is_event_stream(self) -> bool:
-        return self.operation.is_stream and not self.takes("limit")
+        return self.operation.is_stream and "limit" not in self.operation.parameters
 
-    def takes(self, name: str) -> bool:
-        return any(each.name == name for each in self.operation.parameters)
+    @property
+    def is_conditional(self) -> bool:
+        return "if_version" in self.operation.parameters
 
     def version_reader(self) -> Operation | None:
         """Return the GET operation of this path, if its writes can be conditional on a version."""
         siblings = {each.method: each for each in bindings() if each.path == self.path}
-        is_versioned = "GET" in siblings and any(b.takes("if_version") for b in siblings.values())
+        is_versioned = "GET" in siblings and any(b.is_conditional for b in siblings.values())
         return siblings["GET"].operation if is_versioned else None
 
 
@@ -125,14 +126,13 @@ class HttpCaller(Caller):
         return caller
 
     async def authorize(self, operation: Operation, arguments: Arguments) -> Identity | None:
-        scope = operation.scope_for(arguments) if operation.scope_for else operation.scope
+        scope = operation.required_scope(arguments)
         check_scope(self.token, scope)
         if not self.token:
             return None
-        resource = operation.resource or operation.name
         # A call needs no log line, because its trace names the account.
-        changes = self.path if operation.is_mutation and resource != "call" else ""
-        return await self.node._auth.admit(self.token, resource, scope, changes=changes)
+        changes = self.path if operation.is_mutation and operation.resource != "call" else ""
+        return await self.node._auth.admit(self.token, operation.resource, scope, changes=changes)
 
     def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the node's thread, and block until it has finished."""
@@ -165,7 +165,7 @@ class OperationEndpoint:
     def _arguments(self, request: ApiRequest) -> dict[str, Any]:
         self._reject_unused(request)
         if not self._binding.has_body:
-            types = {each.name: each.type for each in self._operation.parameters}
+            types = {name: each.type for name, each in self._operation.parameters.items()}
             given = {k: _parse_query(v, types.get(k)) for k, v in request.query.items()}
         elif self._operation.cloudevents:
             given = {"events": cloudevents.parse(request.headers, request.body)}
@@ -214,7 +214,7 @@ class OperationEndpoint:
             items.append(item)
 
         caller.send = collect
-        if self._version_reader and self._binding.takes("if_version"):
+        if self._version_reader and self._binding.is_conditional:
             arguments |= await self._precondition(caller, arguments)
         result = await self._operation.invoke(caller, arguments)
         duration = round(1000 * (time.monotonic() - started), 1)
@@ -258,7 +258,7 @@ class OperationEndpoint:
                 reader = replace(
                     self._version_reader,
                     scope=writer.scope,
-                    resource=writer.resource or writer.name,
+                    resource=writer.resource,
                     mutates=False,
                 )
                 names = {name: arguments[name] for name in self._binding.path_names}
@@ -270,8 +270,7 @@ class OperationEndpoint:
                     "send * or the `ETag` of an earlier response as `If-Match`, or send "
                     "`If-None-Match: *`"
                 )
-        (kind,) = (each.type for each in self._operation.parameters if each.name == "if_version")
-        return {"if_version": _parse_query(version, kind)}
+        return {"if_version": _parse_query(version, self._operation.parameters["if_version"].type)}
 
 
 def _parse_query(text: str, kind: Any) -> Any:

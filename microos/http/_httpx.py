@@ -9,7 +9,7 @@ they are. The same for requests: `_requests.py`.
 
 from __future__ import annotations
 
-from typing import Any, Self
+from typing import Any
 
 import httpx
 
@@ -74,20 +74,6 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
         """Close the inner transport."""
         if self._inner is not None:
             await self._inner.aclose()
-
-    # A client enters its transport before it opens connections, which the inner one does by itself.
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *exception: object) -> None:
-        await self.aclose()
 
 
 def _may_repeat(request: Any) -> bool:

@@ -104,7 +104,7 @@ def _request(binding: HttpBinding, schemas: Schema) -> Schema:
     name = operation.arguments.__name__
     _, components = msgspec.json.schema_components([operation.arguments], ref_template=REF)
     body = components.pop(name)
-    for each in operation.parameters:
+    for each in operation.parameters.values():
         schema = body["properties"][each.name]
         schema |= {"description": each.help} if each.help else {}
         if each.name in binding.path_names:
@@ -119,7 +119,7 @@ def _request(binding: HttpBinding, schemas: Schema) -> Schema:
             required = each.name in body["required"]
             parameters.append({"name": each.name, "in": "query", "required": required, **value})
     if binding.version_reader():
-        headers = WRITE_CONDITIONS if binding.takes("if_version") else {"If-None-Match": STRING}
+        headers = WRITE_CONDITIONS if binding.is_conditional else {"If-None-Match": STRING}
         parameters += [{"name": key, "in": "header", "schema": headers[key]} for key in headers]
     if not binding.has_body:
         schemas |= components | schemas

@@ -223,16 +223,6 @@ def service_of(endpoint: str) -> str:
     return endpoint.rpartition(".")[0]
 
 
-def figures_of(series: Series) -> dict[str, float]:
-    """Return the figures that all tables show."""
-    return {
-        "rate": series.rate,
-        "error_rate": series.error_rate,
-        "p50_ms": series.quantile(0.5),
-        "p99_ms": series.quantile(0.99),
-    }
-
-
 def _ratio(part: float, whole: float) -> float:
     return part / whole if whole else 0.0
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from microos._admin.operations.accounts import AccountSummary, list_accounts
 from microos._admin.output import Output, TextTable, missing, project, table, time_in
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos._security.audit import AuditRecord
     from microos.auth._auth import Auth
-    from microos.monitor._monitor import Refusal
+    from microos.monitor._monitor import FoundRefusals, Refusal
 
 GROUPS["policy"] = """Decide who may call what, and who may use which data.
 
@@ -79,17 +80,12 @@ class PolicyVerdict(Struct):
     """The number of the rule that decides."""
 
 
-class DenialReport(Struct):
-    refusals: list[Refusal]
-    missing: tuple[str, ...]
-
-
 def decide(
     auth: Auth, resource: str, account: str, source: str, scope: str | None = None
 ) -> Decision:
     """Return the decision of the policy. An admin operation also needs its own scope."""
     for each in operations().values():
-        if each.scope and COMMAND + (each.resource or each.name) == resource:
+        if each.scope and COMMAND + each.resource == resource:
             scope = command_scope(each.scope, auth.accounts.get(account).scopes if account else ())
             break
     return auth.policy.explain(resource, account=account, source=source, scope=scope)
@@ -236,7 +232,7 @@ def _show_denials(report: Any, _: Arguments) -> Output:
 
 
 @operation("policy.refused", scope="policy:read", show=_show_denials)
-async def denials(node: Node, *, timeout: float) -> DenialReport:
+async def denials(node: Node, *, timeout: float) -> FoundRefusals:
     """List what all nodes have refused, and what they would refuse if the rules were enforced.
 
     The list begins when the nodes start. LAST is the time of the last refusal.
@@ -250,7 +246,7 @@ async def denials(node: Node, *, timeout: float) -> DenialReport:
 
     report = await node.monitor.refusals(timeout=timeout / 2)
     current = [each for each in report.refusals if each.enforced or is_still_denied(each)]
-    return DenialReport(current, report.missing)
+    return replace(report, refusals=current)
 
 
 @operation(
