@@ -18,9 +18,9 @@ from microos._cluster.statistics import NodeStatistics
 from microos._security.access import Decision, Identity, Mode, Rule
 from microos._security.audit import AuditRecord
 from microos._telemetry.metric_registry import Family
+from microos.auth._accounts import Account
 from microos.auth._cluster import AdmittedMachine
 from microos.auth._issuer import Token
-from microos.auth._messages import Account
 from microos.config._config import ConfigItem, ConfigVersion
 from microos.config._layers import ConfigSource
 from microos.config._secrets import Secrets

@@ -7,12 +7,11 @@ from microos._base.exports import export_lazily
 if TYPE_CHECKING:
     from microos._security.access import Decision, Identity, Mode, Rule, acting_as, current_identity
     from microos._security.audit import AuditRecord
-    from microos.auth._accounts import Accounts
+    from microos.auth._accounts import Account, Accounts
     from microos.auth._auth import Auth
     from microos.auth._cluster import AdmittedMachine, ClusterCredentials
     from microos.auth._issuer import Token
     from microos.auth._logins import Logins
-    from microos.auth._messages import Account
     from microos.auth._new_secret import generate_secret
     from microos.auth._policy import AccessPolicy
 

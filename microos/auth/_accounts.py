@@ -15,7 +15,7 @@ from microos._security.access import ADMIN
 from microos.auth import _passwords as passwords
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
-from microos.auth._messages import Account, Create, Delete, Update
+from microos.auth._messages import Create, Delete, StoredAccount, Update
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 
 PASSWORD_MIN = 8
@@ -24,6 +24,25 @@ PASSWORD_MIN = 8
 NAME = re.compile(r"[A-Za-z0-9._@-]{1,255}")
 SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
 """As in RFC 6749."""
+
+
+class Account(msgspec.Struct, frozen=True):
+    """A user, a service, or an OAuth client through which users log in."""
+
+    name: str
+    scopes: tuple[str, ...]
+    """The scopes that its tokens may carry."""
+    redirects: tuple[str, ...]
+    """The redirect URIs that it may use as an OAuth client."""
+    metadata: Mapping[str, str]
+    """Claims that are copied into its tokens."""
+    has_secret: bool
+    """False for a public client, which only obtains tokens for the users who log in through it."""
+    is_user: bool
+    """Whether it belongs to a person who uses the login page."""
+    is_disabled: bool
+    version: int
+    """Increases with every change."""
 
 
 class Accounts(Handle):
@@ -42,7 +61,7 @@ class Accounts(Handle):
     def list(self) -> tuple[Account, ...]:
         """Return all accounts, sorted by name. No I/O."""
         accounts = tuple(self._machine.accounts.values())
-        return tuple(sorted(accounts, key=lambda account: account.name))
+        return tuple(sorted(map(without_secret, accounts), key=lambda account: account.name))
 
     @any_thread
     def get(self, name: str) -> Account:
@@ -51,6 +70,9 @@ class Accounts(Handle):
         Raises:
             ConflictError: If there is no such account (`absent`).
         """
+        return without_secret(self._stored(name))
+
+    def _stored(self, name: str) -> StoredAccount:
         account = self._machine.accounts.get(checked_name(name))
         if account is None:
             raise ConflictError(f"there is no account {name!r}", reason="absent")
@@ -82,7 +104,7 @@ class Accounts(Handle):
             ConflictError: If the name is taken (`exists`).
             ValueError: If an argument is invalid.
         """
-        account = Account(checked_name(name), is_user=user)
+        account = StoredAccount(checked_name(name), is_user=user)
         account = with_properties(account, scopes, redirects, metadata)
         chosen = self._driver.new_secret() if secret is None else secret
         account = await self._with_secret(account, chosen)
@@ -109,7 +131,7 @@ class Accounts(Handle):
             ConflictError: If there is no such account (`absent`), or it was changed concurrently.
             RejectedError: If the change would leave an enforced policy without an administrator.
         """
-        present = self.get(name)
+        present = self._stored(name)
         account = with_properties(
             present,
             present.scopes if scopes is None else scopes,
@@ -148,7 +170,7 @@ class Accounts(Handle):
             UnauthorizedError: If the name or the secret is wrong (`invalid_client`).
             OverloadedError: If `address` has sent too many wrong secrets (`rate_limit`).
         """
-        return await self._driver.secrets.authenticate(name, secret, address)
+        return without_secret(await self._driver.secrets.authenticate(name, secret, address))
 
     async def recover(self, name: str, proof: bytes, *, timeout: float = TIMEOUT) -> str:
         """Give an account the scope `admin` and a new secret, and return that secret.
@@ -183,12 +205,26 @@ class Accounts(Handle):
                 "change the rules later; give another account this scope first"
             )
 
-    async def _with_secret(self, account: Account, secret: str) -> Account:
+    async def _with_secret(self, account: StoredAccount, secret: str) -> StoredAccount:
         """Return the account with the hash of a secret."""
         if account.is_user and len(secret) < PASSWORD_MIN:
             raise ValueError(f"a password needs at least {PASSWORD_MIN} characters")
         hash = await self._driver.secrets.hashed(secret) if secret else ""
         return msgspec.structs.replace(account, secret=hash)
+
+
+def without_secret(stored: StoredAccount) -> Account:
+    """Return an account that an application can safely log or serialize."""
+    return Account(
+        name=stored.name,
+        scopes=stored.scopes,
+        redirects=stored.redirects,
+        metadata=dict(stored.metadata),
+        has_secret=bool(stored.secret),
+        is_user=stored.is_user,
+        is_disabled=stored.is_disabled,
+        version=stored.version,
+    )
 
 
 def checked_name(name: str) -> str:
@@ -207,11 +243,11 @@ def checked_name(name: str) -> str:
 
 
 def with_properties(
-    account: Account,
+    account: StoredAccount,
     scopes: Collection[str],
     redirects: Collection[str],
     metadata: Mapping[str, str] | None,
-) -> Account:
+) -> StoredAccount:
     """Return the account with other properties.
 
     Raises:
@@ -231,7 +267,7 @@ def with_properties(
         metadata=dict(sorted((metadata or {}).items())),
     )
     try:
-        return msgspec.convert(msgspec.to_builtins(changed), Account)
+        return msgspec.convert(msgspec.to_builtins(changed), StoredAccount)
     except msgspec.ValidationError as error:
         raise ValueError(f"account {account.name!r}: {error}") from error
 
@@ -252,6 +288,6 @@ def check_redirect(url: str) -> None:
         )
 
 
-def can_administrate(account: Account) -> bool:
+def can_administrate(account: StoredAccount) -> bool:
     """Return whether commands with this account can change the rules."""
     return ADMIN in account.scopes and bool(account.secret) and not account.is_disabled

@@ -50,6 +50,7 @@ class Auth(Handle):
         self._log = driver.log
         self._machine = driver.log.machine
         self._issuer = driver.issuer
+        self._secrets = driver.secrets
         self._own_token = driver.own_token
         self.accounts = Accounts(driver)
         self.policy = AccessPolicy(driver, kernel.access, self.accounts)
@@ -89,7 +90,7 @@ class Auth(Handle):
         require_list("audience", audience)
         if lifetime is not None and not lifetime >= 1.0:
             raise ValueError(f"lifetime must be at least 1 s, found {lifetime!r}")
-        account = await self.accounts.authenticate(name, secret, address=address)
+        account = await self._secrets.authenticate(name, secret, address)
         return await self._issuer.issue(
             account, scopes, audience=audience, lifetime=lifetime, issuer=issuer
         )
@@ -133,7 +134,7 @@ class Auth(Handle):
             name, owner = login.account, login.client
         asking = None if client in (None, owner) else self.accounts.get(client)
         # A program without a secret has not proved that it is this client.
-        if asking is not None and not (ADMIN in asking.scopes and asking.secret):
+        if asking is not None and not (ADMIN in asking.scopes and asking.has_secret):
             raise UnauthorizedError(
                 f"the token belongs to {owner!r}, not to {client!r}", reason="unauthorized_client"
             )

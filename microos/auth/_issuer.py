@@ -18,7 +18,7 @@ from microos._security.keyring import Keyring
 from microos.auth import _tokens as tokens
 from microos.auth._log import AuthLog
 from microos.auth._machine import ACCESS_LIFETIME
-from microos.auth._messages import Account, AddKey, SigningKey
+from microos.auth._messages import AddKey, SigningKey, StoredAccount
 from microos.errors import (
     LimitError,
     NoQuorumError,
@@ -88,7 +88,7 @@ class Issuer:
 
     async def issue(
         self,
-        account: Account,
+        account: StoredAccount,
         scopes: Collection[str] | None,
         *,
         client: str = "",

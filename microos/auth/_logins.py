@@ -53,7 +53,7 @@ class Logins(Handle):
             redirect: The redirect URI, which the client must repeat in `exchange`.
             challenge: The PKCE code challenge, computed with S256.
         """
-        user, code = self._accounts.get(name), self._driver.new_secret()
+        user, code = self._accounts._stored(name), self._driver.new_secret()
         granted = tuple(scope for scope in dict.fromkeys(scopes) if scope in user.scopes)
         record = Code(
             tokens.digest(code),
@@ -152,7 +152,7 @@ class Logins(Handle):
         answer = await self._log.submit(command, timeout)
         assert isinstance(answer, Granted)
         login = answer.login
-        account = self._accounts.get(login.account)
+        account = self._accounts._stored(login.account)
         scopes = [scope for scope in login.scopes if scope in account.scopes]
         token = await self._driver.issuer.issue(
             account, scopes, client=login.client, login=login.id, issuer=issuer

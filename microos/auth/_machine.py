@@ -27,7 +27,6 @@ from microos._base.types import SessionId, packed
 from microos._security.access import LEEWAY, Mode, Rule
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.auth._messages import (
-    Account,
     AddKey,
     AddRule,
     Authorize,
@@ -46,6 +45,7 @@ from microos.auth._messages import (
     Revoke,
     SetMode,
     SigningKey,
+    StoredAccount,
     Update,
 )
 from microos.errors import (
@@ -88,7 +88,7 @@ LOGIN_ACTIONS = ("log in", "end login", "revoke token")
 class _State(msgspec.Struct, frozen=True, array_like=True):
     revision: int = 0
     mode: Mode = "off"
-    accounts: tuple[Account, ...] = ()
+    accounts: tuple[StoredAccount, ...] = ()
     keys: tuple[SigningKey, ...] = ()
     rules: tuple[Rule, ...] = ()
     last_rule: int = 0
@@ -213,7 +213,7 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
 
     # Accounts and keys.
 
-    def _put(self, account: Account, *, version: int, ends_tokens: bool) -> None:
+    def _put(self, account: StoredAccount, *, version: int, ends_tokens: bool) -> None:
         valid_from = self.revision if ends_tokens else self.accounts[account.name].valid_from
         self.accounts[account.name] = msgspec.structs.replace(
             account, version=version, valid_from=valid_from
@@ -221,7 +221,7 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
         if ends_tokens:
             self._end_logins_of(account.name)
 
-    def _account(self, name: str) -> Account:
+    def _account(self, name: str) -> StoredAccount:
         account = self.accounts.get(name)
         if account is None:
             raise ConflictError(
@@ -330,7 +330,7 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
         for code in list(self.codes.values()):
             if account in (code.account, code.client):
                 del self.codes[code.digest]
-        # Their access tokens end because of `Account.valid_from`.
+        # Their access tokens end because of `StoredAccount.valid_from`.
         for login in list(self.logins.values()):
             if account in (login.account, login.client):
                 del self.logins[login.id]
@@ -404,7 +404,7 @@ def _invalid(why: str) -> UnauthorizedError:
     return UnauthorizedError(f"{why}; log in again", reason="invalid_grant")
 
 
-def _differences(old: Account, new: Account) -> str:
+def _differences(old: StoredAccount, new: StoredAccount) -> str:
     """Return the changes of an account in words, without secrets."""
     found = []
     if old.secret != new.secret:

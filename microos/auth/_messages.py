@@ -23,8 +23,8 @@ LogTime = Annotated[int, msgspec.Meta(ge=0)]
 """[µs]. The end of a login may lie after the latest time of an entry (`raft/messages.py`)."""
 
 
-class Account(msgspec.Struct, frozen=True, array_like=True):
-    """A user, a service, or a program that users log in with."""
+class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
+    """An account as the log stores it. Applications get an `Account`, which omits the hash."""
 
     name: Name
     secret: Text = ""
@@ -100,14 +100,14 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Create an account. Its name must be free."""
 
     about: About
-    account: Account
+    account: StoredAccount
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Replace an account of a certain version."""
 
     about: About
-    account: Account
+    account: StoredAccount
     """`version` is the version that it replaces."""
     ends_tokens: bool = False
     """Whether its tokens and logins end."""

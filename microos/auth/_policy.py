@@ -95,7 +95,9 @@ class AccessPolicy(Handle):
         """
         if mode == "enforce":
             self._issuer.keyring()  # Without a cluster secret, no account could get a token.
-        if mode == "enforce" and not any(map(can_administrate, self._accounts.list())):
+        if mode == "enforce" and not any(
+            map(can_administrate, self._log.machine.accounts.values())
+        ):
             raise RejectedError(
                 "no account has the scope 'admin', so no command could change the rules later; "
                 "create one with `microos account create NAME --scope admin`"

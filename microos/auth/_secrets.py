@@ -19,7 +19,7 @@ from microos._base import limits
 from microos._cluster.kernel import Kernel
 from microos.auth import _passwords as passwords
 from microos.auth._log import AuthLog
-from microos.auth._messages import Account
+from microos.auth._messages import StoredAccount
 from microos.errors import OverloadedError, UnauthorizedError
 
 HASHES_MAX = 2
@@ -59,7 +59,7 @@ class SecretChecker:
         async with self._hashes:
             return await self._work(passwords.hashed, secret, self._kernel.runtime.entropy)
 
-    async def authenticate(self, name: str, secret: str, address: str | None) -> Account:
+    async def authenticate(self, name: str, secret: str, address: str | None) -> StoredAccount:
         """Return the account if the secret is right. The arguments are those of `Auth`."""
         account = self._log.machine.accounts.get(name.lower())
         fits = await self._fits(name, secret, account, address)
@@ -77,7 +77,7 @@ class SecretChecker:
         return account
 
     async def _fits(
-        self, name: str, secret: str, account: Account | None, address: str | None
+        self, name: str, secret: str, account: StoredAccount | None, address: str | None
     ) -> bool:
         """Return whether a secret is right. Without an account, this takes as long."""
         async with self._hashes:

@@ -28,7 +28,7 @@ from microos._base.extras import missing_extra
 from microos._security.access import LEEWAY, Identity
 from microos._security.keyring import Keyring
 from microos.auth._machine import ACCESS_LIFETIME, AuthMachine
-from microos.auth._messages import Account, SigningKey
+from microos.auth._messages import SigningKey, StoredAccount
 from microos.errors import LimitError, UnauthorizedError
 
 ALGORITHM = "Ed25519"
@@ -147,7 +147,7 @@ class Tokens:
 
     def sign(
         self,
-        account: Account,
+        account: StoredAccount,
         scopes: Collection[str],
         *,
         key: SigningKey,

@@ -42,7 +42,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 import msgspec
 
 from microos._security.access import ADMIN, ADMIN_READ
-from microos.auth._messages import Account
+from microos.auth._accounts import Account
 from microos.auth._tokens import claims_of
 from microos.errors import (
     ConflictError,
@@ -258,7 +258,7 @@ class AuthorizationServer:
         auth = self._find().auth
         name, secret = _credentials(request, form)
         client = _account(auth, name)
-        if client is not None and not (secret or client.secret or client.is_user):
+        if client is not None and not (secret or client.has_secret or client.is_user):
             return client
         client = self._prove(request, form, auth.accounts.authenticate)
         return client  # type: ignore[no-any-return]

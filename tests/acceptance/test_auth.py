@@ -206,7 +206,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
             nursery.start_soon(rotate)
             for number in range(50):
                 auth = (a, b, c)[number % 3].auth
-                issued = await auth._issuer.issue(auth.accounts.get("billing"), None)
+                issued = await auth._issuer.issue(auth.accounts._stored("billing"), None)
                 for node in (b, c, a):
                     assert (await node.auth.verify(issued.access_token)).name == "billing"
                 await cluster.sleep(0.08)

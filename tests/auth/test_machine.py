@@ -24,7 +24,6 @@ from microos.auth._machine import (
     AuthMachine,
 )
 from microos.auth._messages import (
-    Account,
     AddKey,
     AddRule,
     Authorize,
@@ -41,6 +40,7 @@ from microos.auth._messages import (
     Revoke,
     SetMode,
     SigningKey,
+    StoredAccount,
     Update,
 )
 from microos.raft.entry import Stamp
@@ -81,7 +81,7 @@ class Log:
 
     def authorize(self, number: int, client: str, user: str, *, age: int = 0) -> Result | Refused:
         """Issue a code for a user, as a node does that has missed `age` changes."""
-        valid_from = self.machine.accounts.get(user, Account(user)).valid_from - age
+        valid_from = self.machine.accounts.get(user, StoredAccount(user)).valid_from - age
         code = Code(secret(number), client, user, ("read",), "https://x", "challenge")
         code = msgspec.structs.replace(code, valid_from=max(0, valid_from))
         return self.do(Authorize(ABOUT, code))
@@ -125,7 +125,7 @@ class Model:
 
     def create(self, one: int, two: int) -> None:
         name = NAMES[one % 3]
-        answer = self.log.do(Create(ABOUT, Account(name)))
+        answer = self.log.do(Create(ABOUT, StoredAccount(name)))
         assert isinstance(answer, Refused) == (name in self.disabled)
         if name not in self.disabled:
             self.disabled[name] = False
@@ -134,8 +134,10 @@ class Model:
     def change(self, one: int, two: int) -> None:
         """Disable or enable an account, also with an outdated version."""
         name, disabled = NAMES[one % 3], two % 5 == 0
-        present = self.log.machine.accounts.get(name, Account(name))
-        account = Account(name, version=present.version - (two % 4 == 3), is_disabled=disabled)
+        present = self.log.machine.accounts.get(name, StoredAccount(name))
+        account = StoredAccount(
+            name, version=present.version - (two % 4 == 3), is_disabled=disabled
+        )
         answer = self.log.do(Update(ABOUT, account, disabled)) if account.version >= 0 else None
         if name in self.disabled and account.version == present.version:
             assert answer == Done(present.version + 1)
@@ -269,7 +271,7 @@ def test_random_commands_have_the_same_results_as_a_simple_model(seed: int) -> N
 @given(st.binary(max_size=60))
 def test_commands_that_cannot_be_decoded_are_refused(command: bytes) -> None:
     log = Log()
-    log.do(Create(ABOUT, Account("ann")))
+    log.do(Create(ABOUT, StoredAccount("ann")))
 
     log.do(command)
 
@@ -311,7 +313,7 @@ def test_a_faulty_member_that_repeats_ids_breaks_no_invariant() -> None:
     assert [*log.machine.keys] == ["old", "new"]
 
     for name in ("web", "ann"):
-        log.do(Create(ABOUT, Account(name)))
+        log.do(Create(ABOUT, StoredAccount(name)))
     log.do(Revoke(ABOUT, "ended"))
     for code, login, kind in ((1, "one", Granted), (2, "one", Refused), (3, "ended", Refused)):
         log.authorize(code, "web", "ann")
@@ -331,7 +333,7 @@ def test_revocations_and_logins_work_while_there_are_too_many_revocations(
     monkeypatch.setattr(limits, "REVOKED_MAX", 1)
     log = Log()
     for name in ("web", "ann", "bob"):
-        log.do(Create(ABOUT, Account(name)))
+        log.do(Create(ABOUT, StoredAccount(name)))
     log.do(Revoke(ABOUT, "token", "bob"))
     log.authorize(1, "web", "ann")
     exchange = Exchange(ABOUT, secret(1), "web", "https://x", "challenge", "login", secret(2))
@@ -349,7 +351,7 @@ def test_one_user_cannot_keep_others_from_logging_in(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(limits, "CODES_MAX", 3)
     log = Log()
     for name in ("web", "ann", "bob"):
-        log.do(Create(ABOUT, Account(name)))
+        log.do(Create(ABOUT, StoredAccount(name)))
     for number in range(5):
         log.authorize(number, "web", "bob")
 
@@ -362,7 +364,7 @@ def test_one_user_cannot_end_the_logins_of_others(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(limits, "LOGINS_MAX", LOGINS_OF_ONE + 2)
     log = Log()
     for name in ("web", "ann", "bob"):
-        log.do(Create(ABOUT, Account(name)))
+        log.do(Create(ABOUT, StoredAccount(name)))
     for number, user in enumerate(["ann"] + ["bob"] * 2 * LOGINS_OF_ONE):
         log.authorize(number, "web", user)
         exchange = Exchange(
@@ -377,7 +379,7 @@ def test_logins_do_not_remove_other_changes_from_the_audit(monkeypatch: pytest.M
     monkeypatch.setattr(limits, "ACCOUNT_CHANGES", 5)
     log = Log()
     for name in ("web", "ann"):
-        log.do(Create(ABOUT, Account(name)))
+        log.do(Create(ABOUT, StoredAccount(name)))
     for number in range(10):
         log.authorize(number, "web", "ann")
         log.do(Revoke(ABOUT, f"token-{number}"))

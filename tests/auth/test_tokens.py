@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from microos._security.keyring import Keyring
 from microos.auth._machine import AuthMachine
-from microos.auth._messages import Account, SigningKey
+from microos.auth._messages import SigningKey, StoredAccount
 from microos.auth._tokens import Tokens, jose, new_key
 from microos.errors import UnauthorizedError
 from microos.http._oauth import AuthorizationServer, Request
@@ -34,7 +34,7 @@ class Issuer:
 
     def __init__(self, seed: int = 0) -> None:
         self.machine = AuthMachine()
-        self.account = Account("ann", scopes=("read",), version=1)
+        self.account = StoredAccount("ann", scopes=("read",), version=1)
         self.machine.accounts["ann"] = self.account
         self.key = self.add_key(seed)
         self.now = float(NOW)
@@ -186,7 +186,7 @@ def test_a_cached_token_ends_with_its_revocation_and_with_its_key() -> None:
 
 def test_introspection_calls_only_valid_access_tokens_active() -> None:
     issuer = Issuer()
-    operator = Account("operator", scopes=("admin:read",))
+    operator = StoredAccount("operator", scopes=("admin:read",))
     node = SimpleNamespace(
         auth=SimpleNamespace(
             accounts=SimpleNamespace(

@@ -31,6 +31,18 @@ async def enforce(app: App, *nodes: Node) -> None:
     await app.eventually(lambda: all(node.auth.policy.mode == "enforce" for node in nodes))
 
 
+async def test_accounts_are_returned_without_the_hash_of_their_secret(app: App) -> None:
+    accounts = (await app.open()).auth.accounts
+    secret = await accounts.create("billing")
+    await accounts.create("browser", secret="")
+
+    billing, browser = accounts.list()
+
+    assert billing == accounts.get("billing") == await accounts.authenticate("billing", secret)
+    assert (billing.has_secret, browser.has_secret) == (True, False)
+    assert not hasattr(billing, "secret")
+
+
 async def test_a_token_is_valid_on_every_node_until_it_is_revoked(app: App) -> None:
     issuer, verifier = (await app.open()).auth, (await app.open()).auth
     secret = await issuer.accounts.create("billing", scopes=["read", "write"])
