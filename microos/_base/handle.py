@@ -38,6 +38,10 @@ class Handle:
 
     __slots__ = ()
 
+    def __repr__(self) -> str:
+        name = getattr(self, "name", None)
+        return f"<{type(self).__name__} {name}>" if name else f"<{type(self).__name__}>"
+
 
 def any_thread(method: F) -> F:
     """Mark a method of a handle that is safe in every thread while the node runs."""

@@ -36,6 +36,7 @@ from microos._portal.proxy import (
     Send,
     StartBlock,
     block_starter,
+    make_proxy,
     note_failure,
     to_program,
 )
@@ -144,9 +145,10 @@ class AsyncioBridge:
 
     def wrap(self, handle: Any) -> Any:
         """Return a proxy of a handle."""
+        base = BlockProxy if hasattr(handle, "__aenter__") else Proxy
         if hasattr(handle, "__anext__"):
-            return IteratorProxy(handle, self)
-        return BlockProxy(handle, self) if hasattr(handle, "__aenter__") else Proxy(handle, self)
+            base = IteratorProxy
+        return make_proxy(base, handle, self)
 
     async def run(
         self,
@@ -426,7 +428,7 @@ class Block:
             self._was_interrupted = True
             self._task.cancel()
 
-    def end(self) -> None:
+    def _begin_exit(self) -> None:
         """Begin to end the block of the node. The end of this block waits for that."""
         self._is_in_block = False
         if self._process == forks.process:
@@ -440,7 +442,7 @@ class Block:
     ) -> None:
         if self._process != forks.process:
             return  # The block belongs to the parent, and the node's thread exists only there.
-        self.end()
+        self._begin_exit()
         abort = None if self._abort is None else partial(self._abort, self._value)
         cancellation = await _outlast(self._ended, abort)
         is_ours = self._was_interrupted and self._task.uncancel() <= self._cancelling

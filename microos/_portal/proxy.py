@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import suppress
-from inspect import iscoroutinefunction, signature
+from inspect import getdoc, getmembers, iscoroutinefunction, isfunction, signature
 from types import CoroutineType, MethodType
 from typing import Any, Protocol
 
@@ -153,6 +153,36 @@ class Proxy:
 
     def __repr__(self) -> str:
         return repr(self._handle)
+
+
+def make_proxy(base: type[Proxy], handle: Handle, bridge: Bridge) -> Proxy:
+    """Return a proxy that looks like its handle in `help()` and in Python's own error messages."""
+    classes: Any = (base, type(handle))  # mypy doesn't consider them hashable.
+    return _proxy_class(*classes)(handle, bridge)
+
+
+@functools.cache
+def _proxy_class(base: type[Proxy], kind: type[Handle]) -> type[Proxy]:
+    methods = {
+        name: _Documented(name, function)
+        for name, function in getmembers(kind, isfunction)
+        if not name.startswith("_") and not (name == "aclose" and hasattr(base, "close"))
+    }
+    return type(
+        kind.__name__, (base,), {"__module__": kind.__module__, "__doc__": getdoc(kind), **methods}
+    )
+
+
+class _Documented:
+    """Shows a handle's method on the proxy class, and leaves instances to `Proxy.__getattr__`."""
+
+    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+        self._name = name
+        # The wrapper hides `async`, which would be wrong for threads.
+        self._stub = functools.wraps(function)(lambda: None)
+
+    def __get__(self, proxy: Proxy | None, owner: type) -> Any:
+        return self._stub if proxy is None else proxy.__getattr__(self._name)
 
 
 def handle_of(value: Any) -> Any:

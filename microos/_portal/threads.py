@@ -35,6 +35,7 @@ from microos._portal.proxy import (
     Send,
     StartBlock,
     block_starter,
+    make_proxy,
     note_failure,
     to_program,
 )
@@ -194,9 +195,10 @@ class ThreadBridge:
 
     def wrap(self, handle: Any) -> Any:
         """Return a proxy of a handle."""
+        base = BlockProxy if hasattr(handle, "__aenter__") else Proxy
         if hasattr(handle, "__anext__"):
-            return IteratorProxy(handle, self)
-        return BlockProxy(handle, self) if hasattr(handle, "__aenter__") else Proxy(handle, self)
+            base = IteratorProxy
+        return make_proxy(base, handle, self)
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine of a handle, and return its result."""
@@ -426,7 +428,7 @@ class Block:
         self._value, self._end = entered
         return self._convert(self._value)
 
-    def end(self) -> None:
+    def _begin_exit(self) -> None:
         """Begin to end the block of the node. The end of this block waits for that."""
         if self._process == forks.process:
             self._end()
@@ -439,7 +441,7 @@ class Block:
     ) -> None:
         if self._process != forks.process:
             return  # The block belongs to the parent, and the node's thread exists only there.
-        self.end()
+        self._begin_exit()
         try:
             self._answers.get()
         except BaseException as interruption:  # Raised by a signal handler.

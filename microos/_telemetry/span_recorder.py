@@ -132,6 +132,9 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     _token: Token[OpenSpan | None] | None = None
     _other_token: Any = None
 
+    def __repr__(self) -> str:
+        return f"<OpenSpan {self.name}>"
+
     def __setitem__(self, name: str, value: Any) -> None:
         """Set a field. Values that are no text, number or boolean are converted to text."""
         self._fields = {**self._fields, text_of(name): plain(value)}

@@ -25,7 +25,7 @@ import trio
 from microos._base.handle import Handle
 from microos._base.types import Version
 from microos._cluster.combiner import CONFLICT_BACKOFF
-from microos._portal.proxy import Bridge, Proxy
+from microos._portal.proxy import Bridge, Proxy, make_proxy
 from microos._portal.threads import IteratorProxy
 from microos.errors import (
     ConflictError,
@@ -296,7 +296,7 @@ class _Blocking:
 
     def wrap(self, handle: Handle) -> Proxy:
         kind = _BlockingIterator if hasattr(handle, "__anext__") else Proxy
-        return kind(handle, cast(Bridge, self))
+        return make_proxy(kind, handle, cast(Bridge, self))
 
 
 class ServerBuckets:

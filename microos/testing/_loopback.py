@@ -49,7 +49,7 @@ class nodes:
     def _begin_to_end(self) -> None:
         """Let all nodes leave together, which takes less time than one after the other."""
         for block in self._blocks:
-            block.end()
+            block._begin_exit()
 
     def __enter__(self) -> list[blocking.Node]:
         found: list[blocking.Node] = []

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import pydoc
 from collections.abc import AsyncIterator, Iterator, Mapping
 from enum import Enum
 from typing import Any
 
+import pytest
+
 import microos
-from microos import auth, kv, log, metrics
+from microos import auth, blocking, kv, log, metrics
 from tests.behavior.app import App
 from tests.public_api import classes, is_ours, members
 
@@ -83,3 +86,21 @@ async def test_every_reachable_attribute_is_documented(app: App) -> None:
     async with lock as lease:
         with microos.span("checkout") as span:
             assert list(undocumented([*reached, lease, span], "", {})) == []
+
+
+async def test_reprs_show_no_private_names(app: App) -> None:
+    node = await app.open()
+    topic = node.event.topic("order.placed", int)
+
+    assert (repr(node.kv), repr(topic)) == ("<Kv>", "<Topic order.placed>")
+    assert repr(microos.span("checkout")) == "<OpenSpan checkout>"
+
+
+def test_a_proxy_presents_itself_as_its_handle() -> None:
+    with blocking.open(settings=microos.Settings.local()) as node:
+        page = pydoc.plain(pydoc.render_doc(node.kv))
+
+        assert "bucket(self, name" in page
+        assert str(inspect.getdoc(kv.Kv.bucket)).splitlines()[0] in page
+        with pytest.raises(TypeError, match="'Accounts' object is not callable"):
+            node.auth.accounts()  # type: ignore[operator]
