@@ -53,7 +53,7 @@ from microos.rpc.failure import error_of
 from microos.rpc.messages import FOREVER_MS, Answer, Call, Cancel, CancelReason, Failure
 
 if TYPE_CHECKING:
-    from microos._admin.sealed import SealedSocket
+    from microos._admin.tls_socket import SealedSocket
 
 GRACE = 1.0
 """Extra time that the client waits, so that the more precise error of the node arrives [s]."""
