@@ -355,6 +355,15 @@ def test_control_characters_are_visible_and_links_cannot_run_scripts(console: Co
         assert page.get_by_text("Details").get_attribute("href") is None
 
 
+def test_the_access_view_explains_permissive_mode(console: Console) -> None:
+    with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
+        serve(page, "access", {"mode": "permissive", "accounts": [], "rules": []})
+
+        show(page, "access")
+
+        expect(page.locator("main")).to_contain_text("nothing is refused")
+
+
 def test_the_histogram_counts_the_log_lines_of_the_time_range(console: Console) -> None:
     line = {"logger": "shop", "text": "sold", "fields": {}, "trace": "", "node": "a"}
     ages = [(901, "info"), (900, "info"), (440, "critical"), (439, "info"), (-1, "error")]

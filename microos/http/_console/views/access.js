@@ -8,7 +8,7 @@ import { EmptyState, NameSelect, None, StatusIcon } from "../widgets.js";
 
 const MODES = {
   off: "Rules are not used. Everything is allowed.",
-  warn: "Rules are tried out. Refusals are counted, but nothing is refused.",
+  permissive: "Rules are tried out. Refusals are counted, but nothing is refused.",
   enforce: "Rules are enforced.",
 };
 
