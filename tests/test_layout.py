@@ -159,7 +159,7 @@ def count_constructor_lines(cls: ast.ClassDef) -> int:
             },
         ),
         (count_attributes, 30, {}),
-        (count_constructor_lines, 60, {"Node": 120}),  # It creates every feature.
+        (count_constructor_lines, 60, {}),
     ],
     ids=["methods", "attributes", "constructor lines"],
 )

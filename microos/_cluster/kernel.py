@@ -172,7 +172,7 @@ class Kernel:
             members_dead=states[State.DEAD],
             members_left=states[State.LEFT],
             sessions=len(group.machines.sessions()) if group is not None else 0,
-            health_score=self.members.gossip.score,
+            health_score=self.members.gossip.core.score,
             storage=self.readiness.storage,
             queues=tuple(self._queues()),
             counters=dict(sorted((self.runtime.counters + self.transport.links.counters).items())),

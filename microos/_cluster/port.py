@@ -32,14 +32,9 @@ async def bind(network: Network, wanted: Address) -> tuple[Listener, Udp]:
             advice = "stop the process that uses the port, or choose another one with `bind`"
             if error.errno == errno.EADDRNOTAVAIL:
                 advice = "set `bind` to an address of this machine"
+            is_taken = error.errno == errno.EADDRINUSE
+            why = "the port is in use" if is_taken else error.strerror or error
             raise UnavailableError(
-                f"cannot listen on {wanted}: {_os_reason(error)}; {advice}",
-                reason="bind",
+                f"cannot listen on {wanted}: {why}; {advice}", reason="bind"
             ) from error
     raise AssertionError("unreachable")
-
-
-def _os_reason(error: OSError) -> str:
-    if error.errno == errno.EADDRINUSE:
-        return "the port is in use"
-    return error.strerror or str(error)

@@ -1,12 +1,13 @@
 """Decides when a node is ready, and explains why it isn't.
 
 no cluster yet ─▶ in the group and caught up ─▶ all readiness conditions met
-                  `is_ready`, `wait_ready`      `missing_data`, `wait_data`
+                  `is_ready`, `wait_ready`      `missing_data`, `has_data`
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 
 import trio
@@ -30,27 +31,22 @@ LOG_WAITING_AFTER = 10.0
 """Seconds after which the reason for waiting is logged, even if no seed has a problem."""
 
 
+@dataclass(eq=False, repr=False)
 class NodeReadiness:
     """The readiness of one node."""
 
-    def __init__(
-        self,
-        local: LocalNode,
-        telemetry: NodeTelemetry,
-        members: MemberDirectory,
-        log: ReplicatedLog,
-        finder: ClusterFinder,
-        keys: ClusterKeys | None,
-    ) -> None:
-        self._local = local
-        self._clock = local.runtime.clock
-        self._telemetry = telemetry
-        self._members = members
-        self._log = log
-        self._finder = finder
-        self._keys = keys
+    _local: LocalNode
+    _telemetry: NodeTelemetry
+    _members: MemberDirectory
+    _log: ReplicatedLog
+    _finder: ClusterFinder
+    _keys: ClusterKeys | None
+
+    def __post_init__(self) -> None:
+        self._clock = self._local.runtime.clock
         self._unmet: list[Callable[[], str]] = []
-        self._has_data = trio.Event()
+        self.has_data = trio.Event()
+        """Set once every readiness condition has been met."""
         self.failed = trio.Event()
         """Set when the node's storage has failed permanently."""
         self.disk_problem = ""
@@ -80,7 +76,7 @@ class NodeReadiness:
     @property
     def finds_nobody(self) -> bool:
         """Whether there is no other member at any seed."""
-        missing = self._members.gossip.seeds_missing()
+        missing = self._members.gossip.core.seeds_missing()
         # A seed that has accepted the connection is about to send its member table.
         is_pending = any(each == NO_ANSWER or each.outcome == "ok" for each in missing.values())
         return bool(missing) and len(self._members.all()) == 1 and not is_pending
@@ -97,25 +93,16 @@ class NodeReadiness:
         if not self._log.caught_up.is_set():
             raise NoQuorumError(f"not ready after {timeout:g} s: {self.reason()}")
 
-    async def wait_data(self) -> None:
-        """Wait until every readiness condition has been met once."""
-        await self._has_data.wait()
-
-    async def wait_failed(self) -> str:
-        """Wait until the node fails because of its own files, and return the reason."""
-        await self.failed.wait()
-        return self.reason()
-
     def missing_data(self) -> str:
         """Return what this node lacks before it is ready; empty once it has had all its data."""
-        if self._has_data.is_set():
+        if self.has_data.is_set():
             return ""
         if not self._log.caught_up.is_set():
             return self.reason() or "not ready yet"
         unmet = [(missing, what) for missing in self._unmet if (what := missing())]
         self._unmet = [missing for missing, _ in unmet]
         if not unmet:
-            self._has_data.set()
+            self.has_data.set()
         return "; ".join(what for _, what in unmet)
 
     def reason(self) -> str:
@@ -129,8 +116,8 @@ class NodeReadiness:
             if is_ready and group.leader:
                 return ""
         problems = self._seed_problems()
-        if isinstance(group, ClientGroup) and not is_ready:
-            problems += group.problems()
+        if isinstance(group, ClientGroup) and group.problem and not is_ready:
+            problems.append(group.problem)
         if group is None or (local.only_follows and not is_ready):
             waiting = self._finder.seeds.waiting(local.address, is_well=not problems)
             return f"no cluster yet: {'; '.join([*problems, waiting])}"
@@ -170,7 +157,9 @@ class NodeReadiness:
 
     def _seed_problems(self) -> list[str]:
         local, seeds = self._local, self._finder.seeds
-        problems = seeds.problems(local.address, local.name, self._members.gossip.seeds_missing())
+        problems = seeds.problems(
+            local.address, local.name, self._members.gossip.core.seeds_missing()
+        )
         if self._keys is not None and self._keys.fault:
             problems.append(self._keys.fault)
         if self._log.group is None:

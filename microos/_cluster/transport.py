@@ -9,7 +9,7 @@ It also decides which peers may connect at all.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
@@ -20,9 +20,8 @@ from microos._cluster.membership.driver import Membership
 from microos._cluster.notes import OtherCluster
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
-from microos._net.handshake import Connection, Hello, LinkMessage
+from microos._net.handshake import Hello
 from microos._net.links import Links
-from microos._net.network import Stream
 from microos._net.notes import DialFailed, Foreign, LinkLost, LinkNote, LinkUp, SameIdentity
 from microos._net.tls_stream import Sealer
 from microos._net.wire import Channel
@@ -62,9 +61,6 @@ class NodeTransport:
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
         """For each foreign cluster, when one of its nodes was last heard, and that node."""
         self._is_copy = False
-        self._on_control: Callable[[Stream], Awaitable[None]] | None = None
-        self.on_admission: Callable[[Connection], Awaitable[LinkMessage]] | None = None
-        """Responds to machines that lack the keys of the cluster."""
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
         """The handlers of the channels that only exist at times. Other frames are dropped."""
         self.calls = Calls(
@@ -91,9 +87,7 @@ class NodeTransport:
             on_calls=self.calls.receive,
             on_note=self._link_note,
             on_error=self._telemetry.internal_error,
-            on_control=self._serve_control,
             admit=self._admit,
-            on_admission=self._serve_admission if self._keys is not None else None,
             sealer=self._create_tls(),
         )
 
@@ -118,7 +112,7 @@ class NodeTransport:
         labels = {CLIENT if settings.client else OBSERVER: ""} if local.only_follows else {}
         return Membership(
             runtime=local.runtime,
-            gossip=Gossip(
+            core=Gossip(
                 LocalMember(local.node_id, local.boot, local.name, local.address, labels),
                 settings=settings.gossip,
                 random=local.runtime.random("gossip"),
@@ -136,10 +130,6 @@ class NodeTransport:
             on_error=self._telemetry.internal_error,
         )
 
-    def on_control(self, serve: Callable[[Stream], Awaitable[None]]) -> None:
-        """Let `serve` handle the connections of the command line. Call this before the start."""
-        self._on_control = serve
-
     def send_raft(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
         # All Raft messages are urgent, so that none overtakes another. Appends are split, so none
         # is long.
@@ -152,14 +142,6 @@ class NodeTransport:
 
     def _send_calls(self, node_id: NodeId, frames: Sequence[bytes]) -> int:
         return self.links.send_each(node_id, Channel.RPC, frames, bulk=True)
-
-    async def _serve_control(self, stream: Stream) -> None:
-        assert self._on_control is not None
-        await self._on_control(stream)
-
-    async def _serve_admission(self, connection: Connection) -> LinkMessage:
-        assert self.on_admission is not None
-        return await self.on_admission(connection)
 
     def _hello(self) -> Hello:
         local = self._local

@@ -20,6 +20,7 @@ from __future__ import annotations
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
 
 import trio
 
@@ -84,6 +85,7 @@ SOURCES_MAX = 16
 forged. So without a limit, a flood of them would fill the log."""
 
 
+@dataclass(eq=False, repr=False)
 class Links:
     """All links of one node.
 
@@ -105,38 +107,23 @@ class Links:
         sealer: Wraps every connection in TLS. None if the cluster has no secret.
     """
 
-    def __init__(
-        self,
-        me: Callable[[], Hello],
-        *,
-        label: int,
-        clock: Clock,
-        random: Random,
-        network: Network,
-        address_of: Callable[[NodeId], Address | None],
-        on_frame: Callable[[Channel, NodeId, BootId, bytes], None],
-        on_calls: Callable[[NodeId, BootId, list[bytes]], None],
-        on_note: Callable[[LinkNote], None],
-        on_error: Callable[[str, Exception], None],
-        on_control: Callable[[Stream], Awaitable[None]] | None,
-        admit: Callable[[Hello, bytes], str],
-        on_admission: Callable[[Connection], Awaitable[LinkMessage]] | None = None,
-        sealer: Sealer | None = None,
-    ) -> None:
-        self._me = me
-        self._label = label
-        self._clock = clock
-        self._random = random
-        self._network = network
-        self._address_of = address_of
-        self._on_frame = on_frame
-        self._on_calls = on_calls
-        self._on_note = on_note
-        self._on_error = on_error
-        self._on_control = on_control
-        self._admit = admit
-        self._on_admission = on_admission
-        self._sealer = sealer
+    me: Callable[[], Hello]
+    _: KW_ONLY
+    label: int
+    clock: Clock
+    random: Random
+    network: Network
+    address_of: Callable[[NodeId], Address | None]
+    on_frame: Callable[[Channel, NodeId, BootId, bytes], None]
+    on_calls: Callable[[NodeId, BootId, list[bytes]], None]
+    on_note: Callable[[LinkNote], None]
+    on_error: Callable[[str, Exception], None]
+    on_control: Callable[[Stream], Awaitable[None]] | None = None
+    admit: Callable[[Hello, bytes], str]
+    on_admission: Callable[[Connection], Awaitable[LinkMessage]] | None = None
+    sealer: Sealer | None = None
+
+    def __post_init__(self) -> None:
 
         self._nursery: trio.Nursery | None = None
         self._peers: dict[NodeId, Peer] = {}
@@ -243,7 +230,7 @@ class Links:
             return DialResult("failed")
         self._dialling += 1
         try:
-            with self._clock.timeout_at(self._clock.now() + timeout):
+            with self.clock.timeout_at(self.clock.now() + timeout):
                 result = await self._connect(address, node)
         finally:
             self._dialling -= 1
@@ -262,7 +249,7 @@ class Links:
         boot = peer.link.boot
         peer.close(reason)
         self._drop_outbox(peer)
-        self._on_note(LinkLost(node, boot, clean=True))
+        self.on_note(LinkLost(node, boot, clean=True))
 
     def reset_backoff(self, node: NodeId) -> None:
         """End the dial backoff of a node, because gossip found it alive."""
@@ -281,7 +268,7 @@ class Links:
         self._leaving = True
         for link in list(self._live):
             link.send_bye("leave")
-        with self._clock.timeout_at(self._clock.now() + timeout):
+        with self.clock.timeout_at(self.clock.now() + timeout):
             while self._live:
                 self._ended = trio.Event()
                 await self._ended.wait()
@@ -335,7 +322,7 @@ class Links:
                         continue
                 else:
                     self._fault(error)
-                await self._clock.sleep_until(self._clock.now() + ACCEPT_PAUSE)
+                await self.clock.sleep_until(self.clock.now() + ACCEPT_PAUSE)
                 continue
             if self._leaving or self._is_full():
                 self.counters["links.refused"] += 1
@@ -371,31 +358,31 @@ class Links:
         flags, link, refused = 0, None, False
         reply, wait = b"", PART_TIMEOUT
         source = connection.stream.peer
-        with self._clock.timeout_at(self._clock.now() + HANDSHAKE_TIMEOUT) as scope:
+        with self.clock.timeout_at(self.clock.now() + HANDSHAKE_TIMEOUT) as scope:
             head = await connection.first_bytes()
             if not head:
                 # An abandoned dial, or a load balancer's port check.
                 self.counters["links.silent"] += 1
                 return
             try:
-                if self._sealer is not None and head.startswith(wire.TLS):
-                    await connection.seal(self._sealer.accept(), self._clock, head)
+                if self.sealer is not None and head.startswith(wire.TLS):
+                    await connection.seal(self.sealer.accept(), self.clock, head)
                     head = await connection.first_bytes()
-                flags = unpack_first_bytes(head, self._label)
-                if flags & wire.FLAG_ADMISSION and self._on_admission is not None:
-                    reply = link_frame(await self._on_admission(connection))
+                flags = unpack_first_bytes(head, self.label)
+                if flags & wire.FLAG_ADMISSION and self.on_admission is not None:
+                    reply = link_frame(await self.on_admission(connection))
                 else:
                     self._require_seal(connection, flags)
                 if not (reply or flags & wire.FLAG_CONTROL):
                     link, reply = await self._answer_hello(connection)
             except WrongClusterError:
                 self._foreign(source, "wrong_cluster")
-                reply = wire.pack_preface(self._label) + link_frame(Bye("cluster"))
+                reply = wire.pack_preface(self.label) + link_frame(Bye("cluster"))
             except SealError as error:
                 self._foreign(source, error.reason)
                 refused = True  # In a TLS connection, TLS has sent an alert.
                 if error.reason == "plain":
-                    reply = wire.pack_preface(self._label) + link_frame(Bye("plain"))
+                    reply = wire.pack_preface(self.label) + link_frame(Bye("plain"))
             except RemoteProtocolError:
                 what = _describe(head)
                 self._foreign(source, what)
@@ -419,11 +406,11 @@ class Links:
             SealError: The connection must use TLS.
         """
         is_control = bool(flags & wire.FLAG_CONTROL)
-        if self._sealer is None or (is_control and connection.stream.peer == LOCAL):
+        if self.sealer is None or (is_control and connection.stream.peer == LOCAL):
             return
         if connection.certified_node is None:
             raise SealError("expected TLS, found a plain connection", reason="plain")
-        if is_control and self._on_admission is not None:
+        if is_control and self.on_admission is not None:
             # Any member can make the certificate of a command line, and would act for this node.
             raise SealError("expected commands only on the Unix socket", reason="plain")
 
@@ -433,14 +420,14 @@ class Links:
         Returns:
             (link, b""), or (None, last data to send) if the connection does not become a link.
         """
-        preface = wire.pack_preface(self._label)
+        preface = wire.pack_preface(self.label)
         hello = await connection.message()
         if not isinstance(hello, Hello):
             raise RemoteProtocolError(f"expected Hello, found {type(hello).__name__}")
         objection = self._objection(hello, connection)
         if objection and objection not in MUTUAL:
             return None, preface + link_frame(Bye(objection))
-        await connection.stream.send_all(preface + link_frame(self._me()))
+        await connection.stream.send_all(preface + link_frame(self.me()))
         answer = await connection.message()
         if isinstance(answer, Bye):
             return None, b""  # The dialler only probed the address.
@@ -452,22 +439,22 @@ class Links:
         return link, b""
 
     async def _control(self, stream: Stream) -> None:
-        if self._on_control is None:
+        if self.on_control is None:
             self.counters["links.refused"] += 1
             return
-        await self._on_control(stream)
+        await self.on_control(stream)
         await stream.aclose()
 
     # Dialling.
 
     def _start_dial(self, node: NodeId) -> Peer | None:
         """Start to dial a node; return None if it cannot be dialled now."""
-        assert node != self._me().node, "a node does not link to itself"
-        address = self._address_of(node)
+        assert node != self.me().node, "a node does not link to itself"
+        address = self.address_of(node)
         if address is None or self._nursery is None or self._leaving:
             return None
         peer = self._peer(node)
-        if not peer.may_dial(address, self._clock.now()):
+        if not peer.may_dial(address, self.clock.now()):
             return None
         peer.is_dialling = True
         self._nursery.start_soon(self._dial_for, peer, address)
@@ -479,15 +466,15 @@ class Links:
         if peer.link is not None:
             return
         if result.outcome != "ok":
-            peer.dial_failed(address, self._clock.now(), self._random)
+            peer.dial_failed(address, self.clock.now(), self.random)
         self._drop_outbox(peer)
         if result.outcome != "ok":
-            self._on_note(DialFailed(peer.node, address, result.outcome))
+            self.on_note(DialFailed(peer.node, address, result.outcome))
 
     async def _connect(self, address: Address, node: NodeId | None) -> DialResult:
         """Dial and do the handshake. The connection becomes the link if there is none."""
         try:
-            connection = Connection(await self._network.dial(address))
+            connection = Connection(await self.network.dial(address))
         except ConnectionRefusedError:
             return DialResult("refused")
         except ConnectionResetError:
@@ -497,9 +484,9 @@ class Links:
         self._open[connection] = None
         is_kept = False
         try:
-            if self._sealer is not None:
-                await connection.seal(self._sealer.dial(), self._clock)
-            answer = await introduce(connection, self._label, self._me())
+            if self.sealer is not None:
+                await connection.seal(self.sealer.dial(), self.clock)
+            answer = await introduce(connection, self.label, self.me())
             # No checkpoint may follow: another task could add a link between the decision and
             # `_link`.
             if isinstance(answer, Bye):
@@ -568,7 +555,7 @@ class Links:
 
     def _objection(self, hello: Hello, connection: Connection) -> str:
         """Return the reason to refuse a Hello, or "" to accept it."""
-        me = self._me()
+        me = self.me()
         if hello.label != me.label:
             self._foreign(connection.stream.peer, "wrong_cluster")
             objection = "cluster"
@@ -582,30 +569,30 @@ class Links:
             objection = "self"
             if hello.boot != me.boot:
                 # The other process measured its age earlier. So at most one finds the other older.
-                self._on_note(SameIdentity(hello.address, is_older=hello.age > me.age))
+                self.on_note(SameIdentity(hello.address, is_older=hello.age > me.age))
         elif not is_sound(hello.address):
             objection = "address"
         else:
-            objection = self._admit(hello, connection.certified_key)
+            objection = self.admit(hello, connection.certified_key)
         if objection:
             self.counters["links.rejected"] += 1
         return objection
 
     async def _send_and_close(self, connection: Connection, reply: bytes, wait: float) -> None:
         """Send the last data on a connection that is not a link, and close it."""
-        with self._clock.timeout_at(self._clock.now() + wait):
+        with self.clock.timeout_at(self.clock.now() + wait):
             await connection.send_and_close(reply)
         await connection.stream.aclose()
 
     def _link(self, connection: Connection, hello: Hello, *, inbound: bool) -> Link:
         """Make the connection a link. The caller must then run `_serve`."""
-        our_boot = self._me().boot
+        our_boot = self.me().boot
         link = Link(
             connection,
             hello,
             inbound=inbound,
             our_boot=our_boot,
-            clock=self._clock,
+            clock=self.clock,
             on_silent=self._cross_check,
         )
         self._live[link] = None
@@ -614,15 +601,15 @@ class Links:
         ended = peer.add_link(link)
         if ended is not None:
             self.counters["links.lost"] += 1
-            self._on_note(LinkLost(ended.node, ended.boot, clean=False))
+            self.on_note(LinkLost(ended.node, ended.boot, clean=False))
         if is_first or ended is not None:
-            self._on_note(LinkUp(link.node, link.boot, link.address, inbound, hello.service))
+            self.on_note(LinkUp(link.node, link.boot, link.address, inbound, hello.service))
         return link
 
     def _cross_check(self, link: Link) -> None:
         """Dial the peer of a silent link, to tell a broken connection from a busy process."""
         if self._nursery is not None:
-            address = self._address_of(link.node) or link.address
+            address = self.address_of(link.node) or link.address
             self._nursery.start_soon(self.dial, address, link.node, DIAL_TIMEOUT)
 
     async def _serve(self, link: Link) -> None:
@@ -668,7 +655,7 @@ class Links:
         peer = self._peers.get(link.node)
         if peer is not None:
             peer.reset_backoff()
-        self._on_frame(channel, link.node, link.boot, body)
+        self.on_frame(channel, link.node, link.boot, body)
 
     def _calls(self, link: Link, bodies: list[bytes]) -> None:
         """Deliver frames of calls.
@@ -679,7 +666,7 @@ class Links:
         peer = self._peers.get(link.node)
         if peer is not None:
             peer.reset_backoff()
-        self._on_calls(link.node, link.boot, bodies)
+        self.on_calls(link.node, link.boot, bodies)
 
     def _malformed(self, link: Link) -> None:
         self._foreign(link.stream.peer, "malformed")
@@ -692,15 +679,15 @@ class Links:
             return
         if link.frames_in == 0 and not link.inbound:
             # The peer accepts and then closes. Back off as if it had refused.
-            peer.dial_failed(link.address, self._clock.now(), self._random)
+            peer.dial_failed(link.address, self.clock.now(), self.random)
         self.counters["links.lost"] += not link.is_clean
         self._drop_outbox(peer)
-        self._on_note(LinkLost(link.node, link.boot, link.is_clean))
+        self.on_note(LinkLost(link.node, link.boot, link.is_clean))
 
     def _peer(self, node: NodeId) -> Peer:
         peer = self._peers.get(node)
         if peer is None:
-            now, is_full = self._clock.now(), len(self._peers) >= 2 * limits.LINKS_MAX
+            now, is_full = self.clock.now(), len(self._peers) >= 2 * limits.LINKS_MAX
             self._peers = {
                 n: p
                 for n, p in self._peers.items()
@@ -736,24 +723,24 @@ class Links:
 
     def note_foreign(self, source: Address, what: str) -> None:
         """Report foreign data, including datagrams, of a few sources once per minute."""
-        now = self._clock.now()
+        now = self.clock.now()
         self._sources = {host: end for host, end in self._sources.items() if now < end}
         if source.host in self._sources or len(self._sources) >= SOURCES_MAX:
             return
         self._sources[source.host] = now + FOREIGN_INTERVAL
-        self._on_note(Foreign(source, what))
+        self.on_note(Foreign(source, what))
 
     def _note_exhausted(self) -> None:
         """Count a connection that was refused because files would lack descriptors."""
         self.counters["links.refused"] += 1
-        now = self._clock.now()
+        now = self.clock.now()
         if now >= self._exhausted_until:
             self._exhausted_until = now + FOREIGN_INTERVAL
-            self._on_note(FilesExhausted())
+            self.on_note(FilesExhausted())
 
     def _fault(self, error: Exception) -> None:
         self.counters["links.failures"] += 1
-        self._on_error("links", error)
+        self.on_error("links", error)
 
     def check(self) -> None:
         """Assert all invariants."""

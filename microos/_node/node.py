@@ -23,15 +23,14 @@ from microos._admin.node_service import node_service
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_text
 from microos._base.handle import Handle, any_thread, in_caller, in_node
-from microos._cluster.calls.incoming import Handler, Incoming
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
+from microos._node.service_host import ServiceHost
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter, OwnLoop, adapt_middleware
 from microos._portal.threads import ThreadBridge
-from microos._telemetry.durations import Durations
 from microos._values import UNTYPED, Codec, codec_of
 from microos.auth._auth import Auth
 from microos.auth._driver import AuthDriver
@@ -41,8 +40,7 @@ from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError, RejectedError
 from microos.event._events import Events
 from microos.event._log import EventLog
-from microos.event._record import Event
-from microos.event._transient import MessageReader, Messages, Subscriber
+from microos.event._transient import MessageReader, Messages
 from microos.gossip.members import Member
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
@@ -57,12 +55,11 @@ from microos.router._middleware import of_kind
 from microos.router._router import Router
 from microos.router._routes import Routes
 from microos.router._selection import Fallback, Selection, select
-from microos.rpc.messages import Reply
 from microos.service import _current as current
-from microos.service._endpoint import Endpoint, JsonContract, TypedContract
+from microos.service._endpoint import JsonContract, TypedContract
 from microos.service._remote import contract_of
 from microos.service._service import Service, records
-from microos.service._serving import Runner, bind_checks, bind_leader_tasks, serve_endpoints
+from microos.service._serving import Runner, bind_checks, bind_leader_tasks
 from microos.service._stream import Stream, call_with_arguments
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._lock import Sync
@@ -122,6 +119,11 @@ class Node(Handle):
         self._kernel = kernel
         self._token = trio.lowlevel.current_trio_token()
         settings, runtime = kernel.settings, kernel.runtime
+        self._has_left = trio.Event()
+        self._http_address = ""
+        """HOST:PORT of the HTTP server of `microos-node`."""
+        self._services = (*services, node_service(self))
+
         self._portal = Portal(kernel.tasks.spawn)
         threads = ThreadBridge(self._portal, settings.rpc.threads, runtime.observe)
         adapter = program(self._portal, threads)
@@ -131,7 +133,26 @@ class Node(Handle):
         """This node, as the program uses it."""
         self._for_threads = threads.wrap(self)
         middleware = [adapt_middleware(each, adapter) for each in middleware]
+        self._has_middleware = bool(of_kind("call", middleware) or of_kind("attempt", middleware))
+
         self.discovery = Discovery(kernel)
+        runners = Runner(adapter, self._for_program), Runner(threads, self._for_threads)
+        self._host = ServiceHost(kernel, self.discovery, *runners, middleware)
+        self._create_features(services, middleware, adapter)
+
+        control = ControlConnections(self, runtime.clock, kernel.access)
+        kernel.transport.links.on_control = control.serve
+        kernel.telemetry.add_queues(self._portal_queues)
+        kernel.telemetry.add_queues(control.queues)
+
+    def _create_features(
+        self,
+        services: Sequence[Service],
+        middleware: Sequence[Callable[..., Any]],
+        adapter: Adapter,
+    ) -> None:
+        """Create each feature after those that it builds on."""
+        kernel, settings, host = self._kernel, self._kernel.settings, self._host
         self.router = Router(
             kernel,
             self.discovery,
@@ -140,18 +161,12 @@ class Node(Handle):
             zone=settings.ring.zone,
             executor=adapter.run_function,
         )
-        self._has_middleware = bool(of_kind("call", middleware) or of_kind("attempt", middleware))
         names = [service.name for service in services]
         # The name of a client has a random suffix, which no config document could anticipate.
         scopes = [*names, settings.name] if settings.name else names
         self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
         self.sync = Sync(kernel, settings.sync, kernel.name)
-        in_program = Runner(adapter, self._for_program)
-        in_threads = Runner(threads, self._for_threads)
-        tasks = bind_leader_tasks(
-            services, program=in_program, threads=in_threads, clock=runtime.clock
-        )
-        LeaderTasks(kernel, self.sync, tasks)
+        LeaderTasks(kernel, self.sync, host.tasks(services))
         driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
         losses = LossReporter(kernel, driver).machine
         self.kv = Kv(kernel, driver, DurableStore(kernel), losses, settings.kv.timeout)
@@ -160,47 +175,10 @@ class Node(Handle):
         self.trace = Traces(kernel, self.kv, settings.trace, kernel.name, "".join(names[:1]))
         self.logs = Logs(kernel, kernel.name, self.discovery, self.config)
         self.history = History(kernel, self.statistics)
-        self._http_address = ""
-        """HOST:PORT of the HTTP server of `microos-node`."""
-        self._services = (*services, node_service(self))
-        self._has_left = trio.Event()
-        checks = bind_checks(services, program=in_program, threads=in_threads, clock=runtime.clock)
-        self.monitor = Monitor(kernel, kernel.name, self.discovery, checks)
-        self._bind = partial(
-            serve_endpoints,
-            program=in_program,
-            threads=in_threads,
-            clock=runtime.clock,
-            observe=runtime.observe,
-            entropy=runtime.entropy,
-            middleware=of_kind("handler", middleware),
-            settings=settings.rpc,
-            access=kernel.access,
-            instances=self.discovery._count_recent,
-        )
-        endpoints = self._bind(self._services)
-        self._handlers = Durations(
-            kernel.telemetry.metrics,
-            "microos_handler_duration_seconds",
-            "Duration of the handlers of this node.",
-            "endpoint",
-        )
-        endpoints = {name: self._observed(name, each) for name, each in endpoints.items()}
-        for name, handler in endpoints.items():
-            kernel.calls.serve(name, handler)
-
-        def subscriber(endpoint: Endpoint) -> Subscriber:
-            second = [parameter.kind for parameter in endpoint.parameters[1:]]
-            return Subscriber(
-                endpoints[endpoint.name],
-                takes_topic=second == [str],
-                takes_event=second in ([Event], [Event[Any]]),
-                timeout=endpoint.timeout or math.inf,
-                value_type=endpoint.parameters[0].kind,
-            )
-
+        self.monitor = Monitor(kernel, kernel.name, self.discovery, host.checks(services))
+        host.serve(self._services)
         subscribers = {
-            subscription.name: subscriber(endpoint)
+            subscription.name: host.subscriber(endpoint)
             for service in self._services
             for endpoint, subscription in service._subscribers
         }
@@ -213,40 +191,19 @@ class Node(Handle):
             PlatformEvents(kernel, self.event, kernel.name)
         for service in self._services:
             for endpoint, durable in service._durable_subscribers:
-                self.event._groups_of_node.add(durable, subscriber(endpoint))
+                self.event._groups_of_node.add(durable, host.subscriber(endpoint))
         self.db = Databases(
-            kernel,
-            self.discovery,
-            self.router,
-            self.config,
-            self.event,
-            kernel.name,
-            self._offer,
+            kernel, self.discovery, self.router, self.config, self.event, kernel.name, self._offer
         )
-        control = ControlConnections(self, runtime.clock, kernel.access)
-        kernel.transport.on_control(control.serve)
-        kernel.telemetry.add_queues(self._portal_queues)
-        kernel.telemetry.add_queues(control.queues)
 
     def _offer(self, service: Service) -> None:
         """Run a service of microos from now on."""
-        for name, handler in self._bind([service]).items():
-            self._kernel.calls.serve(name, self._observed(name, handler))
+        self._host.serve([service])
         own = Runner(OwnLoop(), None)
         clock = self._kernel.runtime.clock
         self.monitor._add_checks(bind_checks([service], program=own, threads=own, clock=clock))
         tasks = bind_leader_tasks([service], program=own, threads=own, clock=clock)
         LeaderTasks(self._kernel, self.sync, tasks)
-
-    def _observed(self, name: str, handler: Handler) -> Handler:
-        """Return a handler whose runs are spans, and are counted."""
-        recorder, durations = self._kernel.telemetry.recorder, self._handlers
-
-        async def run(call: Incoming) -> bytes | Reply:
-            with recorder.handler(name, call.span, call.metadata, durations):
-                return await handler(call)
-
-        return run
 
     def _portal_queues(self) -> tuple[QueueStatistics, ...]:
         size, bound = self._portal.waiting, limits.PORTAL_BATCH
@@ -506,7 +463,7 @@ class Node(Handle):
         await self._kernel.readiness.wait_ready(timeout)
         with clock.timeout_at(deadline):
             await self.event._groups_of_node.wait_joined()
-            await self._kernel.readiness.wait_data()
+            await self._kernel.readiness.has_data.wait()
             await self._auth.own_token.has_tried.wait()
         waiting = self.event._groups_of_node.waiting()
         if waiting:
@@ -523,7 +480,8 @@ class Node(Handle):
 
     async def wait_failed(self) -> str:
         """Wait until the node fails because of its own files; return the reason."""
-        return await self._kernel.readiness.wait_failed()
+        await self._kernel.readiness.failed.wait()
+        return self._kernel.readiness.reason()
 
     async def leave(self) -> None:
         """Leave the cluster for good, as `microos leave` does. End the block afterwards.
@@ -607,13 +565,6 @@ class Node(Handle):
                 f"node {self.name!r} is a client and has no copy of the data; ask a member"
             )
         return log
-
-    def _state(self) -> tuple[int, int] | None:
-        """Return (applied index, digest of the replicated state), or None if nothing is applied.
-
-        Two nodes with the same index have the same digest. Cost: O(state).
-        """
-        return self._kernel.log.digest()
 
     def statistics(self) -> NodeStatistics:
         """Return the node's current state and counters, and every queue with its bound. No I/O."""

@@ -418,7 +418,7 @@ class Discovery(Handle):
             offset: Number of the newest heartbeats to leave out.
         """
         heard, behind = (
-            self._kernel.members.gossip.last_heard(),
+            self._kernel.members.gossip.core.last_heard(),
             self._clock.wall() - self._clock.now(),
         )
         found = [

@@ -319,7 +319,7 @@ class Monitor(Handle):
         third of its periods.
         """
         kernel = self._kernel
-        members, heard = kernel.members.all(), kernel.members.gossip.last_heard()
+        members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()
         living = [m for m in members if m.state is State.ALIVE and m.node in heard]
         silence = (3 * len(living) + UNHEARD_PERIODS) * kernel.settings.gossip.probe_interval
         after = kernel.runtime.clock.now() - silence

@@ -741,7 +741,7 @@ def test_no_member_can_pose_as_another() -> None:
         assert await connection.message() == Bye("plain")
 
         # Gossip: announcements about another member, with a proof of the thief or an old one.
-        me = honest.members.gossip._gossip._state
+        me = honest.members.gossip.core._state
         alive = replace(me.alive_of(me.me), incarnation=Incarnation(me.me.incarnation + 5), port=1)
         assert thief.admission is not None
         signed = replace(alive, proof=thief.admission.keys.sign(proven_part(alive)))

@@ -313,7 +313,7 @@ def test_a_node_of_a_newer_version_works_with_older_ones() -> None:
     def upgrade(node: Node) -> None:
         """Let a node send what a newer version may add: fields, messages and a version."""
         membership, links = node._kernel.members.gossip, node._kernel.transport.links
-        send, hello = membership._send, links._me
+        send, hello = membership._send, links.me
 
         def send_more(payload: bytes, to: Address, *, is_contact: bool = False) -> None:
             if not is_contact:
@@ -322,7 +322,7 @@ def test_a_node_of_a_newer_version_works_with_older_ones() -> None:
             send(payload, to, is_contact=is_contact)
 
         membership._send = send_more  # type: ignore[method-assign]
-        links._me = lambda: msgspec.structs.replace(hello(), version=2)
+        links.me = lambda: msgspec.structs.replace(hello(), version=2)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

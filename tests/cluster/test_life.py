@@ -133,7 +133,7 @@ def test_a_lagging_node_catches_up_by_a_snapshot_that_wakes_its_watches_and_lock
         assert [n.node for n in restored] == [lagging]
         assert len(seen) < 60
         await cluster[lagging].config.set("counter", 60)
-        states = {node._state() for node in cluster.nodes}
+        states = {node._kernel.log.digest() for node in cluster.nodes}
         await cluster.sleep(1.0)
         assert len(states) <= 2  # One may be an entry behind, none is ahead.
 
@@ -692,7 +692,7 @@ def test_a_seed_that_moves_is_found_by_its_name() -> None:
         cluster.hub.names["seed"] = ("10.0.0.2",)
 
         await cluster.ready(20.0)
-        assert not cluster[0]._kernel.members.gossip.seeds_missing()
+        assert not cluster[0]._kernel.members.gossip.core.seeds_missing()
 
     run_cluster(scenario, 2, seed=18, first=0)
 

@@ -61,12 +61,11 @@ class GossipDriver(Membership):
         )
         super().__init__(
             runtime=host.runtime,
-            gossip=self.gossip,
+            core=self.gossip,
             boot=self.boot,
             label=0,
             udp=SimpleNamespace(send=self._send_datagram),
             links=SimpleNamespace(send=self._send_frame, dial=self._dial_at),  # type: ignore[arg-type]
-            on_change=lambda: None,
             on_note=lambda note: host.note("gossip", note),
             on_error=_fail,
         )

@@ -161,7 +161,7 @@ class NodesWorld(Layer):
         for machine in staying:
             node = machine.node
             if machine.is_client or (node is not None and not node._kernel.log.is_local):
-                state = None if node is None else node._state()
+                state = None if node is None else node._kernel.log.digest()
                 applied.append(0 if state is None else state[0])
                 continue
             raft = None if node is None else raft_of(node)

@@ -206,10 +206,10 @@ class HeapProposer(Proposer):
 
     async def run(self) -> None:
         while True:
-            if not self._leads():
+            if not self.leads():
                 self._planner = None
             elif self._planner is None:
-                self._planner = Planner(self._settings)
+                self._planner = Planner(self.settings)
             if self._planner is None or not await self._plan(self._planner):
                 await self._agent.host.wait(LOOK_EVERY)
 

@@ -121,7 +121,7 @@ class Admission:
         self._awake = trio.Event()
         self.keys = keys
         self.registry = keys.registry
-        transport.on_admission = self.serve
+        transport.links.on_admission = self.serve
 
     @property
     def valid_until(self) -> float:

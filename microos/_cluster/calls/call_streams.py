@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -19,6 +20,7 @@ from microos.errors import MicroosError, RejectedError
 from microos.rpc.messages import INTERNAL, Answer
 
 
+@dataclass(eq=False, repr=False)
 class CallStreams:
     """Transfers the items of streaming calls, each batch in a call of its own.
 
@@ -27,15 +29,9 @@ class CallStreams:
         pump: Carries out the pending effects of a peer's connection.
     """
 
-    def __init__(
-        self,
-        clock: Clock,
-        post: Callable[..., Callable[[], None]],
-        pump: Callable[[CallPeer], None],
-    ) -> None:
-        self._clock = clock
-        self._post = post
-        self._pump = pump
+    _clock: Clock
+    _post: Callable[..., Callable[[], None]]
+    _pump: Callable[[CallPeer], None]
 
     async def attempt(
         self,

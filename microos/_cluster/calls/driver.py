@@ -109,10 +109,7 @@ class Calls:
 
     def open(self, me: NodeId, service: str = "") -> None:
         """Set the id and the first service of this node: calls to it need no link."""
-        here, there = (
-            CallPeer(me, self._ids, self._arriving),
-            CallPeer(me, self._ids, self._arriving),
-        )
+        here, there = (CallPeer(me, self._ids, self._arriving) for _ in range(2))
         for end in (here, there):
             end.connection = Connection(self._ids, self._arriving, same_clock=True)
         here.service = there.service = service

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 
 import trio
@@ -23,6 +24,7 @@ DRAINING = 1
 """Flag of a `Load`: this node accepts no more calls of services."""
 
 
+@dataclass(eq=False, repr=False)
 class HandlerRunner:
     """The running handlers of one node.
 
@@ -31,19 +33,13 @@ class HandlerRunner:
         nobody: Stands in for the caller of a handler that belongs to no call.
     """
 
-    def __init__(
-        self,
-        clock: Clock,
-        streams: CallStreams,
-        pump_soon: Callable[[CallPeer], None],
-        on_error: Callable[[str, Exception], None],
-        nobody: CallPeer,
-    ) -> None:
-        self._clock = clock
-        self._streams = streams
-        self._pump_soon = pump_soon
-        self._on_error = on_error
-        self._nobody = nobody
+    _clock: Clock
+    _streams: CallStreams
+    _pump_soon: Callable[[CallPeer], None]
+    _on_error: Callable[[str, Exception], None]
+    _nobody: CallPeer
+
+    def __post_init__(self) -> None:
         self._running: dict[str, int] = {}
         """The number of running handlers of each service."""
         self.workers: Workers | None = None

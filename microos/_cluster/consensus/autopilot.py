@@ -7,6 +7,7 @@ module calls it regularly and proposes the result.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Literal
 
 import trio
@@ -36,23 +37,17 @@ STATES: dict[State, Literal["alive", "suspect", "dead", "left"]] = {
 }
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class AutopilotDriver:
     """Runs the autopilot while this node leads."""
 
-    def __init__(
-        self,
-        *,
-        clock: Clock,
-        settings: RaftSettings,
-        node: NodeId,
-        consensus: Consensus,
-        members: Callable[[], dict[NodeId, MemberView]],
-    ) -> None:
-        self._clock = clock
-        self._settings = settings
-        self._node = node
-        self._consensus = consensus
-        self._members = members
+    clock: Clock
+    settings: RaftSettings
+    node: NodeId
+    consensus: Consensus
+    members: Callable[[], dict[NodeId, MemberView]]
+
+    def __post_init__(self) -> None:
         self._notified = trio.Event()
         self._healthy_since: float | None = None
 
@@ -64,14 +59,14 @@ class AutopilotDriver:
         """While leading, run the autopilot every election timeout; more often during a change."""
         while True:
             self._notified = trio.Event()
-            if not self._consensus.requests.leads():
+            if not self.consensus.requests.leads():
                 self._healthy_since = None
                 await self._notified.wait()
                 continue
-            settings = self._settings
+            settings = self.settings
             is_changing = self._propose_change()
             pause = settings.heartbeat_interval if is_changing else settings.election_timeout_max
-            with self._clock.timeout_at(self._clock.now() + pause):
+            with self.clock.timeout_at(self.clock.now() + pause):
                 await self._notified.wait()
 
     def _propose_change(self) -> bool:
@@ -80,34 +75,34 @@ class AutopilotDriver:
         change = due(view)
         match change:
             case Change():
-                self._consensus.change(change)
+                self.consensus.change(change)
             case Transfer(to):
-                self._consensus.transfer(to)
+                self.consensus.transfer(to)
             case None if not view.pending and view.own_term_committed:
                 level = common_level(view.configuration, view.members)
-                if level > self._consensus.level:
-                    self._consensus.requests.propose_as_leader(
+                if level > self.consensus.level:
+                    self.consensus.requests.propose_as_leader(
                         Command(0, 0, 0, 0, encode(RaiseLevel(level)))
                     )
         return view.pending or change is not None
 
     def _view(self) -> View:
-        now, raft = self._clock.now(), self._consensus.raft
+        now, raft = self.clock.now(), self.consensus.raft
         configuration, leadership = raft.configuration, raft.leadership
         assert leadership is not None
         progress = {
             node: ProgressView(
                 follower.match,
-                now - heard < self._settings.election_timeout_max,
+                now - heard < self.settings.election_timeout_max,
                 heard,
             )
             for node, follower in leadership.replication.progress.items()
-            if (heard := self._consensus.inbox.last_contact(node)) is not None
+            if (heard := self.consensus.inbox.last_contact(node)) is not None
         }
         answering = [
             node
             for node in configuration.voters
-            if node == self._node or (node in progress and progress[node].recent_active)
+            if node == self.node or (node in progress and progress[node].recent_active)
         ]
         healthy = 2 * len(answering) > len(configuration.voters)
         if not healthy:
@@ -116,15 +111,15 @@ class AutopilotDriver:
             self._healthy_since = now
         return View(
             now=now,
-            me=self._node,
+            me=self.node,
             configuration=configuration,
-            members=self._members(),
+            members=self.members(),
             progress=progress,
             commit=raft.commit,
             own_term_committed=raft.own_term_committed,
             pending=leadership.transferee is not None or raft.applied < leadership.pending_change,
             healthy_since=now if self._healthy_since is None else self._healthy_since,
-            dead_after=self._settings.dead_after,
-            wanted=self._settings.voters,
-            copies=self._settings.copies,
+            dead_after=self.settings.dead_after,
+            wanted=self.settings.voters,
+            copies=self.settings.copies,
         )

@@ -24,7 +24,7 @@ from microos._cluster.consensus.files import OpenLog
 from microos._cluster.consensus.majority import why_undecided
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import Sessions
-from microos._cluster.consensus.snapshots import ReceivedSnapshot, Snapshots
+from microos._cluster.consensus.snapshots import Snapshots
 from microos._cluster.consensus.storage import RaftStorage, Storage
 from microos._cluster.local_node import LocalNode
 from microos._cluster.notes import DiskFull, DiskWritable
@@ -77,15 +77,15 @@ class Group:
             random=runtime.random("snapshots"),
             disk=runtime.disk,
             send=send,
-            on_arrived=self._snapshot_arrived,
+            on_arrived=lambda snapshot: self.consensus.arrived(snapshot),
             is_leader=lambda node: node == self.leader,
         )
         self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
         on_foreign = self._foreign_command if local.credentials is not None else None
         self._guard = CommandGuard(runtime, machines, on_foreign, parts.members.adverts.lacks_log)
-        self.consensus = self._create_consensus(log)
+        self.consensus: Consensus = self._create_consensus(log)
         self._requests = self.consensus.requests
-        self.sessions = sessions or parts.create_sessions(self._requests, machines)
+        self.sessions = sessions or Sessions(parts, self._requests, machines)
         self.sessions.move(self._requests, machines)
         self._autopilot = AutopilotDriver(
             clock=runtime.clock,
@@ -129,10 +129,6 @@ class Group:
             nursery.start_soon(self._autopilot.run)
             await self.consensus.run()
             nursery.cancel_scope.cancel()
-
-    async def end(self) -> None:
-        """Close the log after `run` has ended, because this node leaves the group."""
-        await self.consensus.end()
 
     async def wait_caught_up(self) -> None:
         """Wait until this node is in the group and has applied what was committed before.
@@ -199,9 +195,6 @@ class Group:
         yield from self.consensus.queues()
         yield self._reads.statistics()
         yield from self.snapshots.queues()
-
-    def _snapshot_arrived(self, snapshot: ReceivedSnapshot) -> None:
-        self.consensus.arrived(snapshot)
 
     def _noted(self, note: Note) -> None:
         if isinstance(note, BecameLeader):

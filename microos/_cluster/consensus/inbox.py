@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from microos._base import limits
 from microos._base.clock import Clock
@@ -27,24 +28,18 @@ NOBODY = NodeId("")
 """Sender of the events that the node reports to its own core."""
 
 
+@dataclass(eq=False, repr=False)
 class RaftInbox:
     """The messages and local events that the core hasn't seen yet."""
 
-    def __init__(
-        self,
-        clock: Clock,
-        raft: Raft,
-        machines: Machines,
-        storage: RaftStorage,
-        guard: CommandGuard,
-        want_turn: Callable[[], None],
-    ) -> None:
-        self._clock = clock
-        self._raft = raft
-        self._machines = machines
-        self._storage = storage
-        self._guard = guard
-        self._want_turn = want_turn
+    _clock: Clock
+    _raft: Raft
+    _machines: Machines
+    _storage: RaftStorage
+    _guard: CommandGuard
+    _want_turn: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self._queue: deque[tuple[Event, NodeId]] = deque()
         self._drops = 0
         self._heard: dict[NodeId, float] = {}

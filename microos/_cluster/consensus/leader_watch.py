@@ -6,6 +6,8 @@ does. A voter then needn't wait for its election timeout.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from microos._cluster.consensus.driver import Consensus
 from microos._cluster.consensus.group import Group
 from microos._cluster.consensus.log import ReplicatedLog
@@ -20,22 +22,15 @@ REDIAL_TIMEOUT = 0.2
 """Seconds allowed for the dial that checks whether the leader's process still exists."""
 
 
+@dataclass(eq=False, repr=False)
 class LeaderWatch:
     """Redials the leader after its link has broken."""
 
-    def __init__(
-        self,
-        local: LocalNode,
-        tasks: NodeTasks,
-        links: Links,
-        members: MemberDirectory,
-        log: ReplicatedLog,
-    ) -> None:
-        self._local = local
-        self._tasks = tasks
-        self._links = links
-        self._members = members
-        self._log = log
+    _local: LocalNode
+    _tasks: NodeTasks
+    _links: Links
+    _members: MemberDirectory
+    _log: ReplicatedLog
 
     def link_lost(self, lost: LinkLost) -> None:
         group = self._log.group

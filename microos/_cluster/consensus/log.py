@@ -232,7 +232,10 @@ class ReplicatedLog:
         return self.group.machines.applied, self.group.snapshots.received
 
     def digest(self) -> tuple[int, int] | None:
-        """Return the applied index and a digest of all machines, or None before there are any."""
+        """Return the applied index and a digest of all machines, or None before there are any.
+
+        Two nodes with the same index have the same digest. Cost: O(state).
+        """
         if self.group is None or not self.joined.is_set():
             return None
         return self.group.machines.applied, self.group.machines.digest()

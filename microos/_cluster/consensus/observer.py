@@ -135,13 +135,13 @@ class ClientGroup:
         """Requests to members that are cancelled once this client follows a different member."""
         self._needs_snapshot = True
         """There is no state yet, or a faulty member has damaged it."""
-        self._problem = ""
+        self.problem = ""
         """Why the last member did not send it."""
         self._has_state = trio.Event()
         self._applied_moved = trio.lowlevel.ParkingLot()
         self._members_changed = trio.Event()
         self._in_flight = 0
-        self.sessions = sessions or parts.create_sessions(self, self.machines)
+        self.sessions = sessions or Sessions(parts, self, self.machines)
         self.sessions.move(self, self.machines)
 
     # Following a member.
@@ -165,7 +165,7 @@ class ClientGroup:
                 try:
                     await self._follow(member)
                 except MicroosError as error:
-                    self._problem = self._explained(member, error)
+                    self.problem = f"{self._members.gossip.name_of(member)}: {error}"
                     if isinstance(error, RemoteProtocolError):
                         self._needs_snapshot = True
                 self._chooser.report_failure(member)
@@ -193,14 +193,6 @@ class ClientGroup:
         """Answer all that wait, because this node has become a member of the group."""
         self._has_ended = True
         self._applied_moved.unpark_all()
-
-    def _explained(self, member: NodeId, error: MicroosError) -> str:
-        name = next((m.name for m in self._members.all() if m.node == member), member)
-        return f"{name}: {error}"
-
-    def problems(self) -> list[str]:
-        """Return why the last member did not send its state, if there is a reason."""
-        return [self._problem] if self._problem else []
 
     async def _follow(self, member: NodeId) -> None:
         """Apply what a member sends, until its stream ends.
@@ -442,7 +434,7 @@ class ClientGroup:
         """Say in one sentence why nothing can be committed, or that it can."""
         if self.source is not None:
             return f"member {self.source[:8]} did not answer"
-        return f"no member sends the state to this node{self._problem and f' ({self._problem})'}"
+        return f"no member sends the state to this node{self.problem and f' ({self.problem})'}"
 
     def status(self) -> RaftStatus:
         applied = self.machines.applied

@@ -7,6 +7,7 @@ the leader changes. The driver (`driver.py`) reports what each of its turns has 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 
 import msgspec
@@ -47,6 +48,7 @@ class PendingRead(msgspec.Struct, eq=False):
     retry_at: float = -inf
 
 
+@dataclass(eq=False, repr=False)
 class RaftRequests:
     """The pending commands and read barriers of one member.
 
@@ -54,25 +56,19 @@ class RaftRequests:
         why_undecided: Returns why the group hasn't responded, given its leader and its members.
     """
 
-    def __init__(
-        self,
-        clock: Clock,
-        settings: RaftSettings,
-        raft: Raft,
-        machines: Machines,
-        storage: RaftStorage,
-        want_turn: Callable[[], None],
-        why_undecided: Callable[[NodeId | None, Configuration], str],
-    ) -> None:
-        self._clock = clock
-        self._settings = settings
-        self._raft = raft
-        self._machines = machines
-        self._storage = storage
-        self._want_turn = want_turn
-        self._why_undecided = why_undecided
+    _clock: Clock
+    _settings: RaftSettings
+    _raft: Raft
+    _machines: Machines
+    _storage: RaftStorage
+    _want_turn: Callable[[], None]
+    _why_undecided: Callable[[NodeId | None, Configuration], str]
+
+    def __post_init__(self) -> None:
         self._context = 0
-        self.capacity = WeightedSemaphore("consensus.commands", clock, limits.LOG_REQUESTS_MAX)
+        self.capacity = WeightedSemaphore(
+            "consensus.commands", self._clock, limits.LOG_REQUESTS_MAX
+        )
         self.commands: dict[tuple[int, int], PendingCommand] = {}
         """The pending commands, by session and sequence number."""
         self.reads: dict[int, PendingRead] = {}

@@ -165,7 +165,7 @@ class RaftRole:
         epochs.ended.set()
         await self._streamer.end()
         group.sessions.end()  # They existed only in the old log.
-        await group.end()
+        await group.consensus.end()
         return await self._open(open_next)
 
     def _enter_group(self, log: OpenLog, machines: Machines) -> Group:
@@ -243,7 +243,7 @@ class RaftRole:
         self._members.adverts.set_has_log(False)
         await self._streamer.end()
         group = self._use(ClientGroup(self._parts, sessions=former.sessions, begin_log=begin_log))
-        await former.end()
+        await former.consensus.end()
         for machine in registry.all:
             if machine.number in registry.members_only:
                 machine.restore(b"")  # Frees the memory.
@@ -274,7 +274,7 @@ class RaftRole:
             return
         await group.wait_caught_up()
         with self._clock.timeout_at(self._clock.now() + CATALOG_TIMEOUT):
-            while self._members.gossip.misses_records:
+            while self._members.gossip.core.misses_records:
                 await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
         self._log.joined.set()
         self._log.caught_up.set()

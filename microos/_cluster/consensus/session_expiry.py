@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 from typing import Annotated, Protocol
 
@@ -62,6 +63,7 @@ class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The node to which the receiver must forward this response."""
 
 
+@dataclass(eq=False, repr=False)
 class SessionExpiry:
     """Measures the deadlines of all nodes' sessions while this node leads.
 
@@ -69,20 +71,14 @@ class SessionExpiry:
         respond: Delivers the response to a keep-alive to the node that sent it.
     """
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        settings: RaftSettings,
-        consensus: LogAccess,
-        machines: Machines,
-        respond: Callable[[KeepAliveAnswer, NodeId], None],
-    ) -> None:
-        self._runtime = runtime
-        self._clock = runtime.clock
-        self._settings = settings
-        self._consensus = consensus
-        self._machines = machines
-        self._respond = respond
+    _runtime: Runtime
+    _settings: RaftSettings
+    _consensus: LogAccess
+    _machines: Machines
+    _respond: Callable[[KeepAliveAnswer, NodeId], None]
+
+    def __post_init__(self) -> None:
+        self._clock = self._runtime.clock
         self._term = Term(0)
         self._leading = False
         self._deadlines: dict[SessionId, float] = {}

@@ -34,7 +34,7 @@ doesn't affect safety, because the node counts from the moment it sent the keep-
 Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from math import ceil, inf, log
 
 import msgspec
@@ -42,8 +42,9 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import BootId, NodeId, SessionId
+from microos._base.types import NodeId, SessionId
 from microos._cluster.consensus.failover import MemberChooser
+from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.session import Session
 from microos._cluster.consensus.session_expiry import (
     KeepAlive,
@@ -51,7 +52,6 @@ from microos._cluster.consensus.session_expiry import (
     LogAccess,
     SessionExpiry,
 )
-from microos._cluster.runtime import Runtime
 from microos._net.wire import Channel
 from microos.errors import NoQuorumError, OverloadedError, UnavailableError, UncertainError
 from microos.raft.composite import Machines, Restored
@@ -63,8 +63,6 @@ from microos.raft.sessions import (
     SessionEnded,
     decode_system_result,
 )
-from microos.rpc.messages import Answer
-from microos.settings import RaftSettings
 
 CLOCK_DRIFT_MAX = 0.10
 """The largest relative difference between the rates of two clocks under which leases are safe."""
@@ -85,10 +83,6 @@ EXACT_TTLS = 16
 TTL_STEP = 1.25
 """The first 16 different ttls get one session each. Further ttls are rounded up to a power of
 this step, so that they share sessions."""
-
-Attempt = Callable[[NodeId, str, bytes, float], Awaitable[Answer]]
-"""Calls an endpoint of a node: (node, endpoint, body, deadline)."""
-
 
 _decode: Decoder[KeepAlive | KeepAliveAnswer] = Decoder(KeepAlive | KeepAliveAnswer)
 
@@ -118,36 +112,17 @@ def retry_interval(election_timeout: float) -> float:
 
 
 class Sessions:
-    """Opens and renews the sessions of one node. `expiry` is the leader's side.
+    """Opens and renews the sessions of one node. `expiry` is the leader's side."""
 
-    Args:
-        with_log: Returns the other live nodes that hold the log, which can forward keep-alives.
-    """
-
-    def __init__(
-        self,
-        *,
-        runtime: Runtime,
-        settings: RaftSettings,
-        consensus: LogAccess,
-        machines: Machines,
-        node: NodeId,
-        boot: BootId,
-        send: Callable[[NodeId, Channel, bytes], bool],
-        attempt: Attempt,
-        with_log: Callable[[], list[NodeId]],
-    ) -> None:
-        self._runtime = runtime
+    def __init__(self, parts: GroupParts, consensus: LogAccess, machines: Machines) -> None:
+        self._runtime = runtime = parts.local.runtime
         self._clock = runtime.clock
-        self._settings = settings
-        self._consensus = consensus
-        self._machines = machines
-        self._node = node
-        self._boot = boot
-        self._send = send
-        self._attempt = attempt
-        self._with_log = with_log
-
+        self._settings = parts.local.settings.raft
+        self._node = parts.local.node_id
+        self._boot = parts.local.boot
+        self._send = parts.transport.links.send
+        self._calls = parts.transport.calls
+        self._members = parts.members
         self._own: dict[float, Session] = {}
         """By ttl."""
         self._opening = trio.Lock()
@@ -163,7 +138,7 @@ class Sessions:
         self._opened = trio.Event()
         self._has_logged_hang = False
 
-        self.expiry = SessionExpiry(runtime, settings, consensus, machines, self._respond)
+        self.move(consensus, machines)
 
     def move(self, consensus: LogAccess, machines: Machines) -> None:
         """Continue with another part in the same Raft group, because this node's role changes."""
@@ -268,7 +243,7 @@ class Sessions:
             leader = self._consensus.leader or self._choose_forwarder()
             if leader is None:
                 raise NoQuorumError(f"not sent: {self._consensus.reason()}")
-            return (await self._attempt(leader, SUBMIT, encode(command), deadline)).body
+            return (await self._calls.attempt(leader, SUBMIT, encode(command), deadline)).body
         finally:
             session.finish(sequence)
 
@@ -367,7 +342,7 @@ class Sessions:
 
     def _choose_forwarder(self) -> NodeId | None:
         """Return the member whose last forwarded keep-alive succeeded, or else the next in turn."""
-        members = [node for node in self._with_log() if node != self._consensus.leader]
+        members = [node for node in self._members.with_log() if node != self._consensus.leader]
         if self._forwarder in members:
             return self._forwarder
         chosen = self._forwarders.choose(members)
@@ -443,22 +418,16 @@ class Sessions:
     def on_event(self, event: object) -> None:
         """Process an event of the system machine."""
         if isinstance(event, Restored):
-            self._restored()
+            known = self._machines.sessions()
+            self._lose(lambda each: each not in known)
             return
         self.expiry.on_event(event)
         if isinstance(event, SessionEnded):
-            self._lose(event.session)
+            self._lose(lambda each: each == event.session)
 
-    def _restored(self) -> None:
-        """End the sessions that are missing in a newly restored snapshot."""
-        known = self._machines.sessions()
+    def _lose(self, is_gone: Callable[[SessionId], bool]) -> None:
         for session in list(self._own.values()):
-            if session.id not in known:
-                self._lose(session.id)
-
-    def _lose(self, id: SessionId) -> None:
-        for session in self._own.values():
-            if session.id == id:
+            if is_gone(session.id):
                 session.end("expired")
 
     def end(self) -> None:

@@ -71,11 +71,10 @@ class ReceivedSnapshot(msgspec.Struct, frozen=True):
     """The state."""
 
 
-class _Incoming:
-    def __init__(self, offer: Offer, sender: NodeId) -> None:
-        self.offer = offer
-        self.sender = sender
-        self.data = bytearray()
+class _Incoming(msgspec.Struct):
+    offer: Offer
+    sender: NodeId
+    data: bytearray = bytearray()
 
 
 class _Outgoing:
@@ -187,10 +186,7 @@ class Snapshots:
 
     def _take(self, piece: Piece, sender: NodeId) -> None:
         incoming = self._incoming
-        if incoming is None or (incoming.offer.transfer, incoming.sender) != (
-            piece.transfer,
-            sender,
-        ):
+        if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
             return
         if piece.offset != len(incoming.data):
             return  # A piece was lost with its link; the sender's timeout ends the transfer.

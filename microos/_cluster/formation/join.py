@@ -27,7 +27,7 @@ from microos._cluster.transport import NodeTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 from microos.gossip.core import Gossip
-from microos.gossip.members import Member, State
+from microos.gossip.members import State
 from microos.raft.bootstrap import AcceptorsDiffer, Bootstrap, BootstrapState, Cluster, solo
 
 STATE_CLUSTER = 1
@@ -178,12 +178,7 @@ class ClusterFinder:
         """End the bootstrap if a member already belongs to a cluster."""
         if self.bootstrapper is None:
             return
-        announced = Counter(
-            cluster
-            for member in self._members.all()
-            if member.state == State.ALIVE and (cluster := self._announced(member)) is not None
-        )
-        if announced:
+        if announced := Counter(self._announced().values()):
             # A faulty member may announce another cluster than the others.
             [(found, _)] = announced.most_common(1)
             self.bootstrapper.cluster_found(found)
@@ -191,19 +186,18 @@ class ClusterFinder:
 
     def in_later_epoch(self, cluster: Cluster) -> list[NodeId]:
         """Return the live members that announce a later epoch of this cluster."""
-        found = []
-        for member in self._members.all():
-            later = self._announced(member) if member.state is State.ALIVE else None
-            if later is not None and later.id == cluster.id and later.epoch > cluster.epoch:
-                found.append(member.node)
-        return found
+        announced = self._announced().items()
+        return [n for n, its in announced if its.id == cluster.id and its.epoch > cluster.epoch]
 
-    def _announced(self, member: Member) -> Cluster | None:
-        for kind, body in member.states:
-            if kind == STATE_CLUSTER:
+    def _announced(self) -> dict[NodeId, Cluster]:
+        """Return the cluster that each live member announces."""
+        announced = {}
+        for member in self._members.all():
+            body = dict(member.states).get(STATE_CLUSTER)
+            if body is not None and member.state is State.ALIVE:
                 try:
                     found = _decode_cluster(body)
-                    return Cluster(found.id, found.epoch)
+                    announced[member.node] = Cluster(found.id, found.epoch)
                 except RemoteProtocolError:
                     self._runtime.counters["gossip.malformed_state"] += 1
-        return None
+        return announced

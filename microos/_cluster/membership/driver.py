@@ -17,11 +17,13 @@ The simulator's fast layer runs this class on its event heap (`tests/sim/gossip_
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 
 import trio
 
 from microos._base.alarm import Alarm
+from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._base.types import Address, BootId, NodeId
 from microos._cluster.membership.replay_guard import ReplayGuard
@@ -44,7 +46,6 @@ from microos.gossip.messages import (
     decode_link,
 )
 from microos.gossip.outbox import Dial
-from microos.gossip.reconnect import Answer
 
 MEMBER_FILE_INTERVAL = 10.0
 """Least time between two writes of the member file [s]."""
@@ -55,37 +56,27 @@ CHANGE_INTERVAL = 0.25
 20 ms, and a faulty member can invent thousands of members, which then die one by one."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Membership:
-    """One node's part in the gossip protocol."""
+    """One node's part in the gossip protocol. Read `core` freely, but change it through `ask`."""
 
-    def __init__(
-        self,
-        *,
-        runtime: Runtime,
-        gossip: Gossip,
-        boot: BootId,
-        label: int,
-        udp: Udp,
-        links: Links,
-        keyring: Keyring | None = None,
-        on_change: Callable[[], None] = lambda: None,
-        on_note: Callable[[object], None],
-        on_error: Callable[[str, Exception], None],
-    ) -> None:
-        self._runtime = runtime
-        self._clock = runtime.clock
-        self._gossip = gossip
-        self._boot = boot
-        self._label = label
-        self._udp = udp
-        self._links = links
-        self._keyring = keyring
-        self._replay_guard = ReplayGuard(boot, runtime.entropy)
-        self.on_change = on_change
-        self._on_note = on_note
-        self._on_error = on_error
+    runtime: Runtime
+    core: Gossip
+    boot: BootId
+    label: int
+    udp: Udp
+    links: Links
+    keyring: Keyring | None = None
+    on_note: Callable[[object], None]
+    on_error: Callable[[str, Exception], None]
+
+    def __post_init__(self) -> None:
+        self._clock = self.runtime.clock
+        self._replay_guard = ReplayGuard(self.boot, self.runtime.entropy)
+        self.on_change: Callable[[], None] = do_nothing
         self._counter = 0
-        self._members: tuple[Member, ...] = gossip.members()
+        self.members: tuple[Member, ...] = self.core.members()
+        """Every known member as of the last turn: an immutable snapshot."""
         self._by_id: dict[NodeId, Member] = {}
         self._next_change = -inf
         """When a change of many members may be passed on again [s]."""
@@ -93,13 +84,7 @@ class Membership:
         self._remember: MemberFile | None = None
         self._remember_awake = trio.Event()
         self._nursery: trio.Nursery | None = None
-        self._alarm = Alarm(runtime.clock, lambda: gossip.deadline, self.turn)
-        self._counters = runtime.counters
-
-    @property
-    def members(self) -> tuple[Member, ...]:
-        """Every known member as of the last turn: an immutable snapshot."""
-        return self._members
+        self._alarm = Alarm(self.runtime.clock, lambda: self.core.deadline, self.turn)
 
     def address_of(self, node: NodeId) -> Address | None:
         member = self._by_id.get(node)
@@ -110,37 +95,16 @@ class Membership:
         member = self._by_id.get(node)
         return member.name or node if member is not None else node
 
-    def is_linked(self, node: NodeId) -> bool:
-        return self._links.is_linked(node)
-
-    def last_heard(self) -> dict[NodeId, float]:
-        """Return when this node last heard from each other member [s]."""
-        return self._gossip.last_heard()
-
-    def seeds_missing(self) -> dict[Address, Answer]:
-        """Return the seeds without a known live member, each with its last answer."""
-        return self._gossip.seeds_missing()
-
     def queues(self) -> tuple[QueueStatistics, ...]:
-        bound = len(self._members) * (1 + STATE_KINDS)
-        return (QueueStatistics("gossip.updates", self._gossip.queued, bound, "latest", 0),)
-
-    @property
-    def misses_records(self) -> bool:
-        """Whether the services of a member are announced, but have not arrived yet."""
-        return self._gossip.misses_records
-
-    @property
-    def score(self) -> int:
-        """Local health score (Lifeguard): 0 if this node's timing is reliable."""
-        return self._gossip.score
+        bound = len(self.members) * (1 + STATE_KINDS)
+        return (QueueStatistics("gossip.updates", self.core.queued, bound, "latest", 0),)
 
     async def run(self) -> None:
         """Write the incarnation to the disk first, then take part until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                remembered = self._gossip.take()
+                remembered = self.core.take()
                 if remembered.persist is not None:
                     await self._write(remembered.persist)
                 nursery.start_soon(self._keep_file)
@@ -152,16 +116,16 @@ class Membership:
 
     async def _listen(self) -> None:
         while True:
-            for data, source in await self._udp.receive():
+            for data, source in await self.udp.receive():
                 try:
                     self._datagram(data, source)
                 except Exception as error:
-                    self._on_error("gossip", error)
+                    self.on_error("gossip", error)
             self.turn()
 
     def _datagram(self, data: bytes, source: Address) -> None:
         try:
-            packet = unpack_datagram(data, self._label, self._keyring)
+            packet = unpack_datagram(data, self.label, self.keyring)
         except WrongClusterError:
             self._refuse(source, "wrong_cluster")
             return
@@ -171,7 +135,7 @@ class Membership:
         except RemoteProtocolError:
             self._refuse(source, "foreign")
             return
-        if self._keyring is None:
+        if self.keyring is None:
             self._packet(packet, source)
             return
         verdict = self._replay_guard.receive(packet, source)
@@ -189,20 +153,20 @@ class Membership:
         except RemoteProtocolError:
             self._refuse(source, "foreign")
             return
-        self._counters["datagrams.skipped_messages"] += skipped
+        self.runtime.counters["datagrams.skipped_messages"] += skipped
         sender = Sender(packet.sender, source, None)
-        self._gossip.receive_batch(messages, sender, self._clock.now())
+        self.core.receive_batch(messages, sender, self._clock.now())
 
     def _send(self, payload: bytes, to: Address, *, is_contact: bool = False) -> None:
         self._counter += 1
         packet = pack_datagram(
-            self._label, self._boot, self._counter, payload, self._keyring, is_contact=is_contact
+            self.label, self.boot, self._counter, payload, self.keyring, is_contact=is_contact
         )
-        self._udp.send(packet, to)
+        self.udp.send(packet, to)
 
     def _refuse(self, source: Address, what: str) -> None:
-        self._counters[f"datagrams.{what}"] += 1
-        self._links.note_foreign(source, what)
+        self.runtime.counters[f"datagrams.{what}"] += 1
+        self.links.note_foreign(source, what)
 
     def receive(self, body: bytes, node: NodeId, boot: BootId, address: Address) -> None:
         """Handle one gossip frame from a link.
@@ -211,26 +175,26 @@ class Membership:
             RemoteProtocolError: The frame breaks the protocol.
         """
         message = decode_link(body)
-        self._gossip.receive(message, Sender(boot, address, node), self._clock.now())
+        self.core.receive(message, Sender(boot, address, node), self._clock.now())
         self.turn()
 
     def link_lost(self, node: NodeId, boot: BootId, clean: bool) -> None:
         address = self.address_of(node) or Address("", 0)
         lost = LinkLost(node, boot, clean)
-        self._gossip.receive(lost, Sender(boot, address, node), self._clock.now())
+        self.core.receive(lost, Sender(boot, address, node), self._clock.now())
         self.turn()
 
     def ask(self, request: Callable[[Gossip, float], None]) -> None:
         """Make a request of the core (`join`, `announce`, …) and carry out its effects."""
-        request(self._gossip, self._clock.now())
+        request(self.core, self._clock.now())
         self.turn()
 
     def turn(self) -> None:
         """Wake the core and carry out its effects."""
         if self._nursery is None:
             return  # If it has not started, the first turn carries out all requests.
-        self._gossip.wake(self._clock.now())
-        effects = self._gossip.take()
+        self.core.wake(self._clock.now())
+        effects = self.core.take()
         self._alarm.moved()
         if effects.persist is not None:
             self._remember = effects.persist
@@ -239,18 +203,18 @@ class Membership:
         for address, payload in effects.datagrams:
             self._send(payload, address)
         for node, message in effects.streams:
-            self._links.send(node, Channel.GOSSIP, encode(message))
+            self.links.send(node, Channel.GOSSIP, encode(message))
         for dial in effects.dials:
             self._nursery.start_soon(self._dial, dial)
         for note in effects.notes:
-            self._on_note(note)
+            self.on_note(note)
 
     def _publish(self) -> None:
         """Pass on a change of the members, now or later."""
         if self._is_change_due:
             return
-        members = self._gossip.members()
-        if members is self._members:
+        members = self.core.members()
+        if members is self.members:
             return
         if len(members) > MANY_MEMBERS:
             now = self._clock.now()
@@ -259,7 +223,7 @@ class Membership:
                 self._clock.call_at(self._next_change, self._publish_later)
                 return
             self._next_change = now + CHANGE_INTERVAL
-        self._members = members
+        self.members = members
         self._by_id = {member.node: member for member in members}
         self.on_change()
 
@@ -268,10 +232,10 @@ class Membership:
         self.turn()
 
     async def _dial(self, dial: Dial) -> None:
-        result = await self._links.dial(dial.address, dial.node, dial.timeout)
+        result = await self.links.dial(dial.address, dial.node, dial.timeout)
         dialled = Dialled(dial.address, result.node, result.boot, result.outcome)
         sender = Sender(result.boot or BootId(0), dial.address, result.node)
-        self._gossip.receive(dialled, sender, self._clock.now())
+        self.core.receive(dialled, sender, self._clock.now())
         self.turn()
 
     async def _keep_file(self) -> None:
@@ -286,6 +250,6 @@ class Membership:
     async def _write(self, remembered: MemberFile) -> None:
         """Write the member file. If that fails, the node continues without it."""
         try:
-            await write_small(self._runtime.disk, "members", encode(remembered))
+            await write_small(self.runtime.disk, "members", encode(remembered))
         except (StorageError, OSError):
-            self._counters["members.not_written"] += 1
+            self.runtime.counters["members.not_written"] += 1

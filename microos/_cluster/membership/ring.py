@@ -61,7 +61,7 @@ class RingOwnership:
 
     def current(self) -> tuple[Ring, RingState]:
         """Return the ring and its replicated state, as applied on this node."""
-        return self.machine.ring(), self.machine.state
+        return self.machine.ring, self.machine.state
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` after each change of `current()`."""

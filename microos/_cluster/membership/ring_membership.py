@@ -95,7 +95,7 @@ class RingMembership:
         membership: Membership,
         *,
         durable: bool,
-        is_excluded: Callable[[NodeId], bool] = lambda node: False,
+        is_excluded: Callable[[NodeId], bool],
     ) -> None:
         self._own = RingAdvert(
             settings.participate, settings.weight, settings.zone, durable=durable, level=LEVEL
@@ -106,32 +106,32 @@ class RingMembership:
 
     def begin(self) -> None:
         """Announce this node as its settings describe it."""
-        self._announce(self._own)
+        self._announce()
 
     def end(self, departure: Departure = "") -> None:
         """Announce that this node gives up its slots, and how it leaves the Raft group."""
-        self._announce(msgspec.structs.replace(self._own, participate=False, departure=departure))
+        self._announce(participate=False, departure=departure)
 
     def copies_are_whole(self, epoch: int) -> None:
         """Announce that all copies on this node are complete in a ring epoch."""
-        self._announce(msgspec.structs.replace(self._own, whole_epoch=epoch))
+        self._announce(whole_epoch=epoch)
 
     def set_fill_progress(self, entries: int, is_full: bool) -> None:
         """Announce how far this node has filled its replicas, for owners that are draining."""
-        self._announce(msgspec.structs.replace(self._own, entries_filled=entries, is_full=is_full))
+        self._announce(entries_filled=entries, is_full=is_full)
 
     def set_writable(self, writable: bool) -> None:
         """Announce whether the disk of this node accepts writes."""
-        self._announce(msgspec.structs.replace(self._own, writable=writable))
+        self._announce(writable=writable)
 
     def set_has_log(self, has_log: bool) -> None:
         """Announce whether this node holds a copy of the log."""
         if has_log != self._own.has_log:
-            self._announce(msgspec.structs.replace(self._own, has_log=has_log))
+            self._announce(has_log=has_log)
 
-    def _announce(self, advert: RingAdvert) -> None:
-        self._own = advert
-        body = encode(advert)
+    def _announce(self, **changes: object) -> None:
+        self._own = msgspec.structs.replace(self._own, **changes)
+        body = encode(self._own)
         self._membership.ask(lambda gossip, now: gossip.set_state(STATE_RING, body, now))
 
     def with_log(self) -> list[NodeId]:
@@ -175,13 +175,13 @@ class RingMembership:
             member.address.host,
             advert.writable,
             advert.level,
-            self._membership.is_linked(member.node),
+            self._membership.links.is_linked(member.node),
             health_of(member).phase == "draining",
         )
 
     def table(self) -> MemberTable:
         """Return the members and this node's own health score, for the planner of the ring."""
-        return MemberTable(self.views(), self._membership.score)
+        return MemberTable(self.views(), self._membership.core.score)
 
     def views(self) -> tuple[View, ...]:
         """Return all members as the planner of the ring sees them.

@@ -14,6 +14,8 @@ connects them with the log, the clock and the leadership.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
 
 import msgspec
 import trio
@@ -64,16 +66,18 @@ class OwnershipMachine(TypedMachine[Command, Done, msgspec.Raw]):
         """
         self._on_change = on_change
         self._scores = Scores()
-        self._state = RingState()
-        self._ring = Ring()
+        self.state = RingState()
+        """The whole state, which is immutable."""
+        self.ring = Ring()
+        """An immutable snapshot for look-ups, as applied by this member."""
         self._frozen = b""
 
     def execute(
         self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
     ) -> Done:
         """Apply one command. Cost: 5 to 20 ms for `Propose`, 2 ms for others."""
-        applied = self._apply(self._state, command, Revision(packed(stamp.epoch, stamp.index)))
-        if applied.state is not self._state:
+        applied = self._apply(self.state, command, Revision(packed(stamp.epoch, stamp.index)))
+        if applied.state is not self.state:
             self._become(applied.state)
         if isinstance(applied.result, Denied):
             raise by_name(applied.result.error, applied.result.message, applied.result.reason)
@@ -82,17 +86,6 @@ class OwnershipMachine(TypedMachine[Command, Done, msgspec.Raw]):
 
     def _apply(self, state: RingState, command: Command, revision: Revision) -> Applied:
         return apply(state, command, revision, self._scores)
-
-    # Local reads.
-
-    def ring(self) -> Ring:
-        """Return an immutable snapshot for look-ups, as applied by this member."""
-        return self._ring
-
-    @property
-    def state(self) -> RingState:
-        """The whole state; immutable."""
-        return self._state
 
     # Snapshots and invariants.
 
@@ -103,23 +96,24 @@ class OwnershipMachine(TypedMachine[Command, Done, msgspec.Raw]):
         self._become(decode_state(bytes(state)) if state else RingState())
 
     def _become(self, state: RingState) -> None:
-        self._state = state
-        self._ring = state.ring(self._ring)
+        self.state = state
+        self.ring = state.ring(self.ring)
         self._frozen = _frozen(state)
-        self._on_change(self._ring)
+        self._on_change(self.ring)
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(slots), and a table."""
-        self._state.check()
-        self._ring.check()
-        assert self._ring == self._state.ring()
-        assert self._frozen == _frozen(self._state)
+        self.state.check()
+        self.ring.check()
+        assert self.ring == self.state.ring()
+        assert self._frozen == _frozen(self.state)
 
 
 def _frozen(state: RingState) -> bytes:
     return encode_state(state) if state.revision else b""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Proposer:
     """Submits the planner's commands while this node leads the Raft group.
 
@@ -132,24 +126,15 @@ class Proposer:
         observe: Called with each note of the planner.
     """
 
-    def __init__(
-        self,
-        *,
-        clock: Clock,
-        settings: RingSettings,
-        state: Callable[[], RingState],
-        seen: Callable[[], MemberTable],
-        leads: Callable[[], bool],
-        submit: Callable[[Command], Awaitable[Done]],
-        observe: Callable[[PlannerNote], None],
-    ) -> None:
-        self._clock = clock
-        self._settings = settings
-        self._state = state
-        self._seen = seen
-        self._leads = leads
-        self._submit = submit
-        self._observe = observe
+    clock: Clock
+    settings: RingSettings
+    state: Callable[[], RingState]
+    seen: Callable[[], MemberTable]
+    leads: Callable[[], bool]
+    submit: Callable[[Command], Awaitable[Done]]
+    observe: Callable[[PlannerNote], None]
+
+    def __post_init__(self) -> None:
         self._planner: Planner | None = None
         self._notified = trio.Event()
 
@@ -163,7 +148,7 @@ class Proposer:
         Owners repeat their reports while one of their slots is joint, so a new leader gets them.
         """
         if self._planner is not None:
-            self._planner.receive(report, self._clock.now())
+            self._planner.receive(report, self.clock.now())
             self.notify()
 
     def reported(self, body: bytes, sender: NodeId, later: Later) -> bytes:
@@ -181,37 +166,33 @@ class Proposer:
         """While leading, run the planner after each change, at each deadline and every second."""
         while True:
             self._notified = trio.Event()
-            if not self._leads():
+            if not self.leads():
                 self._planner = None
                 await self._notified.wait()
                 continue
             if self._planner is None:
-                self._planner = Planner(self._settings)
+                self._planner = Planner(self.settings)
             if not await self._plan(self._planner):
-                pause = min(self._planner.deadline, next_second(self._clock.now()))
-                with self._clock.timeout_at(pause):
+                pause = min(self._planner.deadline, next_second(self.clock.now()))
+                with self.clock.timeout_at(pause):
                     await self._notified.wait()
 
     async def _plan(self, planner: Planner) -> bool:
         """Submit the command that the planner finds due; return whether there was one."""
-        now = self._clock.now()
-        planner.receive(self._state(), now)
-        planner.receive(self._seen(), now)
+        now = self.clock.now()
+        planner.receive(self.state(), now)
+        planner.receive(self.seen(), now)
         planner.wake(now)
         effects = planner.take()
         for note in effects.notes:
-            self._observe(note)
+            self.observe(note)
         if effects.command is None:
             return False
-        is_accepted = await self._is_accepted(effects.command)
-        now = self._clock.now()
-        planner.receive(self._state(), now)
+        is_accepted = False
+        with suppress(MicroosError):  # If the command did commit, the planner sees it in the state.
+            await self.submit(effects.command)
+            is_accepted = True
+        now = self.clock.now()
+        planner.receive(self.state(), now)
         planner.receive(Answered(is_accepted), now)
-        return True
-
-    async def _is_accepted(self, command: Command) -> bool:
-        try:
-            await self._submit(command)
-        except MicroosError:
-            return False  # If the command did commit, the planner sees it in the state.
         return True

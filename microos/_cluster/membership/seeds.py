@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Mapping
-from itertools import chain
 
 import trio
 
@@ -50,7 +49,7 @@ class Seeds:
             if self._members.is_departing:
                 return  # Joining now would announce this node as alive again.
             self._found[seed] = found
-            known = dict.fromkeys(chain.from_iterable(self._found.values()))
+            known = self._addresses()
             self._members.meet(
                 [each for each in found if each not in before],
                 [each for each in before if each not in known],
@@ -63,7 +62,7 @@ class Seeds:
         while not self._members.is_departing:
             pause = self._settings.gossip.reconnect_interval
             await self._clock.sleep_until(self._clock.now() + pause)
-            if not self.resolved.is_set() or self._members.gossip.seeds_missing():
+            if not self.resolved.is_set() or self._members.gossip.core.seeds_missing():
                 await self.resolve()
 
     @property
@@ -75,7 +74,7 @@ class Seeds:
         """Return the addresses that vote in bootstrap, sorted; empty if this node only joins."""
         if self._settings.bootstrap != "seeds" or self._is_only_a_name():
             return ()
-        return tuple(sorted({each for found in self._found.values() for each in found}))
+        return tuple(sorted(self._addresses()))
 
     def problems(self, me: Address, name: str, missing: Mapping[Address, Answer]) -> list[str]:
         """Return one sentence for each known problem of the seeds.
@@ -97,7 +96,7 @@ class Seeds:
 
     def bootstrap_problems(self, me: Address) -> list[str]:
         """Return why no cluster can be created with these seeds."""
-        if self._settings.bootstrap == "join" and self._is_alone(me):
+        if self._settings.bootstrap == "join" and self._addresses() == {me}:
             return [f"the only seed {me} is this node itself; name another node"]
         if self._settings.bootstrap == "seeds" and self._is_only_a_name():
             return [
@@ -175,15 +174,12 @@ class Seeds:
             )
         return f"waiting for a majority of the seeds {seeds}"
 
-    def _is_alone(self, me: Address) -> bool:
-        """Whether this node is its own only seed."""
-        return {each for found in self._found.values() for each in found} == {me}
+    def _addresses(self) -> set[Address]:
+        return {each for found in self._found.values() for each in found}
 
     def _is_only_a_name(self) -> bool:
         """Whether the only seed is a name, which may resolve differently on other nodes."""
-        if len(self._settings.seeds) != 1:
-            return False
-        return not is_literal(self._settings.seeds[0])
+        return len(self._settings.seeds) == 1 and self.has_names
 
 
 def is_literal(seed: str) -> bool:

@@ -19,8 +19,8 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, closing, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
@@ -320,13 +320,8 @@ class Siblings:
                 raise
             folder.close()
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        folder = self._lock_folder(create=False)
-        try:
-            yield
-        finally:
-            folder.close()
+    def _locked(self) -> AbstractContextManager[_Descriptor]:
+        return closing(self._lock_folder(create=False))
 
     def _register(self) -> None:
         self._lock = _Descriptor(self.directory / LOCK)
@@ -342,11 +337,8 @@ class Siblings:
         if self._own.is_observer and not self._is_temporary:
             # After a power loss, this file is the only proof that the observer won't return.
             os.fsync(self._file.number)
-            folder = _Descriptor(self._folder)
-            try:
+            with closing(_Descriptor(self._folder)) as folder:
                 os.fsync(folder.number)
-            finally:
-                folder.close()
 
     def _read(self) -> tuple[list[Registration], dict[Path, Registration | None]]:
         live: list[Registration] = []
@@ -389,11 +381,8 @@ async def _in_thread(function: Callable[[], T]) -> T:
 
 
 def _is_locked(path: Path) -> bool:
-    file = _Descriptor(path)
-    try:
+    with closing(_Descriptor(path)) as file:
         return file.is_locked()
-    finally:
-        file.close()
 
 
 def _digests(settings: Settings) -> tuple[str, ...]:

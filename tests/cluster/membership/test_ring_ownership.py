@@ -62,7 +62,7 @@ def test_revisions_contain_the_epoch_of_the_cluster() -> None:
 
     revision = packed(3, 1)
     assert done == Done(machine.state.revision, 1, SLOTS)
-    assert machine.ring().revision == machine.ring().positions[5] == revision
+    assert machine.ring.revision == machine.ring.positions[5] == revision
     assert machine.number == 5
 
 
@@ -76,7 +76,7 @@ def test_each_change_publishes_one_new_snapshot() -> None:
     log.do(Pause("operator"))
 
     assert [ring.paused for ring in told] == ["", "operator"]
-    assert told[-1] is log.machines[0].ring()
+    assert told[-1] is log.machines[0].ring
     assert isinstance(log.events[0], EpochProposed)
 
 
@@ -307,7 +307,7 @@ async def test_a_withheld_removal_is_reported(autojump_clock: trio.testing.MockC
         await trio.sleep(60.0)
 
         assert group.notes == [RemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
-        assert group.machine.ring().paused == "removals"
+        assert group.machine.ring.paused == "removals"
 
 
 async def test_the_planner_runs_every_second_on_the_leader(

@@ -72,7 +72,7 @@ class ClusterChecks:
 
     def _compare(self, number: int) -> None:
         node = self._machines[number].node
-        state = node._state() if node is not None else None
+        state = node._kernel.log.digest() if node is not None else None
         if node is None or state is None:
             return
         applied, digest = state

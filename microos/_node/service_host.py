@@ -1,0 +1,88 @@
+"""Connects the functions that a node's services declare to the node's kernel."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from microos._cluster.calls.incoming import Handler, Incoming
+from microos._cluster.kernel import Kernel
+from microos._telemetry.durations import Durations
+from microos.discovery._discovery import Discovery
+from microos.event._record import Event
+from microos.event._transient import Subscriber
+from microos.router._middleware import of_kind
+from microos.rpc.messages import Reply
+from microos.service._endpoint import Endpoint
+from microos.service._service import Service
+from microos.service._serving import Runner, bind_checks, bind_leader_tasks, serve_endpoints
+
+
+class ServiceHost:
+    """Runs handlers, health checks and leader tasks in the right thread.
+
+    Args:
+        program: Runs `async def` functions and middleware.
+        threads: Runs `def` functions.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        discovery: Discovery,
+        program: Runner,
+        threads: Runner,
+        middleware: Sequence[Callable[..., Any]],
+    ) -> None:
+        self._kernel = kernel
+        self._handlers: dict[str, Handler] = {}
+        self._durations = Durations(
+            kernel.telemetry.metrics,
+            "microos_handler_duration_seconds",
+            "Duration of the handlers of this node.",
+            "endpoint",
+        )
+        clock = kernel.runtime.clock
+        self.checks = partial(bind_checks, program=program, threads=threads, clock=clock)
+        self.tasks = partial(bind_leader_tasks, program=program, threads=threads, clock=clock)
+        self._bind = partial(
+            serve_endpoints,
+            program=program,
+            threads=threads,
+            clock=clock,
+            observe=kernel.runtime.observe,
+            entropy=kernel.runtime.entropy,
+            middleware=of_kind("handler", middleware),
+            settings=kernel.settings.rpc,
+            access=kernel.access,
+            instances=discovery._count_recent,
+        )
+
+    def serve(self, services: Sequence[Service]) -> None:
+        """Accept calls to the endpoints of `services`."""
+        for name, handler in self._bind(services).items():
+            self._handlers[name] = self._traced(name, handler)
+            self._kernel.calls.serve(name, self._handlers[name])
+
+    def subscriber(self, endpoint: Endpoint) -> Subscriber:
+        """Return an endpoint that is already being served as a receiver of messages or events."""
+        second = [parameter.kind for parameter in endpoint.parameters[1:]]
+        return Subscriber(
+            self._handlers[endpoint.name],
+            takes_topic=second == [str],
+            takes_event=second in ([Event], [Event[Any]]),
+            timeout=endpoint.timeout or math.inf,
+            value_type=endpoint.parameters[0].kind,
+        )
+
+    def _traced(self, name: str, handler: Handler) -> Handler:
+        """Wrap a handler so that each run is recorded as a span and in the duration histogram."""
+        recorder, durations = self._kernel.telemetry.recorder, self._durations
+
+        async def run(call: Incoming) -> bytes | Reply:
+            with recorder.handler(name, call.span, call.metadata, durations):
+                return await handler(call)
+
+        return run
