@@ -121,7 +121,14 @@ def classes(paths: list[Path]) -> Iterator[ast.ClassDef]:
 
 
 def constructors(cls: ast.ClassDef) -> list[Function]:
-    return [node for node in cls.body if isinstance(node, Function) and node.name == "__init__"]
+    names = ("__init__", "__post_init__")
+    return [node for node in cls.body if isinstance(node, Function) and node.name in names]
+
+
+def dataclass_fields(cls: ast.ClassDef) -> list[ast.AnnAssign]:
+    if not any("dataclass" in ast.unparse(decorator) for decorator in cls.decorator_list):
+        return []
+    return [node for node in cls.body if isinstance(node, ast.AnnAssign)]
 
 
 def count_methods(cls: ast.ClassDef) -> int:
@@ -130,7 +137,7 @@ def count_methods(cls: ast.ClassDef) -> int:
 
 
 def count_attributes(cls: ast.ClassDef) -> int:
-    return len(
+    return len(dataclass_fields(cls)) + len(
         {
             node.attr
             for node in ast.walk(cls)
@@ -175,7 +182,10 @@ def test_classes_stay_small(
 
 def test_the_kernel_passes_parts_instead_of_callbacks() -> None:
     for cls in classes([path for path in MODULES if unit(path) == "_cluster"]):
+        signatures = [[field.annotation for field in dataclass_fields(cls)]]
         for init in constructors(cls):
             parameters = init.args.args + init.args.kwonlyargs
-            annotations = [ast.unparse(p.annotation) for p in parameters if p.annotation]
+            signatures.append([p.annotation for p in parameters if p.annotation])
+        for signature in signatures:
+            annotations = map(ast.unparse, signature)
             assert sum("Callable" in text for text in annotations) <= 5, cls.name

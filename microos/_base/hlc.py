@@ -26,14 +26,10 @@ class HybridClock:
         Args:
             wall: The current wall time, in seconds since 1970.
         """
-        self.last = max(_floor(wall), self.last + 1)
+        self.last = max(int(wall * 1000.0) << COUNTER_BITS, self.last + 1)
         return self.last
 
 
 def seconds(timestamp: int) -> float:
     """Return the wall time of a timestamp in seconds since 1970, for display."""
     return (timestamp >> COUNTER_BITS) / 1000.0
-
-
-def _floor(wall: float) -> int:
-    return int(wall * 1000.0) << COUNTER_BITS

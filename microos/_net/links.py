@@ -435,8 +435,7 @@ class Links:
             raise RemoteProtocolError(f"expected Use or Bye, found {type(answer).__name__}")
         if objection or self._leaving:
             return None, link_frame(Bye(objection or "leave"))
-        link = self._link(connection, hello, inbound=True)
-        return link, b""
+        return self._link(connection, hello, inbound=True), b""
 
     async def _control(self, stream: Stream) -> None:
         if self.on_control is None:

@@ -18,7 +18,8 @@ import resource
 import socket
 import struct
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import trio
@@ -238,37 +239,25 @@ class SystemNetwork:
 
     async def udp(self, address: Address) -> SystemUdp:
         await trio.lowlevel.checkpoint()
-        sock = _socket(address, socket.SOCK_DGRAM)
-        try:
+        with _new_socket(address, socket.SOCK_DGRAM) as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
             sock.bind((address.host, address.port))
             return SystemUdp(sock)
-        except BaseException:
-            sock.close()
-            raise
 
     async def dial(self, to: Address) -> SystemStream:
-        sock = _socket(to, socket.SOCK_STREAM)
-        try:
+        with _new_socket(to, socket.SOCK_STREAM) as sock:
             await _connect(sock, to)
             return SystemStream(sock, to)
-        except BaseException:
-            _close(sock)
-            raise
 
     async def listen(self, address: Address) -> SystemListener:
         await trio.lowlevel.checkpoint()
-        sock = _socket(address, socket.SOCK_STREAM)
-        try:
+        with _new_socket(address, socket.SOCK_STREAM) as sock:
             # On Linux, this allows to bind right after a restart, but not while another socket
             # listens.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind((address.host, address.port))
             sock.listen(BACKLOG)
             return SystemListener(sock)
-        except BaseException:
-            sock.close()
-            raise
 
     async def resolve(self, host: str, port: int) -> Sequence[Address]:
         try:
@@ -302,8 +291,9 @@ async def _connect(sock: socket.socket, to: Address) -> None:
         raise ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens at {to}")
 
 
-def _socket(address: Address, kind: socket.SocketKind) -> socket.socket:
-    """Return a non-blocking socket for a numeric address."""
+@contextmanager
+def _new_socket(address: Address, kind: socket.SocketKind) -> Iterator[socket.socket]:
+    """Yield a non-blocking socket for a numeric address, and close it if the block fails."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     if not _is_usable(address, family):
         raise OSError(
@@ -314,7 +304,11 @@ def _socket(address: Address, kind: socket.SocketKind) -> socket.socket:
     sock.setblocking(False)
     if family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-    return sock
+    try:
+        yield sock
+    except BaseException:
+        _close(sock)
+        raise
 
 
 def _is_usable(address: Address, family: int) -> bool:

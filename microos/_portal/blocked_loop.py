@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
+from traceback import walk_stack
 from types import CodeType, FrameType
 
 import msgspec
@@ -82,10 +83,7 @@ class BlockedLoop:
 
     def _handler_in(self, frame: FrameType) -> tuple[str, str] | None:
         """Return the handler that a frame belongs to, and the line at which it is."""
-        inner: FrameType | None = frame
-        while inner is not None:
-            if inner.f_code in self._handlers:
-                line = f"{inner.f_code.co_filename}:{inner.f_lineno}"
-                return self._handlers[inner.f_code], line
-            inner = inner.f_back
+        for outer, line in walk_stack(frame):
+            if outer.f_code in self._handlers:
+                return self._handlers[outer.f_code], f"{outer.f_code.co_filename}:{line}"
         return None

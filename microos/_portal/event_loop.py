@@ -19,7 +19,6 @@ from contextvars import copy_context
 from functools import partial
 from inspect import isasyncgen
 from traceback import walk_tb
-from types import TracebackType
 from typing import Any
 
 import trio
@@ -30,11 +29,11 @@ from microos._portal.activity import current_activity
 from microos._portal.executor_jobs import ExecutorJobs
 from microos._portal.portal import Portal, Request
 from microos._portal.proxy import (
+    Bridge,
     ForeignIterator,
+    HeldBlock,
     Proxy,
-    RunningBlock,
     Send,
-    StartBlock,
     block_starter,
     make_proxy,
     note_failure,
@@ -113,7 +112,7 @@ def _unshare(loop: Any) -> None:
     loop._make_self_pipe()
 
 
-class AsyncioBridge:
+class AsyncioBridge(Bridge):
     """Lets an asyncio program use a node.
 
     Args:
@@ -256,12 +255,6 @@ class AsyncioBridge:
 
         return run
 
-    def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
-        async def call(*arguments: Any) -> Any:
-            return await function(*arguments)
-
-        return lambda *arguments: self.run(call(*arguments))
-
 
 class _Call:
     """A coroutine function that runs in the program's event loop, for a task of the node.
@@ -360,34 +353,14 @@ def _set(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-class Block:
+class Block(HeldBlock):
     """Holds a block of the node while a block of the program runs.
 
     If the node's block ends first, the program's block is cancelled. It then raises the exception
     of the node's block, as `asyncio.timeout` raises `TimeoutError`.
-
-    Args:
-        convert: Converts the value of the node's block for the program.
-        abort: Called with that value if the application interrupts its wait for the block's end.
     """
 
-    def __init__(
-        self,
-        start: StartBlock,
-        convert: Callable[[Any], Any],
-        abort: Callable[[Any], None] | None = None,
-    ) -> None:
-        self._start = start
-        self._abort = abort
-        self._value: Any = None
-        self._convert = convert
-        self._held: RunningBlock
-        self._end: Callable[[], None]
-        self._entered: asyncio.Future[Any]
-        self._ended: asyncio.Future[None]
-        self._task: asyncio.Task[Any]
-        self._is_in_block = False
-        self._was_interrupted = False
+    _is_in_block = _was_interrupted = False
 
     async def __aenter__(self) -> Any:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
@@ -395,7 +368,8 @@ class Block:
         self._task = task
         self._process = forks.process
         self._cancelling = task.cancelling()
-        self._entered, self._ended = loop.create_future(), loop.create_future()
+        self._entered: asyncio.Future[Any] = loop.create_future()
+        self._ended: asyncio.Future[None] = loop.create_future()
         post = Mailbox(partial(wake, loop)).post
         self._held = self._start(
             lambda value, end: post(partial(self._on_entered, value, end)),
@@ -431,15 +405,9 @@ class Block:
     def _begin_exit(self) -> None:
         """Begin to end the block of the node. The end of this block waits for that."""
         self._is_in_block = False
-        if self._process == forks.process:
-            self._end()
+        super()._begin_exit()
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._process != forks.process:
             return  # The block belongs to the parent, and the node's thread exists only there.
         self._begin_exit()
@@ -485,9 +453,10 @@ async def _outlast(
 class BlockProxy(Proxy):
     """A context manager of the node."""
 
+    _bridge: AsyncioBridge
+
     async def __aenter__(self) -> Any:
         bridge = self._bridge
-        assert isinstance(bridge, AsyncioBridge)
         block = Block(
             block_starter(self._handle, bridge._portal), lambda value: to_program(value, bridge)
         )
@@ -510,14 +479,11 @@ class IteratorProxy(BlockProxy):
 
     async def __anext__(self) -> Any:
         """Return the next item. An item that arrives during a cancellation is kept for later."""
-        bridge = self._bridge
-        assert isinstance(bridge, AsyncioBridge)
-        return await bridge.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
+        return await self._bridge.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
 
     async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Return the result of the previous request if it has one, or else run the coroutine."""
         bridge = self._bridge
-        assert isinstance(bridge, AsyncioBridge)
         is_sent = False
         try:
             while True:

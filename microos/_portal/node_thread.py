@@ -6,7 +6,7 @@ import select
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
 import trio
@@ -79,10 +79,8 @@ class NodeThread:
         """Cancel the block. Call it from other threads."""
         self._has_begun.wait()
         if self._token is not None:
-            try:
+            with suppress(trio.RunFinishedError):  # It has ended by itself.
                 self._token.run_sync_soon(self._scope.cancel)
-            except trio.RunFinishedError:
-                pass  # It has ended by itself.
 
     def result(self) -> None:
         """Raise the exception with which the thread has ended, if there is one."""

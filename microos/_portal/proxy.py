@@ -90,8 +90,8 @@ def adapt_middleware(function: Callable[..., Any], adapter: Adapter) -> Callable
 class Bridge(Adapter, Protocol):
     """How programs of one kind use the handles of a node in another thread."""
 
-    def check_process(self) -> None:
-        """Refuse a node of a parent process. See `Portal`."""
+    check_process: Callable[[], None]
+    """Refuse a node of a parent process. See `Portal`."""
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine in the node's thread; return its result as the program expects it."""
@@ -101,6 +101,12 @@ class Bridge(Adapter, Protocol):
 
     def to_node(self, argument: Any) -> Any:
         """Return an argument as the node can use it. Streams of the program need a conversion."""
+
+    def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+        async def call(*arguments: Any) -> Any:
+            return await function(*arguments)
+
+        return lambda *arguments: self.run(call(*arguments))
 
 
 Send = Callable[[Any], Awaitable[None]]
@@ -236,6 +242,34 @@ OnEntered = Callable[[Any, Callable[[], None]], None]
 
 StartBlock = Callable[[OnEntered, Callable[[], None]], RunningBlock]
 """Starts a block of the node. The second argument is called at its end, in the node's thread."""
+
+
+class HeldBlock:
+    """Holds a block of the node while a block of the application runs.
+
+    Args:
+        convert: Converts the value of the node's block for the application.
+        abort: Called with that value if the application interrupts its wait for the block's end.
+    """
+
+    def __init__(
+        self,
+        start: StartBlock,
+        convert: Callable[[Any], Any],
+        abort: Callable[[Any], None] | None = None,
+    ) -> None:
+        self._start = start
+        self._convert = convert
+        self._abort = abort
+        self._process = forks.process
+        self._value: Any = None
+        self._held: RunningBlock
+        self._end: Callable[[], None]
+
+    def _begin_exit(self) -> None:
+        """Begin to end the block of the node. The end of this block waits for that."""
+        if self._process == forks.process:
+            self._end()
 
 
 async def run_block(manager: Any, entered: OnEntered) -> None:

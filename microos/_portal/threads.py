@@ -17,7 +17,6 @@ from functools import partial
 from inspect import iscoroutinefunction
 from math import inf
 from queue import SimpleQueue
-from types import TracebackType
 from typing import Any
 
 import msgspec
@@ -29,11 +28,11 @@ from microos._base.handle import Handle, call_depth, call_with_bridge, runs_in_c
 from microos._portal.activity import current_activity
 from microos._portal.portal import CANCELLED, Portal, Request, interrupted
 from microos._portal.proxy import (
+    Bridge,
     ForeignIterator,
+    HeldBlock,
     Proxy,
-    RunningBlock,
     Send,
-    StartBlock,
     block_starter,
     make_proxy,
     note_failure,
@@ -173,7 +172,7 @@ class _HandlerPool:
             raise about_request(overloaded)
 
 
-class ThreadBridge:
+class ThreadBridge(Bridge):
     """Lets the threads of a program use a node.
 
     Args:
@@ -316,12 +315,6 @@ class ThreadBridge:
 
         return run
 
-    def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
-        async def call(*arguments: Any) -> Any:
-            return await function(*arguments)
-
-        return lambda *arguments: self.run(call(*arguments))
-
 
 def _exit_if_forked(function: Callable[[], Any]) -> Any:
     """Call a function. A child that it forks exits afterwards instead of idling in the pool."""
@@ -371,29 +364,8 @@ async def _run_in_thread(
         del error  # Its traceback refers to this frame.
 
 
-class Block:
-    """Holds a block of the node while a block of the program runs.
-
-    Args:
-        convert: Converts the value of the node's block for the program.
-        abort: Called with that value if the application interrupts its wait for the block's end.
-    """
-
-    def __init__(
-        self,
-        start: StartBlock,
-        convert: Callable[[Any], Any],
-        abort: Callable[[Any], None] | None = None,
-    ) -> None:
-        self._start = start
-        self._abort = abort
-        self._value: Any = None
-        self._convert = convert
-        self._answers: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
-        """The value of the node's block and the function that ends it, then None at its end."""
-        self._process = forks.process
-        self._held: RunningBlock
-        self._end: Callable[[], None]
+class Block(HeldBlock):
+    """Holds a block of the node while a `with` block of the application runs."""
 
     def __enter__(self) -> Any:
         if trio.lowlevel.in_trio_run():
@@ -402,6 +374,8 @@ class Block:
                 "a thread"
             )
         self._process = forks.process
+        self._answers: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
+        """The value of the node's block and the function that ends it, then None at its end."""
         held = self._held = self._start(
             lambda value, end: self._answers.put((value, end)), lambda: self._answers.put(None)
         )
@@ -428,17 +402,7 @@ class Block:
         self._value, self._end = entered
         return self._convert(self._value)
 
-    def _begin_exit(self) -> None:
-        """Begin to end the block of the node. The end of this block waits for that."""
-        if self._process == forks.process:
-            self._end()
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._process != forks.process:
             return  # The block belongs to the parent, and the node's thread exists only there.
         self._begin_exit()
@@ -458,9 +422,10 @@ class Block:
 class BlockProxy(Proxy):
     """A context manager of the node."""
 
+    _bridge: ThreadBridge
+
     def __enter__(self) -> Any:
         bridge = self._bridge
-        assert isinstance(bridge, ThreadBridge)
         block = Block(
             block_starter(self._handle, bridge._portal), lambda value: to_program(value, bridge)
         )

@@ -345,33 +345,19 @@ class acting_as:
 _acting: ContextVar[acting_as | None] = ContextVar("microos_user", default=None)
 
 
-class _User:
-    """The account that the running code works for. Use `acting_as` to change it."""
-
-    def get(self) -> Identity | None:
-        """Return the account, or None if there is none or its request has ended."""
-        acting = _acting.get()
-        return None if acting is None else acting._identity
-
-    def was_set(self) -> bool:
-        """Return whether the running code works for an account, or was started by code that did."""
-        return _acting.get() is not None
-
-
-user = _User()
-
-
 def current_identity() -> Identity | None:
     """Return the account of the running request or handler; None without a valid token."""
-    return user.get()
+    acting = _acting.get()
+    return None if acting is None else acting._identity
+
+
+def has_user() -> bool:
+    """Return whether the running code works for an account, or was started by code that did."""
+    return _acting.get() is not None
 
 
 actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
 """Set while a command of `microos` or of the HTTP API runs. Otherwise the program itself acts."""
-
-
-def _unknown(token: str) -> Identity | None:
-    return None
 
 
 async def _unverified(token: str) -> Identity:
@@ -406,7 +392,7 @@ class Access:
         """Gets the newest rules within a timeout; raises a NoQuorumError if it cannot."""
         self.own: Identity | None = None
         """The account of this service, if it has one."""
-        self.known: Callable[[str], Identity | None] = _unknown
+        self.known: Callable[[str], Identity | None] = lambda token: None
         """Returns the identity of a token that was checked before."""
         self.verify: Callable[[str], Awaitable[Identity]] = _unverified
         """Checks a token, and returns its identity."""
@@ -607,10 +593,10 @@ class Access:
 
     def token_for(self, service: str) -> str:
         """Return the token to send with a call; empty if there is none."""
-        identity = user.get()
+        identity = current_identity()
         if identity is None:
             # Neither a command nor a task that outlives its user's request gets this node's rights.
-            identity = self.own if actor.get() is None and not user.was_set() else None
+            identity = self.own if actor.get() is None and not has_user() else None
         elif identity.audience and service not in identity.audience:
             # Users choose the audience of their tokens. They must not get other rights by it.
             return ""

@@ -188,10 +188,8 @@ def read_segment(data: bytes, salt: int) -> Contents:
     batches: list[Batch] = []
     records: list[Record] = []
     offset = end = HEADER_SIZE
-    while (next_record := _record(data, offset, salt)) is not None and next_record[1] == len(
-        batches
-    ) + 1:
-        record, number, last = next_record
+    while (found := _record(data, offset, salt)) is not None and found[1] == len(batches) + 1:
+        record, number, last = found
         records.append(record)
         offset += _size(len(record.payload))
         if last:

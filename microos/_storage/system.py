@@ -83,16 +83,8 @@ class SystemDisk:
         return SystemFile(self, await self._run(partial(self._open_here, name, create)))
 
     async def rename(self, old: str, new: str) -> None:
-        directory = self._directory
-        await self._run(
-            partial(
-                os.rename,
-                _file_name(old),
-                _file_name(new),
-                src_dir_fd=directory,
-                dst_dir_fd=directory,
-            )
-        )
+        rename = partial(os.rename, src_dir_fd=self._directory, dst_dir_fd=self._directory)
+        await self._run(partial(rename, _file_name(old), _file_name(new)))
 
     async def remove(self, name: str) -> None:
         await self._run(partial(os.unlink, _file_name(name), dir_fd=self._directory))

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import accumulate
 from math import ceil, inf, log2, sqrt
 from typing import Annotated
 
@@ -142,8 +143,4 @@ class Distribution(msgspec.Struct, array_like=True):
             power = max(-(-(index + 1) // self.factor), powers.start)
             if power < powers.stop:
                 counts[power - powers.start] += count
-        total, found = self.not_positive, []
-        for count in counts:
-            total += count
-            found.append(total)
-        return found
+        return [self.not_positive + total for total in accumulate(counts)]

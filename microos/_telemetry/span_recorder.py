@@ -25,7 +25,6 @@ from contextvars import ContextVar, Token
 from itertools import count
 from random import Random as SystemRandom
 from struct import Struct
-from types import TracebackType
 from typing import Any, Protocol, Self
 
 import msgspec
@@ -199,12 +198,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             self._other_token = joined.enter(self)
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if joined is not None:
             joined.leave(self._other_token)
         assert self._token is not None

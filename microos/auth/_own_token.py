@@ -10,7 +10,7 @@ import msgspec
 import trio
 
 from microos._cluster.kernel import Kernel
-from microos._security.access import Identity, actor, user
+from microos._security.access import Identity, actor, has_user
 from microos.auth._issuer import Issuer
 from microos.auth._log import AuthLog
 from microos.auth._secrets import SecretChecker
@@ -114,7 +114,7 @@ class OwnToken:
 
     async def renewed(self, refused: str, deadline: float) -> str:
         """Return the token that replaces a refused one; empty if there is none in time."""
-        if user.was_set() or actor.get() is not None:
+        if has_user() or actor.get() is not None:
             return ""  # Neither users nor commands must get the rights of this service.
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
             if self._access.own is not None and self._access.own.token == refused:

@@ -23,7 +23,6 @@ from functools import partial
 from pathlib import Path
 from string import ascii_lowercase
 from tempfile import TemporaryDirectory
-from types import TracebackType
 from typing import IO, Any, ClassVar, Self, TypeVar
 
 from microos._admin.client import Client
@@ -245,12 +244,7 @@ class Processes:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if kind is not None:
             print(self.tails())  # pytest shows the output of a failed test.
         for node in self._nodes.values():

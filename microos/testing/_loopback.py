@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
-from types import TracebackType
 from typing import Any
 
 from microos import aio, blocking
@@ -68,12 +67,7 @@ class nodes:
     def _is_complete(self, node: Any) -> bool:
         return bool(node.statistics().members_alive == len(self._settings))
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self._begin_to_end()
         with ExitStack() as stack:  # It ends all of them, even if one raises.
             for block in self._blocks:
@@ -95,12 +89,7 @@ class nodes:
             raise
         return found
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *exception: object) -> None:
         self._begin_to_end()
         async with AsyncExitStack() as stack:
             for block in self._blocks:

@@ -30,8 +30,8 @@ from microos.testing._sim.loop import simulate
 from microos.testing._sim.machine import PORT, Machine, NodeMachine
 from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import BREAKAGES
-from microos.testing._sim.process import Process
 from microos.testing._sim.world import FAULT, SECOND
+from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.nodes import NodesChecker, core_of, raft_of
 from tests.sim.disk_faults import crash_disk
 from tests.sim.faulty_member import FaultyMember
@@ -53,6 +53,9 @@ CHECK_EVERY = SECOND // 4
 
 class Member(NodeMachine):
     """A machine whose fsyncs are slow at times and may trigger a crash."""
+
+    process_type = ApplicationProcess
+    process: ApplicationProcess | None
 
     def __init__(self, cluster: NodesWorld, number: int) -> None:
         config = cluster.config
@@ -213,12 +216,13 @@ class NodesWorld(Layer):
         machine.end_requested = trio.Event()
         machine.shall_leave = False
         process = machine.begin(self._hub)
+        assert isinstance(process, ApplicationProcess)
         if self.config.front_ends:
             process.application.front_end = self.config.front_ends[node]
         self.note(machine, "process", "Started")
-        self._nursery.start_soon(process.run, lambda p: self._live(machine, p))
+        self._nursery.start_soon(process.run, lambda _: self._live(machine, process))
 
-    async def _live(self, machine: Member, process: Process) -> None:
+    async def _live(self, machine: Member, process: ApplicationProcess) -> None:
         """Run a node with its workload, and schedule a restart if it ends by itself."""
         if process.gate.dead:
             return  # It crashed in the instant of its start.
@@ -255,7 +259,7 @@ class NodesWorld(Layer):
         self._end(machine, process)
 
     def _workload(
-        self, machine: Member, process: Process
+        self, machine: Member, process: ApplicationProcess
     ) -> tuple[Service, Callable[[Node], Awaitable[None]]]:
         """Return the service of a process, and its users besides those of config and locks."""
         store = self.config.store
@@ -289,7 +293,7 @@ class NodesWorld(Layer):
 
         return service, run
 
-    def _event_users(self, machine: Member, process: Process) -> EventUsers | None:
+    def _event_users(self, machine: Member, process: ApplicationProcess) -> EventUsers | None:
         def end() -> None:
             self.world.after(0, lambda: self._end(machine, process))
 
@@ -298,7 +302,7 @@ class NodesWorld(Layer):
             return None
         return EventUsers(self, events, process, self._checker.events, end)
 
-    async def _depart(self, machine: Member, process: Process, node: Node) -> None:
+    async def _depart(self, machine: Member, process: ApplicationProcess, node: Node) -> None:
         """Wait for a request to stop or leave, carry it out and end the process."""
         await machine.end_requested.wait()
         await (
@@ -309,7 +313,7 @@ class NodesWorld(Layer):
         self.crash(machine.number, silent=False)
         self.world.after(RESTART_AFTER, lambda: self.start(machine.number))
 
-    def _end(self, machine: Member, process: Process) -> None:
+    def _end(self, machine: Member, process: ApplicationProcess) -> None:
         """Restart a process that has ended by itself, as a supervisor does."""
         if machine.process is process and not process.gate.dead:
             self.crash(machine.number, silent=False)

@@ -14,10 +14,10 @@ from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
 from microos.service._service import Service
 from microos.settings import GossipSettings, Settings
 from microos.testing._sim import cluster as engine
-from microos.testing._sim.cluster import SCENARIO_TIMEOUT, Note
+from microos.testing._sim.cluster import SCENARIO_TIMEOUT
 from microos.testing._sim.memory_network import MemoryHost
 from microos.testing._sim.network import Weather
-from tests.sim.checkers.cluster import ClusterChecks
+from tests.sim.checkers.cluster import ClusterChecks, Note
 from tests.sim.packets import Captured, kinds_in
 
 
@@ -87,7 +87,8 @@ class Cluster(engine.Cluster):
         self.rules.taps["capture"] = lambda *packet: packets.append(Captured(*packet))
         return packets
 
-    def _record(self, note: Note) -> None:
+    def _record(self, number: int, boot: int, source: str, what: object) -> None:
+        note = Note(self.now, number, boot, source, what)
         self.notes.append(note)
         self.checks.note(note)
 

@@ -14,9 +14,9 @@ import msgspec
 
 from microos._base.types import region_of
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
-from microos.testing._sim.application import FrontEnd
 from microos.testing._sim.network import BREAKAGES, Weather
 from microos.testing._sim.world import MILLISECOND, SECOND, exponential
+from tests.sim.application import FrontEnd
 from tests.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring, log_uniform
 
 MICROSECOND = MILLISECOND // 1000

@@ -12,10 +12,13 @@ import pytest
 from microos import Event, LeaseLostError, NoQuorumError, Service, Settings
 from microos._cluster.consensus.sessions import EventLoopHung
 from microos._cluster.shutdown.leases import GracePeriodExceeded
+from microos._portal.portal import Portal
+from microos._portal.proxy import Adapter
+from microos._portal.threads import ThreadBridge
 from microos.event._record import PARTITIONS, key_hash
 from microos.sync._lock import Lease
-from microos.testing._sim.application import FrontEnd, SimulatedApplication
 from tests.acceptance.test_client import start_client
+from tests.sim.application import FrontEnd, SimulatedApplication
 from tests.sim.scenario import Cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -48,17 +51,18 @@ class Shop:
     def __init__(self, front_end: FrontEnd, **until: float) -> None:
         settings = Settings.local(sync={"ttl": TTL}, shutdown={"grace_period": GRACE})
         self.cluster = Cluster(3, settings=settings, seeds=1, first=1, services=self._services)
-        self.cluster.machines[OLD].front_end = front_end
+        self.cluster.machines[OLD].program = self._attach
+        self._front_end: FrontEnd = front_end
         self.runs: dict[tuple[str, int], Run] = {}
         self.origin = 1e9
         self.fails = False
         self._until = until
 
-    @property
-    def application(self) -> SimulatedApplication:
+    def _attach(self, portal: Portal, threads: ThreadBridge) -> Adapter:
         process = self.cluster.machines[OLD].process
         assert process is not None
-        return process.application
+        self.application = SimulatedApplication(process.clock, self._front_end)
+        return self.application.attach(portal, threads)
 
     async def work(self, what: str, machine: int, attempt: int = 0) -> None:
         run = self.runs[what, machine] = Run(self.cluster.now, attempt=attempt)

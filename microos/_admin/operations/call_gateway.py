@@ -17,7 +17,7 @@ from microos._admin.operations.service_statistics import signature_of
 from microos._admin.parameters import EndpointName
 from microos._admin.registry import Caller, view
 from microos._base import limits
-from microos._security.access import user
+from microos._security.access import current_identity
 from microos.errors import RejectedError, UncertainError
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ async def call(
     schema = node.discovery.schema(service, function)
     parameters = signature_of(schema)[0] if schema else None
     ordered = arguments if isinstance(arguments, list) else _order(endpoint, arguments, parameters)
-    started, account = caller.clock.now(), user.get()
+    started, account = caller.clock.now(), current_identity()
     # A web application that mounts the API may already have started a span for the request.
     parent = caller.headers if current_span() is None else None
     with span("POST /calls", parent=parent, endpoint=endpoint) as own:

@@ -15,7 +15,7 @@ from microos._admin.alerts import Alert, alerts_of
 from microos._admin.cluster_view import ClusterView, Period, doubled, health_of, milliseconds, worst
 from microos._admin.registry import Caller, view
 from microos._base.limits import RING_SLOTS
-from microos._security.access import user
+from microos._security.access import current_identity
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -72,7 +72,7 @@ async def summarize(node: Node) -> ClusterSummary:
     """Return the cluster's name and members, and the account of the request."""
     from microos._telemetry.process_metrics import own_version
 
-    cluster, account = ClusterView(node), user.get()
+    cluster, account = ClusterView(node), current_identity()
     nodes = [NodeState(*each) for each in cluster.states.items()]
     down = sum(health_of(instances) == "error" for instances in cluster.services.values())
     return ClusterSummary(

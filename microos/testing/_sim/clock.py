@@ -23,7 +23,7 @@ from math import inf
 import trio
 
 from microos._base.callbacks import do_nothing
-from microos.testing._sim.world import SECOND, TIME_MAX, World, instant
+from microos.testing._sim.world import SECOND, TIME_MAX, Timer, World, instant
 
 MILLION = 1_000_000
 WALL_BASE = 1_700_000_000
@@ -176,25 +176,11 @@ class NodeClock:
     def call_at(self, at: float, fn: Callable[[], object]) -> Callable[[], None]:
         if at >= self._never:
             return do_nothing
-        alarm = _Alarm(fn)
-        timer = self._world.at(self._line.when(at), lambda: self._gate(alarm))
+        alarm = Timer(fn)  # It can be cancelled even while the gate holds it back.
+        timer = self._world.at(self._line.when(at), lambda: self._gate(alarm.fire))
 
         def undo() -> None:
             timer.cancel()
-            alarm.fn = None
+            alarm.cancel()
 
         return undo
-
-
-class _Alarm:
-    """A callback that can be cancelled even while the gate holds it back."""
-
-    __slots__ = ("fn",)
-
-    def __init__(self, fn: Callable[[], object]) -> None:
-        self.fn: Callable[[], object] | None = fn
-
-    def __call__(self) -> None:
-        fn, self.fn = self.fn, None
-        if fn is not None:
-            fn()

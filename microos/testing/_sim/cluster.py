@@ -11,20 +11,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, permutations, product
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import trio
 from msgspec.structs import replace
 
-from microos._node.node import Node
+from microos._node.node import MakeAdapter, Node, in_own_loop
 from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.testing._sim.application import FrontEnd
 from microos.testing._sim.clock import Line
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.machine import PORT, NodeMachine
@@ -41,17 +39,6 @@ POLL_INTERVAL = 0.005
 
 SCENARIO_TIMEOUT = 600.0
 """A scenario fails if it runs longer than this [s of world time]."""
-
-
-class Note(msgspec.Struct, frozen=True):
-    """An observation that a node has reported."""
-
-    at: float
-    """World time [s]."""
-    node: int
-    boot: int
-    source: str
-    what: object
 
 
 class Wires(SimulatedNetwork):
@@ -86,7 +73,7 @@ class ClusterMachine(NodeMachine):
         """Mean duration of an fsync [ns]."""
         self.opened = trio.Event()
         self.stop = trio.Event()
-        self.front_end: FrontEnd = "trio"
+        self.program: MakeAdapter = in_own_loop
         """How this machine runs event handlers and leader tasks, from its next start on."""
         self.changes: dict[str, Any] = {}
         """Settings that differ on this machine, from its next start on."""
@@ -112,17 +99,15 @@ class ClusterMachine(NodeMachine):
         kind = type(what).__name__
         world.sometimes(f"{source}.{kind}")
         world.trace("note", self.name, kind)
-        note = Note(world.now / SECOND, self.number, boot, source, what)
-        self.cluster._record(note)
+        self.cluster._record(self.number, boot, source, what)
 
     async def live(self, process: Process) -> None:
         """Run a node until `stop` is set or the process is killed."""
         runtime = self.runtime(process, partial(self.observe, process.boot))
         cluster = self.cluster
         services = cluster._services(self.number)
-        process.application.front_end = self.front_end
         async with open_in_runtime(
-            runtime, self.settings(), services, cluster._middleware, process.application.attach
+            runtime, self.settings(), services, cluster._middleware, self.program
         ) as node:
             self.node = node
             self.opened.set()
@@ -204,7 +189,7 @@ class Cluster:
         if self._world.failure is not None:
             raise AssertionError(f"seed {self._world.seed}: {self._world.failure}")
 
-    def _record(self, note: Note) -> None:
+    def _record(self, number: int, boot: int, source: str, what: object) -> None:
         """Receive an observation of a node. The checkers of microos's own tests override this."""
 
     def _too_long(self, within: float) -> None:
@@ -367,12 +352,9 @@ class Cluster:
                     f"partition: expected numbers of nodes below {len(self._machines)}, "
                     f"found {number!r}"
                 )
-        for group in groups:
-            for other in groups:
-                if group is not other:
-                    for a in group:
-                        for b in other:
-                            self._rules.cut(f"n{a}", f"n{b}")
+        for group, other in permutations(groups, 2):
+            for a, b in product(group, other):
+                self._rules.cut(f"n{a}", f"n{b}")
 
     def break_link(self, a: int, b: int, how: Breakage = "drop") -> None:
         """Break the link between two nodes, until `heal`.

@@ -73,6 +73,8 @@ class Machine:
 class NodeMachine(Machine):
     """A machine that runs whole nodes under trio."""
 
+    process_type = Process
+
     def __init__(self, world: World, number: int, line: Line) -> None:
         super().__init__(world, number, line)
         self.ip = f"10.0.0.{number + 1}"
@@ -85,7 +87,7 @@ class NodeMachine(Machine):
         self.boot += 1
         self.fsync_failed = False
         self.node = None
-        self.process = Process(
+        self.process = self.process_type(
             self.world, self.name, self.boot, line=self.line, hub=hub, ip=self.ip
         )
         self.gate = self.process.gate

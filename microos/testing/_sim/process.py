@@ -8,7 +8,6 @@ from random import Random
 
 import trio
 
-from microos.testing._sim.application import SimulatedApplication
 from microos.testing._sim.clock import Line, NodeClock
 from microos.testing._sim.gate import Gate
 from microos.testing._sim.memory_network import MemoryHost, MemoryNetwork
@@ -35,7 +34,6 @@ class Process:
         self.ended = False
         self.gate = Gate(world)
         self.clock = NodeClock(line, self.gate.timer)
-        self.application = SimulatedApplication(self.clock)
         self.network: MemoryHost = hub.host(name, ip=ip, gate=self.gate)
         self._scope = trio.CancelScope()
         self._streams: dict[str, Random] = {}

@@ -72,6 +72,11 @@ class Timer:
     def cancel(self) -> None:
         self.fn = None
 
+    def fire(self) -> None:
+        fn, self.fn = self.fn, None
+        if fn is not None:
+            fn()
+
 
 class World:
     """The virtual time, events, random numbers and result of one simulated run.
@@ -128,11 +133,8 @@ class World:
             return
         self.advance(at)
         while self.next() == at:
-            timer = heapq.heappop(self._heap)[3]
-            fn, timer.fn = timer.fn, None
             self._count_event()
-            assert fn is not None
-            fn()
+            heapq.heappop(self._heap)[3].fire()
 
     def run(self, until: int) -> None:
         """Run all events up to `until` [ns], without trio. Stop at the first failure."""

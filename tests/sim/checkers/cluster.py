@@ -14,16 +14,28 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
+import msgspec
+
 from microos._base.hashing import xxh3
 from microos._cluster.notes import Founded
 from microos.gossip.notes import Died
 from microos.raft.notes import BecameLeader, Committed
 from microos.settings import GossipSettings
-from microos.testing._sim.cluster import Note
 from microos.testing._sim.machine import NodeMachine
 from microos.testing._sim.world import World
 from tests.sim.checkers.membership import MembershipChecker
 from tests.sim.checkers.raft import DIGEST_EVERY
+
+
+class Note(msgspec.Struct, frozen=True):
+    """An observation that a node has reported."""
+
+    at: float
+    """World time [s]."""
+    node: int
+    boot: int
+    source: str
+    what: object
 
 
 class ClusterChecks:

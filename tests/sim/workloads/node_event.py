@@ -17,8 +17,8 @@ from microos._node.node import Node, current_node
 from microos.errors import MicroosError
 from microos.event._record import PARTITIONS, Event, key_hash
 from microos.service._service import Service
-from microos.testing._sim.process import Process
 from microos.testing._sim.world import SECOND, exponential
+from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.events import EventChecker
 from tests.sim.layer import Layer
 from tests.sim.swarm import Events
@@ -41,7 +41,7 @@ class HandlerFailed(Exception):
 class Owner:
     """One attempt of a handler, with the session that its partition belongs to."""
 
-    def __init__(self, process: Process, session: Session | None) -> None:
+    def __init__(self, process: ApplicationProcess, session: Session | None) -> None:
         self.name = process.name
         self._process = process
         self._session = session
@@ -64,7 +64,7 @@ class EventUsers:
         self,
         layer: Layer,
         events: Events,
-        process: Process,
+        process: ApplicationProcess,
         checker: EventChecker,
         end: Callable[[], None],
     ) -> None:

@@ -39,8 +39,8 @@ from microos.service._current import current_node
 from microos.service._remote import remote
 from microos.service._service import Service
 from microos.sync._lock import Lease
-from microos.testing._sim.process import Process
 from microos.testing._sim.world import MILLISECOND, SECOND, World, exponential
+from tests.sim.application import ApplicationProcess
 from tests.sim.layer import SERVED_AT_THE_END, Layer
 
 PLAN = "plan"
@@ -85,20 +85,20 @@ class FeatureChecker:
         self._totals: dict[int, None] = {}
         self._accepted = 0
         self._loading = 0
-        self._leading: dict[Process, Lease] = {}
+        self._leading: dict[ApplicationProcess, Lease] = {}
         """Those that run the leader task."""
         self.written: dict[str, int] = {}
         """By key: the last value that a leader task has written."""
-        self.shown: dict[Process, dict[str, int]] = {}
+        self.shown: dict[ApplicationProcess, dict[str, int]] = {}
         """By key: the last value that the watches of each process have shown."""
-        self.instances: dict[Process, dict[str, Instance]] = {}
+        self.instances: dict[ApplicationProcess, dict[str, Instance]] = {}
         """The instances by node, after all changes that each process has received."""
 
     def _fail(self, invariant: str, detail: str) -> None:
         self._world.fail("safety", invariant, detail)
 
     @contextmanager
-    def leads(self, process: Process, lease: Lease) -> Iterator[None]:
+    def leads(self, process: ApplicationProcess, lease: Lease) -> Iterator[None]:
         """Check the leader task of a process while it runs."""
         others = [p.name for p, held in self._leading.items() if _must_be_alone(p, held)]
         if others:
@@ -143,7 +143,7 @@ class FeatureChecker:
             if self._accepted > RATE * seconds + instances + 1:
                 self._fail("service.rate", f"{self._accepted} calls in {seconds} s")
 
-    async def load(self, process: Process) -> int:
+    async def load(self, process: ApplicationProcess) -> int:
         """Return a price, as the cached function."""
         begun = self._world.now
         if begun >= self._since:
@@ -157,7 +157,7 @@ class FeatureChecker:
                 self._loading -= 1
         return begun
 
-    def final(self, running: Iterable[tuple[Process, Node]]) -> None:
+    def final(self, running: Iterable[tuple[ApplicationProcess, Node]]) -> None:
         """Check the end of the quiet tail."""
         if len(self._leading) != 1:
             names = [process.name for process in self._leading]
@@ -172,7 +172,7 @@ class FeatureChecker:
                 self._fail("discovery.changes", detail)
 
 
-def _must_be_alone(process: Process, lease: Lease) -> bool:
+def _must_be_alone(process: ApplicationProcess, lease: Lease) -> bool:
     """Return whether no other instance may start the leader task that this process is running."""
     if process.gate.dead or process.gate.paused:
         return False
@@ -183,7 +183,7 @@ def _must_be_alone(process: Process, lease: Lease) -> bool:
 class FeatureUsers:
     """The users of one process."""
 
-    def __init__(self, layer: Layer, process: Process, checker: FeatureChecker) -> None:
+    def __init__(self, layer: Layer, process: ApplicationProcess, checker: FeatureChecker) -> None:
         self._process = process
         self._world = process.world
         self._checker = checker

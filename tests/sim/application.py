@@ -12,6 +12,7 @@ The node reaches it through the same `Adapter` interface as the real front ends.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 from typing import Any, Literal
 
 import trio
@@ -21,6 +22,7 @@ from microos._portal.activity import current_activity
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter, OwnLoop
 from microos._portal.threads import ThreadBridge
+from microos.testing._sim.process import Process
 
 FrontEnd = Literal["trio", "threads", "asyncio"]
 
@@ -28,9 +30,9 @@ FrontEnd = Literal["trio", "threads", "asyncio"]
 class SimulatedApplication(OwnLoop):
     """Runs the code that holds a lease as the given front end would."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, front_end: FrontEnd = "trio") -> None:
         self._clock = clock
-        self.front_end: FrontEnd = "trio"
+        self.front_end = front_end
         self.hung_since: float | None = None
         """When the event loop stopped running callbacks, on the process's clock."""
         self._callbacks: list[Callable[[], object]] = []
@@ -107,3 +109,11 @@ class SimulatedApplication(OwnLoop):
             return value
 
         return run
+
+
+class ApplicationProcess(Process):
+    """A process whose application code runs in a simulated front end."""
+
+    @cached_property
+    def application(self) -> SimulatedApplication:
+        return SimulatedApplication(self.clock)
