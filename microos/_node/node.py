@@ -201,7 +201,7 @@ class Node(Handle):
         self._host.serve([service])
         own = Runner(OwnLoop(), None)
         clock = self._kernel.runtime.clock
-        self.monitor._add_checks(bind_checks([service], program=own, threads=own, clock=clock))
+        self.monitor._checks.add(bind_checks([service], program=own, threads=own, clock=clock))
         tasks = bind_leader_tasks([service], program=own, threads=own, clock=clock)
         LeaderTasks(self._kernel, self.sync, tasks)
 

@@ -171,7 +171,7 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
                 return self._add_key(command, now)
             case AddRule(_, rule):
                 self._expect_room("rules", len(self.rules), limits.RULES_MAX)
-                rule = msgspec.structs.replace(rule, number=0)
+                rule = _unnumbered(rule)
                 number = next((n for n, r in self.rules.items() if _unnumbered(r) == rule), 0)
                 if not number:
                     number = self._last_rule = self._last_rule + 1
@@ -277,9 +277,8 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
 
     def _dispensable_login(self) -> str:
         """Return the login that ends because there are too many. Cost: O(logins)."""
-        ((account, count),) = Counter(login.account for login in self.logins.values()).most_common(
-            1
-        )
+        counts = Counter(login.account for login in self.logins.values())
+        ((account, count),) = counts.most_common(1)
         if count <= LOGINS_OF_ONE:
             return next(iter(self.logins))
         # One user must not end the logins of all others.

@@ -191,7 +191,7 @@ class ClusterDocuments:
         """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
         keyring, entropy = self._kernel.keyring, self._kernel.runtime.entropy
         assert keyring is not None
-        for namespace, name, item in self.machine.documents():
+        for item in self.machine.documents():
             if not may_contain_secrets(item.document):
                 continue
             old = msgspec.msgpack.decode(item.document)
@@ -199,7 +199,7 @@ class ClusterDocuments:
             if new != old:
                 stamp = self._hlc.tick(self._clock.wall())
                 about = item.version, self._author(), stamp, "seal with the new secret"
-                command = Put(namespace, name, encode_in_order(new), *about)
+                command = Put(*item.key, encode_in_order(new), *about)
                 with suppress(ConflictError):  # The concurrent change has used the new secret.
                     await self._kernel.log.execute(ConfigMachine, command, timeout=TIMEOUT)
 

@@ -47,27 +47,15 @@ NUMBER = 2
 _Key = tuple[str, str]
 """(namespace, name)."""
 
-_NEVER_WRITTEN = Document(b"", Version(0), Revision(0))
+_NEVER_WRITTEN = Document("", "", b"", Version(0), Revision(0))
 _decode_value: Decoder[Any] = Decoder(Any)
 
 
-class _FrozenDocument(msgspec.Struct, frozen=True, array_like=True):
-    namespace: str
-    name: str
-    document: bytes | None
-    """None: deleted, and only the version is remembered."""
-    version: Version
-    revision: Revision
-    author: str
-    hlc: int
-    reason: str
-
-
 class _State(msgspec.Struct, frozen=True, array_like=True):
-    documents: tuple[_FrozenDocument, ...] = ()
+    documents: tuple[Document, ...] = ()
     """Sorted by revision."""
     audit: AuditSnapshot | None = None
-    earlier: tuple[_FrozenDocument, ...] = ()
+    earlier: tuple[Document, ...] = ()
     """Earlier versions, in the order in which they were replaced."""
 
 
@@ -86,7 +74,7 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         """Deleted documents, oldest first."""
         self._bytes = 0
         """Size of all documents together."""
-        self._earlier: dict[Revision, tuple[_Key, Document]] = {}
+        self._earlier: dict[Revision, Document] = {}
         """Earlier versions of all documents, in the order in which they were replaced."""
         self._earlier_of: dict[_Key, deque[Revision]] = {}
         self._earlier_bytes = 0
@@ -108,12 +96,10 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         self._expect_room(key, present, document)
         version = Version(version + 1)
         revision = Revision(packed(stamp.epoch, stamp.index))
-        about = command.author, command.hlc, command.reason
-        self._forget(key)
-        self._remember(key, Document(document or b"", version, revision, *about))
+        author, hlc, reason = command.author, command.hlc, command.reason
+        self._store(Document(*key, document or b"", version, revision, author, hlc, reason))
         if before.version:
-            self._add_to_history(key, before)
-        author, hlc, reason = about
+            self._add_to_history(before)
         account, _, node = author.rpartition("@")
         action = "delete config" if document is None else "set config"
         self.audit.append(
@@ -124,7 +110,7 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         events.append(Changed(*key, version, revision, document, author))
         return Written(version, revision)
 
-    # Changes of the tables. Only `_forget` and `_remember` update them.
+    # Changes of the tables. Only `_forget` and `_store` update them.
 
     def _forget(self, key: _Key) -> None:
         self._deleted.pop(key, None)
@@ -132,7 +118,9 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         if present is not None:
             self._bytes -= len(present.document)
 
-    def _remember(self, key: _Key, item: Document) -> None:
+    def _store(self, item: Document) -> None:
+        key = item.key
+        self._forget(key)
         if not item.document:
             self._deleted[key] = item
             if len(self._deleted) > limits.DOCUMENTS_MAX:
@@ -144,11 +132,11 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         self._documents[key] = item
         self._bytes += len(item.document)
 
-    def _add_to_history(self, key: _Key, item: Document) -> None:
+    def _add_to_history(self, item: Document) -> None:
         """Keep an earlier version; remove the oldest ones beyond the limits."""
-        self._earlier[item.revision] = (key, item)
+        self._earlier[item.revision] = item
         self._earlier_bytes += len(item.document)
-        revisions = self._earlier_of.setdefault(key, deque())
+        revisions = self._earlier_of.setdefault(item.key, deque())
         revisions.append(item.revision)
         if len(revisions) >= limits.HISTORY_VERSIONS:
             self._drop_earlier(revisions[0])
@@ -159,7 +147,8 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
             self._drop_earlier(next(iter(self._earlier)))
 
     def _drop_earlier(self, revision: Revision) -> None:
-        key, item = self._earlier.pop(revision)
+        item = self._earlier.pop(revision)
+        key = item.key
         self._earlier_bytes -= len(item.document)
         # The version that was replaced first is also the first of its document.
         self._earlier_of[key].popleft()
@@ -207,7 +196,7 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
     def history(self, namespace: str, name: str) -> tuple[Document, ...]:
         """Return the versions of a document that are kept, oldest first."""
         key = (namespace, name)
-        earlier = (self._earlier[revision][1] for revision in self._earlier_of.get(key, ()))
+        earlier = (self._earlier[revision] for revision in self._earlier_of.get(key, ()))
         known = self._known(key)
         return (*earlier, known) if known.version else tuple(earlier)
 
@@ -215,9 +204,9 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         """Return the names of all documents, sorted. Cost: O(n log n)."""
         return tuple(sorted(name for space, name in self._documents if space == namespace))
 
-    def documents(self) -> tuple[tuple[str, str, Document], ...]:
-        """Return the namespace, the name and the content of all documents."""
-        return tuple((*key, item) for key, item in self._documents.items())
+    def documents(self) -> tuple[Document, ...]:
+        """Return all documents."""
+        return tuple(self._documents.values())
 
     def _known(self, key: _Key) -> Document:
         """Return the current version of a document, which may be deleted or 0."""
@@ -226,23 +215,19 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
     # Snapshots and invariants.
 
     def dump(self) -> _State:
-        documents = [_frozen(*known) for known in self._documents.items()]
-        documents += [_frozen(*known) for known in self._deleted.items()]
+        documents = [*self._documents.values(), *self._deleted.values()]
         # A log entry changes at most one document, so revisions are unique.
         documents.sort(key=lambda item: item.revision)
-        earlier = tuple(_frozen(*known) for known in self._earlier.values())
-        return _State(tuple(documents), self.audit.snapshot(), earlier)
+        return _State(tuple(documents), self.audit.snapshot(), tuple(self._earlier.values()))
 
     def load(self, state: _State) -> None:
         audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
         self._clear()
         self.audit = audit
         for item in state.documents:
-            key = (item.namespace, item.name)
-            self._forget(key)
-            self._remember(key, _thawed(item))
+            self._store(item)
         for item in state.earlier:
-            self._add_to_history((item.namespace, item.name), _thawed(item))
+            self._add_to_history(item)
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(state)."""
@@ -254,28 +239,11 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         assert len(self._documents) <= limits.DOCUMENTS_MAX >= len(self._deleted)
         assert self._bytes <= limits.DOCUMENTS_BYTES_MAX
         assert len(self._earlier) <= limits.AUDIT_RECORDS_MAX
-        assert self._earlier_bytes == sum(len(e.document) for _, e in self._earlier.values())
+        assert self._earlier_bytes == sum(len(e.document) for e in self._earlier.values())
         assert self._earlier_bytes <= limits.HISTORY_BYTES_MAX
         assert sorted(r for rs in self._earlier_of.values() for r in rs) == sorted(self._earlier)
         assert all(len(rs) < limits.HISTORY_VERSIONS for rs in self._earlier_of.values())
         self.audit.check()
-
-
-def _frozen(key: _Key, item: Document) -> _FrozenDocument:
-    return _FrozenDocument(
-        *key,
-        item.document or None,
-        item.version,
-        item.revision,
-        item.author,
-        item.hlc,
-        item.reason,
-    )
-
-
-def _thawed(item: _FrozenDocument) -> Document:
-    about = item.author, item.hlc, item.reason
-    return Document(item.document or b"", item.version, item.revision, *about)
 
 
 def _validate(command: Command) -> None:
@@ -342,16 +310,10 @@ def _with(present: Document | None, path: tuple[str, ...], value: Any) -> bytes:
         mark_as_set(parent, field)
         if depth == len(path) - 1:
             parent[field] = value
-        else:
-            parent = _child(parent, field)
+        elif parent.get(field) is None:
+            parent[field] = {}
+        parent = parent[field]
     return _canonical(encode_in_order(root))
-
-
-def _child(parent: dict[str, Any], field: str) -> Any:
-    """Return the value of a field; create a map if it is missing or nil."""
-    if parent.get(field) is None:
-        parent[field] = {}
-    return parent[field]
 
 
 def _kind(value: object) -> str:

@@ -82,9 +82,11 @@ class Changed(msgspec.Struct, frozen=True):
 # Reads.
 
 
-class Document(msgspec.Struct, frozen=True):
+class Document(msgspec.Struct, frozen=True, array_like=True):
     """One version of a document."""
 
+    namespace: str
+    name: str
     document: bytes
     """MessagePack, identical on every node. Empty if it was deleted."""
     version: Version
@@ -92,3 +94,7 @@ class Document(msgspec.Struct, frozen=True):
     author: str = ""
     hlc: int = 0
     reason: str = ""
+
+    @property
+    def key(self) -> tuple[str, str]:
+        return self.namespace, self.name

@@ -65,14 +65,13 @@ class _Snapshot(msgspec.Struct, frozen=True):
     """Version of the document."""
 
 
-class _UpdateTarget:
+class _UpdateTarget(msgspec.Struct, frozen=True):
     """Adapts one path to `_cluster/combiner.py`."""
 
-    def __init__(self, kernel: Kernel, resolver: ConfigResolver, path: str, namespace: str) -> None:
-        self._kernel = kernel
-        self._resolver = resolver
-        self._path = path
-        self._namespace = namespace
+    _kernel: Kernel
+    _resolver: ConfigResolver
+    _path: str
+    _namespace: str
 
     async def read(self, deadline: float) -> _Snapshot:
         cluster, path, namespace = self._resolver.cluster, self._path, self._namespace
@@ -106,19 +105,11 @@ class Value(Handle, Generic[T]):
     Texts are accepted for numbers, booleans and durations: `"100"`, `"true"`, `"1m30s"`.
     """
 
-    def __init__(
-        self,
-        kernel: Kernel,
-        resolver: ConfigResolver,
-        updates: Combiner[_Snapshot],
-        path: str,
-        of: type[T],
-        namespace: str,
-    ) -> None:
-        self._kernel = kernel
-        self._resolver = resolver
+    def __init__(self, values: DeclaredValues, path: str, of: type[T], namespace: str) -> None:
+        self._kernel = values._kernel
+        self._resolver = resolver = values._resolver
         self._cluster = resolver.cluster
-        self._updates = updates
+        self._updates = values._updates
         self._path = path
         self._of = of
         self._codec: Codec[T] = codec_of(of, f"config {path!r}")
@@ -228,7 +219,7 @@ class Value(Handle, Generic[T]):
 
     def _typed(self, plain: Any) -> T:
         try:
-            return self._converted(plain)
+            return converted(self._path, plain, self._codec)
         except InvalidValueError as error:
             if plain is not None:
                 raise RejectedError(
@@ -236,7 +227,7 @@ class Value(Handle, Generic[T]):
                     "set a value of this type"
                 ) from error
             with suppress(InvalidValueError):
-                return self._converted({})
+                return converted(self._path, {}, self._codec)
             raise RejectedError(
                 f"config {self._path!r} is not set, and {type_name(self._of)} has no defaults; "
                 "set a value, or use a type whose fields have defaults"
@@ -257,9 +248,6 @@ class Value(Handle, Generic[T]):
 
     def _encoded(self, value: T) -> bytes:
         return self._codec.encode(value, f"config {self._path!r}", "document")
-
-    def _converted(self, plain: Any) -> T:
-        return converted(self._path, plain, self._codec)
 
 
 FAULTS = "microos.config.faults"
@@ -296,10 +284,10 @@ class DeclaredValues:
         try:
             return self._cached(path, of, namespace)
         except TypeError:  # The annotations of a type may be unhashable.
-            return Value(self._kernel, self._resolver, self._updates, path, of, namespace)
+            return Value(self, path, of, namespace)
 
     def _create(self, path: str, of: Any, namespace: str) -> Value[Any]:
-        value = Value[Any](self._kernel, self._resolver, self._updates, path, of, namespace)
+        value = Value[Any](self, path, of, namespace)
         if namespace == DEFAULT:
             self._declared.append(value)
         return value

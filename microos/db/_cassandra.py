@@ -40,25 +40,14 @@ from microos.db._backend import (
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
 try:
-    import cassandra as driver  # type: ignore[import-untyped]
-    from cassandra.auth import PlainTextAuthProvider  # type: ignore[import-untyped]
-    from cassandra.cluster import (  # type: ignore[import-untyped]
-        EXEC_PROFILE_DEFAULT,
-        Cluster,
-        ExecutionProfile,
-        NoHostAvailable,
-    )
-    from cassandra.concurrent import (  # type: ignore[import-untyped]
-        execute_concurrent_with_args,
-    )
-    from cassandra.connection import ConnectionException  # type: ignore[import-untyped]
-    from cassandra.policies import (  # type: ignore[import-untyped]
-        DCAwareRoundRobinPolicy,
-        FallthroughRetryPolicy,
-        TokenAwarePolicy,
-    )
-    from cassandra.protocol import ErrorMessage  # type: ignore[import-untyped]
-    from cassandra.query import UNSET_VALUE, tuple_factory  # type: ignore[import-untyped]
+    import cassandra as driver
+    from cassandra.auth import PlainTextAuthProvider
+    from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile, NoHostAvailable
+    from cassandra.concurrent import execute_concurrent_with_args
+    from cassandra.connection import ConnectionException
+    from cassandra.policies import DCAwareRoundRobinPolicy, FallthroughRetryPolicy, TokenAwarePolicy
+    from cassandra.protocol import ErrorMessage
+    from cassandra.query import UNSET_VALUE, tuple_factory
 except ImportError as error:
     raise ImportError(missing_extra("the Cassandra backend", "cassandra")) from error
 

@@ -171,8 +171,7 @@ class Databases(Handle):
             ValueError: The URL is wrong, or this node already serves the name.
             ImportError: The driver is missing. The message names the extra.
         """
-        from microos.db._outbox import publish_events  # Few nodes serve a database.
-        from microos.db._service import ServedDatabase, service_of
+        from microos.db._service import ServedDatabase, service_of  # Few nodes need it.
 
         require_text("name", name)
         require_text("url", url)
@@ -196,11 +195,7 @@ class Databases(Handle):
             url=url,
             threads=threads,
         )
-        clock = self._kernel.runtime.clock
-        service = service_of(
-            served,
-            partial(publish_events, served.use, served.is_outbox_announced, self._events, clock),
-        )
+        service = service_of(served, self._events)
         try:
             await served.connect()
         except (RejectedError, ValueError, ImportError) as error:

@@ -16,7 +16,7 @@ cluster, so a node with another database is refused.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
@@ -33,6 +33,7 @@ from microos.db._database import Database
 from microos.db._messages import Data, Found, Id, Mode, Schema, Search
 from microos.db._outbox import INTERVAL as OUTBOX_INTERVAL
 from microos.db._outbox import SCHEMA as OUTBOX
+from microos.db._outbox import publish_events
 from microos.db._workers import Workers
 from microos.discovery._discovery import Discovery
 from microos.errors import (
@@ -43,6 +44,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.event._events import Events
 from microos.event._record import Record
 from microos.event._topic import check_own_topic
 from microos.service._current import current_call
@@ -234,7 +236,7 @@ class ServedDatabase:
         """Return whether any node has called `announce_outbox`. No I/O."""
         return any("outbox" in each.labels for each in self._discovery.instances(self.service))
 
-    async def run_outbox(self, publish_events: Callable[[], Awaitable[None]]) -> None:
+    async def run_outbox(self, events: Events) -> None:
         """Publish events, and resign during an outage only if another node can take over.
 
         A leader task that fails backs off for up to a minute, which would delay the first events
@@ -243,7 +245,7 @@ class ServedDatabase:
         clock = self._kernel.runtime.clock
         while True:
             try:
-                await publish_events()
+                await publish_events(self.use, self.is_outbox_announced, events, clock)
             except UnavailableError as error:
                 if error.reason != "connection_lost" or any(
                     each.node != self._kernel.node and each.health != "critical"
@@ -330,7 +332,7 @@ class DatabaseService(Service):
     _passes_errors_through = True
 
 
-def service_of(served: ServedDatabase, publish_events: Callable[[], Awaitable[None]]) -> Service:
+def service_of(served: ServedDatabase, events: Events) -> Service:
     """Return the service that answers the calls of table handles.
 
     Args:
@@ -416,6 +418,6 @@ def service_of(served: ServedDatabase, publish_events: Callable[[], Awaitable[No
 
     @service.leader_task
     async def outbox() -> None:
-        await served.run_outbox(publish_events)
+        await served.run_outbox(events)
 
     return service

@@ -16,6 +16,7 @@ from typing import Any, Literal
 import msgspec
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode
 from microos._base.handle import Handle, any_thread
@@ -172,7 +173,7 @@ class Discovery(Handle):
         self._history: deque[Change] = deque(maxlen=limits.CHANGES_KEPT)
         """The changes of the last hour, oldest first."""
         self._guard = Guard(kernel.settings.gossip)
-        self._stop_timer: Callable[[], None] = _do_nothing
+        self._stop_timer: Callable[[], None] = do_nothing
         """Cancels the next `_rebuild` without a change of the members."""
         self._malformed = 0
         """Number of unreadable records and schemas received from other nodes."""
@@ -417,10 +418,8 @@ class Discovery(Handle):
             limit: Maximum number of heartbeats.
             offset: Number of the newest heartbeats to leave out.
         """
-        heard, behind = (
-            self._kernel.members.gossip.core.last_heard(),
-            self._clock.wall() - self._clock.now(),
-        )
+        heard = self._kernel.members.gossip.core.last_heard()
+        behind = self._clock.wall() - self._clock.now()
         found = [
             Heartbeat(m.node, m.name, m.state.name.lower(), heard[m.node] + behind)
             for m in listed_members(self._kernel.members.all())
@@ -455,7 +454,7 @@ class Discovery(Handle):
         self._records = records
         before = self._snapshot
         for pairs in listed.values():
-            pairs.sort(key=_sort_key)
+            pairs.sort(key=lambda pair: (STATES.index(pair[0].state), pair[0].node))
         snapshot: dict[str, tuple[Instance, ...]] = {}
         for name in sorted(listed):
             instances = tuple(instance for instance, _ in listed[name])
@@ -501,10 +500,6 @@ class Discovery(Handle):
         return (QueueStatistics("discovery.watches", waiting, bound, "latest", 0),)
 
 
-def _do_nothing() -> None:
-    pass
-
-
 def _instance(member: Member, service: ServiceRecord, health: HealthAdvert) -> Instance:
     is_gone = member.state is State.DEAD
     port = service.port or member.address.port
@@ -521,11 +516,6 @@ def _instance(member: Member, service: ServiceRecord, health: HealthAdvert) -> I
         health="critical" if is_gone else health.of(service.name),
         zone=advert_of(member).zone,
     )
-
-
-def _sort_key(pair: tuple[Instance, ServiceRecord]) -> tuple[int, str]:
-    instance, _ = pair
-    return (STATES.index(instance.state), instance.node)
 
 
 def nodes_with(discovery: Discovery, service: str) -> Collection[str] | None:

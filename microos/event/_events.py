@@ -10,7 +10,7 @@ once (`event/_transient.py`), and to the groups of durable subscribers, at least
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import inf
@@ -37,8 +37,8 @@ from microos.event._record import (
     FAILED_WHY,
     Event,
     Found,
-    Reader,
     Record,
+    decode_event,
     decode_record,
     id_of,
     packed_value,
@@ -251,21 +251,18 @@ class Events(Handle):
             return 0
         done = {
             record.id
-            async for page in self._pages(Selection((topic,)), first.events[0].position)
+            async for page in _Pages(self, Selection((topic,)), first.events[0].position)
             for found in page
             if repeated_id(record := decode_record(found.record))
         }
         count = 0
-        async for page in self._pages(letters):
+        async for page in _Pages(self, letters):
             again = [_again(found, topic) for found in page]
             records = [record for record in again if record.id not in done]
             count += len(await self._append(topic, records, timeout))
         return count
 
     # Reading.
-
-    def _pages(self, selection: Selection, after: int = 0) -> _Pages:
-        return _Pages(self._store.end, self._read, selection, after)
 
     async def _read(self, after: int, selection: Selection) -> Page:
         """Return the next events after a position, perhaps none."""
@@ -341,18 +338,20 @@ class Events(Handle):
                 raise ValueError("search: `after` excludes `offset` and `reverse`; leave them out")
             else:
                 page = await self._read(after, selection)
-        reader = Reader(UNTYPED)
-        return [reader.event(found) for found in self._readable(page.events[:limit])]
+        return [decode_event(found, UNTYPED) for found in self._readable(page.events[:limit])]
 
     async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:
         """Return all events with a key, of all topics, in the order in which they were stored."""
         require_text("key", key)
         if not key:
             raise ValueError("chain: the key is empty; events without a key have no chain")
-        reader = Reader(UNTYPED)
-        pages = self._pages(Selection(key=key))
+        pages = _Pages(self, Selection(key=key))
         with self._within("chain", timeout):
-            return [reader.event(found) async for page in pages for found in self._readable(page)]
+            return [
+                decode_event(found, UNTYPED)
+                async for page in pages
+                for found in self._readable(page)
+            ]
 
     @contextmanager
     def _within(self, operation: str, timeout: float) -> Iterator[None]:
@@ -365,12 +364,6 @@ class Events(Handle):
             f"event.{operation} did not finish within {timeout:g} s; retry, or allow more time",
             reason="deadline",
         )
-
-    async def _start_position(self, since: float | None, after: int | None) -> int:
-        """Return the position after which a subscription begins."""
-        if after is not None:
-            return after
-        return await self._store.end() if since is None else 0
 
     async def _read_after(self, after: int, selection: Selection) -> tuple[Sequence[Found], int]:
         """Wait for the next events of a subscription.
@@ -423,7 +416,7 @@ class Events(Handle):
         after = min(until for each in progress for _, until in ((0, each.position), *each.later))
         behind = sum(position <= after for position in opened)
         is_handled = group.progress()
-        async for page in self._pages(group.selection(), after):
+        async for page in _Pages(self, group.selection(), after):
             behind += sum(not is_handled(found.position, found.key) for found in page)
             if behind >= BEHIND_MAX:
                 break
@@ -608,30 +601,27 @@ class Topic(Handle, Generic[T]):
         selection = Selection(
             (self.name,), origin=origin, since=since or 0.0, metadata=dict(metadata or {})
         )
-        return EventReader(self._events, selection, self._codec, since, after)
+        if after is None and since is not None:
+            after = 0
+        return EventReader(self._events, selection, self._codec, after)
 
 
 class EventReader(ClosableIterator[Event[T]]):
     """Iterates over the events of a topic, in order. `Topic.subscribe` returns it."""
 
     def __init__(
-        self,
-        events: Events,
-        selection: Selection,
-        codec: Codec[T],
-        since: float | None,
-        after: int | None,
+        self, events: Events, selection: Selection, codec: Codec[T], after: int | None
     ) -> None:
         self._events = events
         self._selection = selection
-        self._reader = Reader(codec)
-        self._since = since
-        self._after = after
-        self._position = 0
+        self._codec = codec
+        self._starts_at_end = after is None
+        self._position = after or 0
         self._pending: deque[Found] = deque()
 
     async def _acquire(self) -> None:
-        self._position = await self._events._start_position(self._since, self._after)
+        if self._starts_at_end:
+            self._position = await self._events._store.end()
 
     @in_caller
     async def __anext__(self) -> Event[T]:
@@ -639,7 +629,7 @@ class EventReader(ClosableIterator[Event[T]]):
         while True:
             found = await in_node(self._next())
             try:
-                return self._reader.event(found)
+                return decode_event(found, self._codec)
             except RejectedError as error:
                 in_node_now(
                     partial(self._events._report_failure, self._selection.patterns[0], str(error))
@@ -656,15 +646,8 @@ class EventReader(ClosableIterator[Event[T]]):
 class _Pages:
     """Iterates over the selected events that are stored now, without loading all at once."""
 
-    def __init__(
-        self,
-        end: Callable[[], Awaitable[int]],
-        read: Callable[[int, Selection], Awaitable[Page]],
-        selection: Selection,
-        after: int,
-    ) -> None:
-        self._find_end = end
-        self._read = read
+    def __init__(self, events: Events, selection: Selection, after: int = 0) -> None:
+        self._events = events
         self._selection = selection
         self._after = after
         self._end: int | None = None
@@ -674,10 +657,10 @@ class _Pages:
 
     async def __anext__(self) -> tuple[Found, ...]:
         if self._end is None:
-            self._end = await self._find_end()
+            self._end = await self._events._store.end()
         if self._after >= self._end:
             raise StopAsyncIteration
-        page = await self._read(self._after, self._selection)
+        page = await self._events._read(self._after, self._selection)
         self._after = page.position
         return page.events
 

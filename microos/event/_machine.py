@@ -173,9 +173,9 @@ class EventMachine(TypedMachine[Command, Result, _State]):
         self._recent_size = 0
         self._unsaved: dict[str, bytes] = {}
         """Files that this node has not written yet."""
-        self._replace(_State())
+        self.load(_State())
 
-    def _replace(self, state: _State) -> None:
+    def load(self, state: _State) -> None:
         self.last = state.last
         """Position of the newest event that was ever published; 0 if there is none."""
         self.keep = state.keep
@@ -192,6 +192,10 @@ class EventMachine(TypedMachine[Command, Result, _State]):
         self._ids = IdWindow(state.ids)
         self.is_paused = state.is_paused
         """Whether new events are refused, because the leader's disk is nearly full."""
+        files = {closed.file for closed in self.closed}
+        for file in [file for file in self.recent if file not in files]:
+            self.forget(file)
+        self._unsaved = {file: data for file, data in self._unsaved.items() if file in files}
 
     def execute(
         self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
@@ -365,13 +369,6 @@ class EventMachine(TypedMachine[Command, Result, _State]):
             self._ids.freeze(),
             self.is_paused,
         )
-
-    def load(self, state: _State) -> None:
-        self._replace(state)
-        files = {closed.file for closed in self.closed}
-        for file in [file for file in self.recent if file not in files]:
-            self.forget(file)
-        self._unsaved = {file: data for file, data in self._unsaved.items() if file in files}
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(chunks and ids)."""

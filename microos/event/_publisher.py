@@ -106,18 +106,12 @@ class Publisher:
             try:
                 await self._commit(part, deadline)
             except MicroosError as error:
-                if isinstance(error, RejectedError) and len(part) > 1:
-                    for request in part:  # One of them is refused. The others are not to blame.
-                        await self._commit_alone(request, deadline)
-                else:
-                    for request in part:
+                for request in part:
+                    if isinstance(error, RejectedError) and len(part) > 1:
+                        # One of them was rejected. The others are not to blame.
+                        await self.write([], [request], deadline)
+                    else:
                         request.result = copy(error)
-
-    async def _commit_alone(self, request: _Request, deadline: float) -> None:
-        try:
-            await self._commit([request], deadline)
-        except MicroosError as error:
-            request.result = error
 
     async def _commit(self, requests: Sequence[_Request], deadline: float) -> None:
         records = tuple(record for request in requests for record in request.records)

@@ -138,33 +138,26 @@ def has_json(record: Record) -> bool:
     return is_json(media_type(record.content_type))
 
 
-class Reader(Generic[T]):
-    """Turns records into events with values of one type."""
+def decode_event(found: Found, codec: Codec[T]) -> Event[T]:
+    """Return an event. If any type is allowed, a value that is damaged is returned as bytes.
 
-    def __init__(self, codec: Codec[T]) -> None:
-        self._of = codec.hint
-        self._codec = codec
-
-    def event(self, found: Found, attempt: int = 1) -> Event[T]:
-        """Return an event. If any type is allowed, a value that is damaged is returned as bytes.
-
-        Raises:
-            RejectedError: Its value is not of this type.
-        """
-        record = decode_record(found.record)
-        try:
-            if has_json(record):
-                value = self._codec.decode(record.data, "json", is_foreign=True)
-            else:
-                value = self._codec.decode(packed_value(record, self._of))
-        except ValueError as error:
-            if self._of is Any:
-                return event_of(record, found.position, record.data, attempt)
-            raise RejectedError(
-                f"event {id_of(record, found.position)} of {record.topic!r} is not of type "
-                f"{type_name(self._of)}: {error}; declare the type that is published"
-            ) from error
-        return event_of(record, found.position, value, attempt)
+    Raises:
+        RejectedError: If the value is not of the codec's type.
+    """
+    record = decode_record(found.record)
+    try:
+        if has_json(record):
+            value = codec.decode(record.data, "json", is_foreign=True)
+        else:
+            value = codec.decode(packed_value(record, codec.hint))
+    except ValueError as error:
+        if codec.hint is Any:
+            return event_of(record, found.position, record.data)
+        raise RejectedError(
+            f"event {id_of(record, found.position)} of {record.topic!r} is not of type "
+            f"{type_name(codec.hint)}: {error}; declare the type that is published"
+        ) from error
+    return event_of(record, found.position, value)
 
 
 def event_of(record: Record, position: int, value: Any, attempt: int = 1) -> Event[Any]:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+import msgspec
 import trio
 
 from microos._base import limits
@@ -100,14 +101,13 @@ THREADS = 32
 """Most requests of this node at once. Others wait."""
 
 
-class _Request:
+class _Request(msgspec.Struct, eq=False):
     """Some events to store together."""
 
-    def __init__(self, records: Sequence[bytes]) -> None:
-        self.records = records
-        self.is_sent = False
-        self.result: Published | MicroosError | None = None
-        self.done = trio.Event()
+    records: Sequence[bytes]
+    is_sent: bool = False
+    result: Published | MicroosError | None = None
+    done: trio.Event = msgspec.field(default_factory=trio.Event)
 
 
 class RedisLog:

@@ -21,7 +21,7 @@ that fails, its consumers leave their groups through the leader, which doesn't n
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -132,12 +132,12 @@ class Groups:
         name: str,
         publish_dead_letter: Callable[[str, DeadLetter], Awaitable[None]],
     ) -> None:
-        self._kernel = kernel
-        self._store = store
-        self._name = name
-        self._publish_dead_letter = publish_dead_letter
+        self.kernel = kernel
+        self.store = store
+        self.name = name
+        self.publish_dead_letter = publish_dead_letter
         self.machine = GroupMachine()
-        self._members: list[GroupMember] = []
+        self.members: list[GroupMember] = []
         self._expired = Counter(
             "microos_events_expired",
             "Events that were removed before a group has handled them.",
@@ -147,7 +147,7 @@ class Groups:
         kernel.machines.register(self.machine, self._on_event)
 
     def _on_event(self, event: object) -> None:
-        for member in self._members:
+        for member in self.members:
             if isinstance(event, Restored) or (
                 isinstance(event, GroupChanged) and event.group == member.declared.group
             ):
@@ -155,28 +155,28 @@ class Groups:
 
     async def wait_joined(self) -> None:
         """Wait until the handlers of this node will get all further events."""
-        for member in self._members:
+        for member in self.members:
             await member.has_joined.wait()
 
     def waiting(self) -> list[str]:
         """Return the handlers of this node that have not joined their group yet."""
-        return [member.declared.name for member in self._members if not member.has_joined.is_set()]
+        return [member.declared.name for member in self.members if not member.has_joined.is_set()]
 
     async def _watch(self) -> None:
         """Keep this node's consumers out of their groups while it can't read new events."""
-        clock, observe = self._kernel.runtime.clock, self._kernel.runtime.observe
+        clock, observe = self.kernel.runtime.clock, self.kernel.runtime.observe
         while True:
             await clock.sleep_until(next_second(clock.now() + PROBE_INTERVAL - 1))
-            if not any(member.core for member in self._members):
+            if not any(member.core for member in self.members):
                 continue
             if why := await self._probe():
                 observe("event", ConsumersStalled(why))
-                for member in self._members:
+                for member in self.members:
                     member.stall()
                 while await self._probe():
                     pass
                 observe("event", ConsumersResumed())
-            for member in self._members:
+            for member in self.members:
                 member.resume()
 
     async def _probe(self) -> str:
@@ -184,19 +184,19 @@ class Groups:
 
         A failure always takes `PROBE_TIMEOUT`.
         """
-        clock = self._kernel.runtime.clock
+        clock = self.kernel.runtime.clock
         why = ""
         with clock.timeout_at(clock.now() + PROBE_TIMEOUT):
             while True:
                 try:
-                    await self._kernel.log.barrier(timeout=PROBE_TIMEOUT)
-                    await self._store.end()
+                    await self.kernel.log.barrier(timeout=PROBE_TIMEOUT)
+                    await self.store.end()
                     return ""
                 except MicroosError as error:
                     why = str(error)
                 await clock.sleep_until(clock.now() + PAUSE)
         return (
-            self._kernel.readiness.reason()
+            self.kernel.readiness.reason()
             or why
             or f"this node couldn't catch up within {PROBE_TIMEOUT:g} s; check its disk and network"
         )
@@ -213,7 +213,7 @@ class Groups:
                     if group.members
                     else f"start a member of the group, or run `microos event forget {name}`"
                 )
-                self._kernel.runtime.observe("event", EventsExpired(name, count, advice))
+                self.kernel.runtime.observe("event", EventsExpired(name, count, advice))
 
     def add(self, declared: DurableSubscription, subscriber: Subscriber) -> None:
         """Let a handler take part once the node starts.
@@ -221,7 +221,7 @@ class Groups:
         Raises:
             ValueError: Another handler of the group has other topics.
         """
-        for member in self._members:
+        for member in self.members:
             other = member.declared
             if other.group == declared.group and set(other.patterns) != set(declared.patterns):
                 # Each event goes to one of them, and the wrong one would leave it out.
@@ -230,55 +230,28 @@ class Groups:
                     "different topics; choose another group for one of them, or declare one "
                     "handler for all these topics"
                 )
-        member = GroupMember(
-            self._kernel,
-            self._store,
-            self.machine,
-            declared,
-            subscriber,
-            number=len(self._members) + 1,
-            node=self._name,
-            neighbors=self._members,
-            publish_dead_letter=self._publish_dead_letter,
-        )
-        if not self._members:
-            self._kernel.tasks.on_start(self._watch)
-        self._members.append(member)
-        self._kernel.access.on_change.append(member.notify)
-        self._kernel.tasks.on_start(member.run)
-        self._kernel.shutdown.leases.stopping.callbacks.append(member.stop)
+        member = GroupMember(self, declared, subscriber)
+        if not self.members:
+            self.kernel.tasks.on_start(self._watch)
+        self.members.append(member)
+        self.kernel.access.on_change.append(member.notify)
+        self.kernel.tasks.on_start(member.run)
+        self.kernel.shutdown.leases.stopping.callbacks.append(member.stop)
 
 
 class GroupMember:
-    """One handler of this node as a member of its group.
-
-    Args:
-        neighbors: All consumers of this node, including this one.
-    """
+    """One handler of this node as a member of its group."""
 
     def __init__(
-        self,
-        kernel: Kernel,
-        store: EventStore,
-        machine: GroupMachine,
-        declared: DurableSubscription,
-        subscriber: Subscriber,
-        *,
-        number: int,
-        node: str,
-        neighbors: Sequence[GroupMember],
-        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[None]],
+        self, groups: Groups, declared: DurableSubscription, subscriber: Subscriber
     ) -> None:
         self.declared = declared
-        self._kernel = kernel
+        self._groups = groups
+        self._kernel = kernel = groups.kernel
         self._clock = kernel.runtime.clock
-        self._store = store
-        self._machine = machine
+        self._store = groups.store
         self._subscriber = subscriber
-        self._number = number
-        self._node = node
-        self._neighbors = neighbors
-        self._publish_dead_letter = publish_dead_letter
+        self._number = len(groups.members) + 1
         self._selection = Selection(declared.patterns)
         self._changed = trio.Event()
         self._is_assigned = False
@@ -378,24 +351,24 @@ class GroupMember:
                 await self._submit(session, Leave(declared.group, self._number))
             finally:
                 self.core = None
-                for each in self._neighbors:
+                for each in self._groups.members:
                     each.notify()
                 unregister()
 
     def _may_isolate(self) -> bool:
-        return not any(each.core and each.core.is_isolating for each in self._neighbors)
+        return not any(each.core and each.core.is_isolating for each in self._groups.members)
 
     async def _join(self, session: Session) -> None:
         """Join the group, and create it if it doesn't exist."""
         name, patterns, start = self.declared.group, self.declared.patterns, self.declared.start
         if start is None and all(pattern.startswith(OWN) for pattern in patterns):
             start = "latest"
-        is_new = name not in self._machine.groups
+        is_new = name not in self._groups.machine.groups
         end = await self._store.end()
         after, platform_after = end if start == "latest" else 0, 0 if start else end
-        join = Join(name, self._number, after, self._node, patterns, platform_after)
+        join = Join(name, self._number, after, self._groups.name, patterns, platform_after)
         await self._submit(session, join)
-        group = self._machine.groups.get(name)
+        group = self._groups.machine.groups.get(name)
         member = session.id, self._number
         if group is None or group.member(member) is None:
             return  # The session has ended, or this node has stalled and leaves again.
@@ -471,7 +444,7 @@ class GroupMember:
 
     async def _assign(self, core: Consumer, session: Session) -> None:
         """Compare the partitions of the core with those in the replicated state."""
-        owned = self._machine.owned(self.declared.group, (session.id, self._number))
+        owned = self._groups.machine.owned(self.declared.group, (session.id, self._number))
         must_leave = self._must_leave
         new = [] if must_leave else sorted(owned.keys() - core.partitions)
         in_doubt = any(owned[number].progress.crashes for number in new)
@@ -540,7 +513,7 @@ class GroupMember:
                 session.end("revoked")  # This cancels the membership.
             core.reported()
             self.notify()
-            for each in self._neighbors:
+            for each in self._groups.members:
                 each._progressed.unpark_all()  # It may have been waiting for its turn to isolate.
 
     # Handling.
@@ -658,7 +631,7 @@ class GroupMember:
         is_refused = False
         while True:
             try:
-                await self._publish_dead_letter(self.declared.group, letter)
+                await self._groups.publish_dead_letter(self.declared.group, letter)
                 return True
             except MicroosError as error:
                 if isinstance(error, RejectedError) and not is_refused:

@@ -43,8 +43,6 @@ from microos.discovery._record import Subscription
 from microos.errors import (
     LimitError,
     MicroosError,
-    OverloadedError,
-    RejectedError,
     RemoteProtocolError,
     UnavailableError,
 )
@@ -382,7 +380,11 @@ class Messages:
             self._overloaded.pop(name, None)
         elif name not in self._overloaded:
             self._overloaded[name] = None
-            self.failed(sent, _overloaded(name))
+            why = (
+                f"{name} has too many messages to handle, so it refuses further ones; "
+                "make it faster, or add a member to its group"
+            )
+            self.failed(sent, why)
         return has_room
 
     def _may_send(self, topic: str, sender: NodeId) -> bool:
@@ -403,10 +405,9 @@ class Messages:
         incoming = Incoming(
             name, arguments, sender, deadline, 1, NO_METADATA, 0, sent.span, is_own=True
         )
-        failure: MicroosError | None = UnavailableError(
+        failure: str | None = (
             f"{name} did not end within {subscriber.timeout:g} s and was cancelled; "
-            "pass a longer timeout to `Service.on`",
-            reason="deadline",
+            "pass a longer timeout to `Service.on`"
         )
         try:
             with self._clock.timeout_at(deadline):
@@ -414,16 +415,16 @@ class Messages:
                 failure = None
         except MicroosError as error:
             # An exception of the handler itself has already been logged.
-            failure = None if error.reason == "handler" else error
+            failure = None if error.reason == "handler" else str(error)
         finally:
             self._running[name] -= 1
         if failure is not None:
             self.failed(sent, failure)
         return b""
 
-    def failed(self, sent: Sent, error: MicroosError) -> None:
+    def failed(self, sent: Sent, why: str) -> None:
         """Report a message that was not handled."""
-        note = MessageFailed(sent.subscription, sent.topic, str(error))
+        note = MessageFailed(sent.subscription, sent.topic, why)
         self._kernel.runtime.observe("messages", note)
 
     def subscribe(self, *patterns: str, type: Any, group: str) -> MessageReader[Any]:
@@ -510,7 +511,6 @@ class MessageReader(ClosableIterator[Message[T]]):
         self._inbox = _Inbox(subscription)
         self._messages = messages
         self._access = messages.access
-        self._type = type
         self._codec = codec_of(type, f"subscription to {subscription.patterns[0]!r}")
 
     async def _acquire(self) -> Release:
@@ -525,8 +525,8 @@ class MessageReader(ClosableIterator[Message[T]]):
             try:
                 return Message(sent.topic, self._codec.decode(sent.value))
             except (InvalidValueError, MicroosError) as error:
-                why = f"the message is not of type {type_name(self._type)}: {error}"
-                in_node_now(partial(self._messages.failed, sent, RejectedError(why)))
+                why = f"the message is not of type {type_name(self._codec.hint)}: {error}"
+                in_node_now(partial(self._messages.failed, sent, why))
 
     async def _next(self) -> Any:
         # These messages were acknowledged to their publishers, so closing must not drop them.
@@ -544,11 +544,3 @@ class MessageReader(ClosableIterator[Message[T]]):
             inbox.waiting_bytes -= len(sent.value)
             if not self._access.guards_data or self._access.allows("event.read", sent.topic):
                 return sent
-
-
-def _overloaded(name: str) -> OverloadedError:
-    return OverloadedError(
-        f"{name} has too many messages to handle, so it refuses further ones; "
-        "make it faster, or add a member to its group",
-        reason="queue_full",
-    )

@@ -18,17 +18,25 @@ server such as Redis.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
 from math import inf
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
 
 import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_text
 from microos._base.codec import type_name
-from microos._base.handle import Handle, any_thread, caller_executor, in_caller, in_node, run_here
+from microos._base.handle import (
+    Executor,
+    Handle,
+    any_thread,
+    caller_executor,
+    in_caller,
+    in_node,
+    run_here,
+)
 from microos._base.types import Version
 from microos._values import Codec, InvalidValueError, codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UncertainError
@@ -46,11 +54,7 @@ from microos.ring.entry import (
 from microos.ring.find import Page
 
 K = TypeVar("K", bound=str | bytes)
-R = TypeVar("R")
 T = TypeVar("T")
-
-Run = Callable[[Callable[[], R]], Awaitable[R]]
-"""Runs a function of the program in the right thread (`handle.Executor`)."""
 
 Level = Literal["one", "quorum"]
 """A consistency level: how many replicas must respond."""
@@ -73,6 +77,16 @@ class Item(msgspec.Struct, Generic[T], frozen=True):
     """Remaining lifetime [s]. None: until it is deleted."""
 
 
+class BucketOptions(NamedTuple):
+    """The arguments of `Kv.bucket` that apply to every kind of bucket, and the default timeout."""
+
+    name: str
+    type: Any
+    ttl: float | None
+    consistency: Level
+    timeout: float
+
+
 class _NoValue(Exception):
     """The key has no value, so there is nothing to change."""
 
@@ -80,15 +94,8 @@ class _NoValue(Exception):
 class Bucket(Handle, Generic[T]):
     """A handle to a bucket. Made by `node.kv.bucket`."""
 
-    def __init__(
-        self,
-        name: str,
-        type: Any,
-        *,
-        ttl: float | None,
-        consistency: Level,
-        timeout: float,
-    ) -> None:
+    def __init__(self, options: BucketOptions) -> None:
+        name, type, ttl, consistency, timeout = options
         require_text("a bucket name", name)
         if not name or "\0" in name or len(name.encode()) > limits.KV_BUCKET_TEXT:
             raise ValueError(
@@ -144,8 +151,6 @@ class Bucket(Handle, Generic[T]):
         """
         one, wait = self._is_one(consistency), self._wait(timeout)
         entry = await in_node(self._read(_key(key), one, wait))
-        if entry is None or is_tombstone(entry):
-            return None
         return self._item(key, entry)
 
     async def exists(
@@ -251,19 +256,11 @@ class Bucket(Handle, Generic[T]):
         The state is an `Item`, or None without a value. A slow reader skips states, and always
         receives the newest. While the owners of the key cannot be reached, the iterator waits.
         """
-        data = _key(key)
+        return KeyWatch(self, key, _key(key))
 
-        def state_of(entry: bytes | None) -> Item[T] | None:
-            return None if entry is None or is_tombstone(entry) else self._item(key, entry)
-
-        def read() -> Awaitable[bytes | None]:
-            return self._read(data, False, self._wait(None))
-
-        return KeyWatch(
-            read, lambda known: self._wait_for_newer(data, known), self._pause, state_of
-        )
-
-    def _item(self, key: str | bytes, entry: bytes) -> Item[T]:
+    def _item(self, key: str | bytes, entry: bytes | None) -> Item[T] | None:
+        if entry is None or is_tombstone(entry):
+            return None
         left = end_of(entry)
         return Item(
             self._decoded(key, value_of(entry)),
@@ -443,7 +440,7 @@ class Bucket(Handle, Generic[T]):
         initial: T,
         ttl: float | None,
         timeout: float | None,
-        executor: Run[Any],
+        executor: Executor,
     ) -> T:
         data = _key(key)
         lifetime = _checked_ttl(ttl)
@@ -564,7 +561,7 @@ class Bucket(Handle, Generic[T]):
         key: bytes,
         change: Callable[[bytes | None], bytes],
         wait: float,
-        run: Run[Any],
+        run: Executor,
     ) -> None:
         """Replace an entry by `change(entry)` atomically."""
         raise NotImplementedError

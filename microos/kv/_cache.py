@@ -28,6 +28,7 @@ import logging
 from contextlib import suppress
 from functools import partial
 
+import msgspec
 import trio
 
 from microos._base.types import Version
@@ -46,7 +47,7 @@ CLEAR_CONCURRENCY = 32
 """How many keys `clear` invalidates concurrently."""
 
 
-class Cache:
+class Cache(msgspec.Struct, eq=False):
     """The encoded results of one function. Its methods run in the node's thread.
 
     Args:
@@ -57,22 +58,13 @@ class Cache:
         timeout: Seconds until a claim expires, and that a caller waits for others in total.
     """
 
-    def __init__(
-        self,
-        kernel: Kernel,
-        name: str,
-        values: Bucket[bytes],
-        claims: Bucket[bytes],
-        ttl: float,
-        timeout: float,
-    ) -> None:
-        self.kernel = kernel
-        self.name = name
-        self.values = values
-        self.claims = claims
-        self.ttl = ttl
-        self.timeout = timeout
-        self._reported: set[type] = set()
+    kernel: Kernel
+    name: str
+    values: Bucket[bytes]
+    claims: Bucket[bytes]
+    ttl: float
+    timeout: float
+    _reported: set[type] = set()
 
     def report_unstored(self, error: Exception) -> None:
         """Log that a result could not be stored, once for each class of error."""

@@ -488,9 +488,8 @@ class StoreDriver:
                 if answers:
                     self._send(core, ask)  # Its answer did not fit into the page.
                 else:
-                    receive(
-                        AnswerMissing(ask.token, not isinstance(outcome, UnavailableError)), now
-                    )
+                    may_have_arrived = not isinstance(outcome, UnavailableError)
+                    receive(AnswerMissing(ask.token, may_have_arrived), now)
             self._pump(core)
 
         requests = tuple([ask.request for ask in asks if isinstance(ask.request, Single)])

@@ -35,6 +35,7 @@ from microos.kv._durable_machine import (
     Declare,
     DurableMachine,
     DurableNames,
+    Entry,
     KeysTouched,
     Name,
     Tick,
@@ -43,7 +44,7 @@ from microos.kv._durable_machine import (
 )
 from microos.raft.notes import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
-from microos.ring.entry import HEAD, end_of, pack, value_of, version_of
+from microos.ring.entry import end_of, pack, value_of, version_of
 
 TICK_INTERVAL = 5.0
 """Most seconds between two commands while any key has a TTL. A new leader continues from the log
@@ -64,7 +65,6 @@ POLL_GAP = 0.005
 RETRY = 0.1
 """Seconds before a failed tick or poll is repeated, and between checks of the voters."""
 
-_Entry = Annotated[bytes, msgspec.Meta(min_length=HEAD)]
 _Revision = Annotated[int, msgspec.Meta(ge=0)]
 
 
@@ -98,7 +98,7 @@ class DurableUsage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReadResponse(msgspec.Struct, frozen=True, array_like=True):
-    entries: Sequence[_Entry | None] = ()
+    entries: Sequence[Entry | None] = ()
     """For `Get`: the entries of as many of the first names as fit into one response."""
     names: Sequence[Name] = ()
     usage: DurableUsage = DurableUsage()
@@ -114,7 +114,7 @@ ReadRequest = Get | Find | EndTurn | Describe
 _decode_request: Decoder[ReadRequest] = Decoder(ReadRequest)
 _decode_response: Decoder[ReadResponse] = Decoder(ReadResponse)
 _decode_name: Decoder[bytes] = Decoder(Name)
-_decode_entry: Decoder[bytes | None] = Decoder(_Entry | None)
+_decode_entry: Decoder[bytes | None] = Decoder(Entry | None)
 _decode_revision: Decoder[int] = Decoder(_Revision)
 _decode_changes: Decoder[ChangedKeys] = Decoder(ChangedKeys)
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from microos._base import limits
+from microos._base.handle import Executor
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
 from microos.errors import (
@@ -17,7 +18,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.kv._bucket import Bucket, Level, Run, batches
+from microos.kv._bucket import Bucket, BucketOptions, batches
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
 from microos.kv._durable_machine import Conflict, Write
@@ -34,23 +35,14 @@ class DurableBucket(Bucket[T]):
     """A bucket whose keys are in the replicated log. It ignores the consistency level."""
 
     def __init__(
-        self,
-        kernel: Kernel,
-        driver: StoreDriver,
-        store: DurableStore,
-        name: str,
-        type: Any,
-        *,
-        ttl: float | None,
-        consistency: Level,
-        timeout: float,
+        self, options: BucketOptions, kernel: Kernel, driver: StoreDriver, store: DurableStore
     ) -> None:
-        super().__init__(name, type, ttl=ttl, consistency=consistency, timeout=timeout)
+        super().__init__(options)
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._driver = driver
         self._store = store
-        self._prefix = name_of(name, b"")
+        self._prefix = name_of(self.name, b"")
 
     def _span(self, operation: str) -> Any:
         name = f"{operation} {self.name}"
@@ -142,7 +134,7 @@ class DurableBucket(Bucket[T]):
         return results
 
     async def _change(
-        self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Run[Any]
+        self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Executor
     ) -> None:
         with self._span("update"):
             time_left = self._time_left(await self._begin(wait, writes=True))

@@ -50,7 +50,7 @@ Name = Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
 """A bucket, a zero byte and a key."""
 
 _Value = Annotated[bytes, msgspec.Meta(max_length=limits.KV_VALUE_MAX)]
-_Entry = Annotated[bytes, msgspec.Meta(min_length=HEAD)]
+Entry = Annotated[bytes, msgspec.Meta(min_length=HEAD)]
 _Version = Annotated[bytes, msgspec.Meta(min_length=VERSION, max_length=VERSION)]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Bucket = Annotated[str, msgspec.Meta(max_length=limits.KV_BUCKET_TEXT)]
@@ -99,7 +99,7 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     clock: _Number = 0
     quota: _Number = limits.KV_DURABLE_QUOTA
     names: list[bytes] = []
-    entries: list[_Entry] = []
+    entries: list[Entry] = []
 
 
 class DurableMachine(TypedMachine[Command, Result, _State]):

@@ -12,7 +12,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos.errors import RejectedError
 from microos.gossip.members import State
-from microos.kv._bucket import Bucket, Level
+from microos.kv._bucket import Bucket, BucketOptions, Level
 from microos.kv._cache import Cache
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore, DurableUsage
@@ -135,28 +135,11 @@ class Kv(Handle):
                 f"bucket {name!r}: a durable bucket never drops values, so it can't have "
                 "evict=True; remove one of the two options"
             )
+        options = BucketOptions(name, type, ttl, consistency, self._timeout)
         if durable:
-            return DurableBucket(
-                self._kernel,
-                self._driver,
-                self._durable,
-                name,
-                type,
-                ttl=ttl,
-                consistency=consistency,
-                timeout=self._timeout,
-            )
-        return RingBucket(
-            self._driver,
-            self._kernel.access,
-            self._durable.declared,
-            name,
-            type,
-            ttl=ttl,
-            consistency=consistency,
-            timeout=self._timeout,
-            evict=evict,
-        )
+            return DurableBucket(options, self._kernel, self._driver, self._durable)
+        access, declared = self._kernel.access, self._durable.declared
+        return RingBucket(options, self._driver, access, declared, evict=evict)
 
     @any_thread
     def existing_bucket(self, name: str, type: Any = Any) -> Bucket[Any]:
@@ -177,10 +160,13 @@ class Kv(Handle):
         Raises:
             NoQuorumError: No majority of the voters responded in time.
         """
-        if timeout is not None:
-            require_seconds("timeout", timeout)
-        wait = self._timeout if timeout is None else timeout
-        return await self._durable.usage(self._driver.deadline_after(wait))
+        return await self._durable.usage(self._driver.deadline_after(self._wait(timeout)))
+
+    def _wait(self, timeout: float | None) -> float:
+        if timeout is None:
+            return self._timeout
+        require_seconds("timeout", timeout)
+        return timeout
 
     def last_loss(self) -> DataLoss | None:
         """Return when in-memory data of applications was last lost, or None if never. No I/O."""
@@ -218,10 +204,7 @@ class Kv(Handle):
         Cost:
             One request to all owners for each bucket. So there are at most 100 names.
         """
-        if timeout is not None:
-            require_seconds("timeout", timeout)
-        clock = self._kernel.runtime.clock
-        deadline = clock.now() + (self._timeout if timeout is None else timeout)
+        deadline = self._driver.deadline_after(self._wait(timeout))
         found: list[str] = []
         after, page = b"", Page([], False)
         while not page.is_last and len(found) < BUCKETS_MAX:
@@ -262,8 +245,7 @@ class Kv(Handle):
             NoQuorumError: No majority of the voters answered; nothing was changed.
             UncertainError: The change may have happened.
         """
-        if timeout is not None:
-            require_seconds("timeout", timeout)
+        wait = self._wait(timeout)
         members, holdings = self._kernel.members.all(), self._ring().holdings
         named = [member.node for member in members if node in (member.name, member.node)]
         if any(m.node in named and m.state in (State.ALIVE, State.SUSPECT) for m in members):
@@ -279,7 +261,6 @@ class Kv(Handle):
                 f"node {node!r} owns no slots, so there is nothing to give up; "
                 "`microos ring show` lists the owners"
             )
-        wait = self._timeout if timeout is None else timeout
         return (await self._kernel.log.execute(OwnershipMachine, Gone(owners), timeout=wait)).count
 
     def statistics(self) -> KvStatistics:

@@ -87,13 +87,11 @@ class LossMachine(TypedMachine[Command, None, _State]):
     ) -> None:
         last = self.last
         if isinstance(command, Holding):
-            self.holders = tuple(sorted({*self.holders, *command.add} - {*command.remove}))[
-                :HOLDERS_MAX
-            ]
+            holders = {*self.holders, *command.add} - {*command.remove}
+            self.holders = tuple(sorted(holders))[:HOLDERS_MAX]
         elif last is None or command.revision > last.revision:
-            if (
-                last is not None and last.ring_epoch == command.ring_epoch
-            ):  # Slots settle in batches.
+            # Slots settle in batches.
+            if last is not None and last.ring_epoch == command.ring_epoch:
                 slots = min(SLOTS, last.slots + command.slots)
                 command = msgspec.structs.replace(command, time=last.time, slots=slots)
             self.last = command

@@ -32,11 +32,8 @@ class _Memcached(Server):
     def __init__(self, address: str, timeout: float) -> None:
         try:
             # Only programs that use it have installed it.
-            from pymemcache import PooledClient  # type: ignore[import-untyped]
-            from pymemcache.exceptions import (  # type: ignore[import-untyped]
-                MemcacheClientError,
-                MemcacheError,
-            )
+            from pymemcache import PooledClient
+            from pymemcache.exceptions import MemcacheClientError, MemcacheError
         except ImportError as error:
             raise ImportError(missing_extra("the memcached backend", "memcached")) from error
         self.timeout = timeout

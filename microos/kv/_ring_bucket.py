@@ -7,10 +7,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 from microos._base import limits
+from microos._base.handle import Executor
 from microos._base.types import Version
 from microos._security.access import Access
 from microos.errors import MicroosError, RejectedError
-from microos.kv._bucket import Bucket, Level, Run, batches
+from microos.kv._bucket import Bucket, BucketOptions, batches
 from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
 from microos.kv._update import UpdateTarget
@@ -29,24 +30,20 @@ class RingBucket(Bucket[T]):
 
     def __init__(
         self,
+        options: BucketOptions,
         driver: StoreDriver,
         access: Access,
         durable: DurableNames,
-        name: str,
-        type: Any,
         *,
-        ttl: float | None,
-        consistency: Level,
-        timeout: float,
         evict: bool,
     ) -> None:
-        super().__init__(name, type, ttl=ttl, consistency=consistency, timeout=timeout)
+        super().__init__(options)
         self._driver = driver
         self._access = access
         self._durable = durable
         self._flags = EVICTABLE if evict else 0
-        self._seed = seed_of(name)
-        self._prefix = name_of(name, b"")
+        self._seed = seed_of(self.name)
+        self._prefix = name_of(self.name, b"")
 
     def _check(self, operation: str) -> None:
         if self._access.guards_data:
@@ -194,7 +191,7 @@ class RingBucket(Bucket[T]):
         key: bytes,
         change: Callable[[bytes | None], bytes],
         wait: float,
-        run: Run[Any],
+        run: Executor,
     ) -> None:
         self._check("kv.write")
         slot, name = slot_of(self._seed, key), self._prefix + key

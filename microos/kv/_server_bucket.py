@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeVar, cast, overload
 
 import trio
 
-from microos._base.handle import Handle
+from microos._base.handle import Executor, Handle, run_here
 from microos._base.types import Version
 from microos._cluster.combiner import CONFLICT_BACKOFF
 from microos._portal.proxy import Bridge, Proxy, make_proxy
@@ -34,7 +34,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.kv._bucket import Bucket, Run
+from microos.kv._bucket import Bucket, BucketOptions
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import (
     end_of,
@@ -104,9 +104,9 @@ class ServerBucket(Bucket[T]):
     """
 
     def __init__(
-        self, server: Server, run: Run[Any], name: str, type: Any, ttl: float | None
+        self, server: Server, run: Executor, name: str, type: Any, ttl: float | None
     ) -> None:
-        super().__init__(name, type, ttl=ttl, consistency="quorum", timeout=server.timeout)
+        super().__init__(BucketOptions(name, type, ttl, "quorum", server.timeout))
         if ":" in name:
             raise ValueError(f"a bucket name on a server has no colon, found {name!r}")
         self._server = server
@@ -195,7 +195,7 @@ class ServerBucket(Bucket[T]):
         return [number_of(version) for version in versions]
 
     async def _change(
-        self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Run[Any]
+        self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Executor
     ) -> None:
         until, conflicts = time.monotonic() + wait, 0
         while True:
@@ -232,7 +232,7 @@ class ServerBucket(Bucket[T]):
         return known
 
     async def _pause(self, seconds: float) -> None:
-        if self._run_blocking is _in_this_thread:
+        if self._run_blocking is run_here:
             time.sleep(seconds)  # noqa: ASYNC251 - a bucket for threads has no event loop
         elif trio.lowlevel.in_trio_task():
             await trio.sleep(seconds)
@@ -257,10 +257,6 @@ async def _in_worker_thread(function: Callable[[], R]) -> R:
     except RuntimeError:
         return await trio.to_thread.run_sync(function, abandon_on_cancel=True)
     return await asyncio.to_thread(function)
-
-
-async def _in_this_thread(function: Callable[[], R]) -> R:
-    return function()
 
 
 class _BlockingIterator(IteratorProxy):
@@ -315,4 +311,4 @@ class ServerBuckets:
 
     def blocking_bucket(self, name: str, type: Any = Any, *, ttl: float | None = None) -> Any:
         """Return a bucket for threads: the same methods, which block."""
-        return _Blocking().wrap(ServerBucket(self._server, _in_this_thread, name, type, ttl))
+        return _Blocking().wrap(ServerBucket(self._server, run_here, name, type, ttl))

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
 
+import msgspec
+
 from microos._base.types import Version
 from microos.errors import MicroosError
 from microos.ring.conditional_write import UPDATE_HOLD
@@ -21,18 +23,17 @@ Run = Callable[[Callable[[StoreCore, float], int], float, int], Awaitable[object
 """Runs one operation of the core and returns its result (`StoreDriver.run`)."""
 
 
-class UpdateTarget:
+class UpdateTarget(msgspec.Struct, frozen=True):
     """Adapts one key of the store to `_cluster/combiner.py`. Its state is the key's entry."""
 
-    def __init__(self, run: Run, slot: int, name: bytes, flags: int) -> None:
-        self._run = run
-        self._slot = slot
-        self._name = name
-        self._flags = flags
+    run: Run
+    slot: int
+    name: bytes
+    flags: int
 
     async def read(self, deadline: float) -> bytes | None:
-        slot, name = self._slot, self._name
-        entry = await self._run(
+        slot, name = self.slot, self.name
+        entry = await self.run(
             lambda core, now: core.begin_update(slot, name, deadline=deadline, now=now), deadline, 0
         )
         assert entry is None or isinstance(entry, bytes)
@@ -44,10 +45,10 @@ class UpdateTarget:
         is_absent = before is None or is_tombstone(before)
         condition = Version(0) if is_absent else number_of(shown_version_of(before))
         keeps_expiry = before is not None and not is_absent and left == end_of(before)
-        await self._run(
+        await self.run(
             lambda core, now: core.write_if(
-                self._slot,
-                self._name,
+                self.slot,
+                self.name,
                 value,
                 left=left,
                 condition=condition,
@@ -55,19 +56,15 @@ class UpdateTarget:
                 now=now,
                 is_update=True,
                 keeps_expiry=keeps_expiry,
-                flags=self._flags,
+                flags=self.flags,
             ),
             deadline,
             len(value),
         )
 
     async def release(self) -> None:
-        slot, name = self._slot, self._name
-        with suppress(
-            MicroosError
-        ):  # After `UPDATE_HOLD` the coordinator ends the update by itself.
-            await self._run(
-                lambda core, now: core.end_update(slot, name, deadline=now + UPDATE_HOLD, now=now),
-                inf,
-                0,
-            )
+        def begin(core: StoreCore, now: float) -> int:
+            return core.end_update(self.slot, self.name, deadline=now + UPDATE_HOLD, now=now)
+
+        with suppress(MicroosError):  # After `UPDATE_HOLD` the coordinator ends the update itself.
+            await self.run(begin, inf, 0)

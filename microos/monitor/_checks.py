@@ -43,10 +43,6 @@ class Check(msgspec.Struct, frozen=True):
     critical: bool
     fail_after: int
 
-    @property
-    def is_async(self) -> bool:
-        return iscoroutinefunction(self.function)
-
 
 BoundCheck = tuple[Check, Callable[[], Awaitable[Any]]]
 """A check, and a function that runs it in the right thread."""
@@ -98,11 +94,8 @@ class Checks:
 
     def add(self, checks: Sequence[BoundCheck]) -> None:
         """Run further checks, from now on or from the start of the node."""
-        start = (
-            self._kernel.tasks.spawn
-            if self._kernel.tasks.has_started
-            else self._kernel.tasks.on_start
-        )
+        tasks = self._kernel.tasks
+        start = tasks.spawn if tasks.has_started else tasks.on_start
         for each in checks:
             running = _RunningCheck(self._kernel, self._name, *each, self._announce)
             self._running.append(running)
@@ -170,7 +163,7 @@ class _RunningCheck:
 
         def time_out() -> None:
             record(TimeoutError(f"no result within {self._check.timeout:g} s"))
-            if self._check.is_async:
+            if iscoroutinefunction(self._check.function):
                 scope.cancel()
 
         stop_timer = self._clock.call_at(began + self._check.timeout, time_out)

@@ -182,10 +182,6 @@ class Monitor(Handle):
         kernel.calls.serve(USAGE, self._answer_usage)
         kernel.calls.serve(REFUSALS, self._answer_refusals)
 
-    def _add_checks(self, checks: Sequence[BoundCheck]) -> None:
-        """Begin to run further checks. The node must have started."""
-        self._checks.add(checks)
-
     @any_thread
     def services(self) -> tuple[ServiceHealth, ...]:
         """Return the health of all known services, sorted by name. No I/O.

@@ -50,7 +50,7 @@ def rank(endpoint: EndpointView, now: float) -> list[Row]:
         reasons = [text for text in objections if text]
         if candidate.node in penalties:
             reasons.append("it has recovered, and gets more calls step by step")
-        slowness = view.pool.slowness(candidate, now)
+        slowness = candidate.current_slowness(now)
         if slowness >= SLOW:
             reasons.append(f"its calls take {slowness:.1f} times as long as usual")
         shown = Ranked(

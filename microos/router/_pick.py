@@ -131,6 +131,10 @@ class Candidate:
         self.suspicions = 0
         """Number of suspicions since its last successful answer."""
 
+    def current_slowness(self, now: float) -> float:
+        """Return `slowness` after its decay towards 1."""
+        return 1.0 + (self.slowness - 1.0) * math.exp((self.slowness_at - now) / SLOWNESS_AGE)
+
     def check(self) -> None:
         """Assert all invariants."""
         assert self.in_flight == len(self.calls)
@@ -230,7 +234,7 @@ class Pool:
         pace.service_time += (
             SMOOTHING_MEAN * (service - pace.service_time) if pace.service_time else service
         )
-        slowness = _decayed_slowness(candidate, now)
+        slowness = candidate.current_slowness(now)
         candidate.slowness = slowness + SMOOTHING * (service / pace.service_time - slowness)
         candidate.slowness_at = now
         self._has_service_times = True
@@ -285,7 +289,7 @@ class Pool:
         """Suspect an instance if its oldest call takes much longer than its queue explains."""
         since, pace = next(iter(candidate.calls.values()))
         usual = (
-            _decayed_slowness(candidate, now)
+            candidate.current_slowness(now)
             * pace.service_time
             * (1.0 + candidate.queue / candidate.cap)
         )
@@ -336,11 +340,7 @@ class Pool:
         queue = self._queue_mean + weight * (candidate.queue - self._queue_mean)
         queue += candidate.in_flight * max(1.0, self.callers / 2)
         above = max(0.0, queue - candidate.cap + 1.0)
-        return self.slowness(candidate, now) * (1.0 + above / candidate.cap) ** 2
-
-    def slowness(self, candidate: Candidate, now: float) -> float:
-        """Return the service time of an instance / the mean of all."""
-        return _decayed_slowness(candidate, now)
+        return candidate.current_slowness(now) * (1.0 + above / candidate.cap) ** 2
 
     def _fewest_in_flight(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
@@ -369,7 +369,7 @@ class Pool:
         """Return the next candidate by node id, so that filters do not disturb the order."""
         among = self._preferred(candidates, now)
         after = [c for c in among if c.node > self._last_node] or among
-        best = min(after, key=_node)
+        best = min(after, key=lambda c: c.node)
         self._last_node = best.node
         return best
 
@@ -418,13 +418,3 @@ def _reduced(load: Load) -> Load:
         min(max(load.cap, 1), CAP_MAX),
         load.flags,
     )
-
-
-def _decayed_slowness(candidate: Candidate, now: float) -> float:
-    """Return the slowness after its decay towards 1."""
-    decay = math.exp((candidate.slowness_at - now) / SLOWNESS_AGE)
-    return 1.0 + (candidate.slowness - 1.0) * decay
-
-
-def _node(candidate: Candidate) -> str:
-    return candidate.node

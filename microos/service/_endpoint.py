@@ -332,20 +332,19 @@ class Endpoint(TypedContract):
             ) from None
 
 
-class JsonContract:
+class JsonContract(msgspec.Struct, frozen=True):
     """The `Contract` of an endpoint whose arguments and result are JSON texts. Immutable.
 
     It needs no types: the callee knows them. The items of a stream are JSON texts, too.
     """
 
+    name: str
+    idempotent: bool
+    yields: bool
+    timeout: float | None = None
+
     flags = JSON
     returns = bytes
-
-    def __init__(self, name: str, *, idempotent: bool, yields: bool) -> None:
-        self.name = name
-        self.idempotent = idempotent
-        self.yields = yields
-        self.timeout: float | None = None
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
         """Return the body of a call."""

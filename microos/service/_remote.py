@@ -21,6 +21,7 @@ from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, Generic, TypeVar, overload
 
+import msgspec
 from msgspec import UNSET
 
 from microos.service import _types as types
@@ -72,16 +73,26 @@ class RemoteStream(_Declared, Generic[T]):
         return stream
 
 
-class Declaration:
+class Declaration(msgspec.Struct, frozen=True):
     """What `remote` returns without a type: put it above a function."""
 
-    def __init__(self, name: str, idempotent: bool, timeout: float | None) -> None:
-        self._name = name
-        self._idempotent = idempotent
-        self._timeout = timeout
+    name: str
+    idempotent: bool
+    timeout: float | None
 
     def __call__(self, function: F) -> F:
-        return _declared(self._name, function, self._idempotent, self._timeout)
+        """Return a function that calls the endpoint that `function` describes."""
+        service, _, endpoint = self.name.rpartition(".")
+        declaration = Endpoint(
+            service, function, function=endpoint, idempotent=self.idempotent, timeout=self.timeout
+        )
+
+        @wraps(function)
+        def call(*arguments: Any) -> Any:
+            return current_node().call(call, *arguments)
+
+        setattr(call, DECLARATION, declaration)
+        return call  # type: ignore[return-value]
 
 
 @overload
@@ -145,21 +156,6 @@ def remote(
     return RemoteStream(contract) if is_stream else Remote(contract)
 
 
-def _declared(name: str, function: F, idempotent: bool, timeout: float | None) -> F:
-    """Return a function that calls the endpoint that `function` describes."""
-    service, _, endpoint = name.rpartition(".")
-    declaration = Endpoint(
-        service, function, function=endpoint, idempotent=idempotent, timeout=timeout
-    )
-
-    @wraps(function)
-    def call(*arguments: Any) -> Any:
-        return current_node().call(call, *arguments)
-
-    setattr(call, DECLARATION, declaration)
-    return call  # type: ignore[return-value]
-
-
 def contract_of(callee: object) -> TypedContract:
     """Return the contract of a remote or of a declared handler.
 
@@ -171,7 +167,7 @@ def contract_of(callee: object) -> TypedContract:
         return declared
     if isinstance(callee, Declaration):
         raise TypeError(
-            f'cannot call {callee._name}: microos.remote("{callee._name}") needs the type of the '
+            f'cannot call {callee.name}: microos.remote("{callee.name}") needs the type of the '
             "result as returns=..., or a function below it"
         )
     raise TypeError(

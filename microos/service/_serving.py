@@ -26,6 +26,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
+from inspect import iscoroutinefunction
 from typing import Any, NamedTuple
 
 import msgspec
@@ -343,24 +344,22 @@ def bind_checks(
         program: Runs `async def` functions.
         threads: Runs `def` functions.
     """
-    checks = [check for service in services for check in service._checks.values()]
-    return [
-        (check, _bind_function(check, program if check.is_async else threads, clock))
-        for check in checks
-    ]
+    checks = (check for service in services for check in service._checks.values())
+    return [(check, _bind_function(check, program, threads, clock)) for check in checks]
 
 
 def bind_leader_tasks(
     services: Iterable[Service], *, program: Runner, threads: Runner, clock: Clock
 ) -> list[BoundLeaderTask]:
     """The same for the leader tasks of these services."""
-    tasks = [task for service in services for task in service._leader_tasks.values()]
-    return [
-        (task, _bind_function(task, program if task.is_async else threads, clock)) for task in tasks
-    ]
+    tasks = (task for service in services for task in service._leader_tasks.values())
+    return [(task, _bind_function(task, program, threads, clock)) for task in tasks]
 
 
-def _bind_function(declared: Check | LeaderTask, runner: Runner, clock: Clock) -> Function:
+def _bind_function(
+    declared: Check | LeaderTask, program: Runner, threads: Runner, clock: Clock
+) -> Function:
+    runner = program if iscoroutinefunction(declared.function) else threads
     function = runner.adapter.adapt(declared.function, is_handler=False)
 
     async def run(*arguments: Any) -> Any:

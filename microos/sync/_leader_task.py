@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from inspect import iscoroutinefunction, signature
+from inspect import signature
 from traceback import format_exception
 from typing import Any
 
@@ -50,10 +50,6 @@ class LeaderTask(msgspec.Struct, frozen=True):
     def title(self) -> str:
         """The name of its election."""
         return f"{self.service}.{self.name}"
-
-    @property
-    def is_async(self) -> bool:
-        return iscoroutinefunction(self.function)
 
     @property
     def takes_lease(self) -> bool:

@@ -60,7 +60,6 @@ from microos.sync._messages import (
     Granted,
     LockOwner,
     Lost,
-    Queued,
     Release,
     Taken,
 )
@@ -261,21 +260,14 @@ class Sync(Handle):
 
     # For Lock.
 
-    def _new_owner(self) -> int:
-        return next(self._owners)  # Unique even if several threads ask.
-
     def _on_event(self, event: object) -> None:
         if isinstance(event, Grant | Freed | Lost) and event.token and event.namespace == LEADERS:
             self._watches.notify(event.name)
         match event:
-            case Grant():
-                lock = self._locks.get((event.session, event.owner))
-                if lock is not None:
-                    lock._on_granted(event.token)
-            case Lost():
-                lock = self._locks.get((event.session, event.owner))
-                if lock is not None:
-                    lock._on_revoked()
+            case Grant() if lock := self._locks.get((event.session, event.owner)):
+                lock._on_granted(event.token)
+            case Lost() if lock := self._locks.get((event.session, event.owner)):
+                lock._on_revoked()
             case Restored():
                 for lock in list(self._locks.values()):
                     lock._refresh(self._machine)
@@ -303,7 +295,7 @@ class Lock(Handle):
         self._ttl = ttl
         self._wait = wait
         self._limit = limit
-        self._owner = sync._new_owner()
+        self._owner = next(sync._owners)  # Unique even if several threads ask.
         self._scope = trio.CancelScope()
         self._stop_watching: Callable[[], None] = do_nothing
         self._session: Session | None = None
@@ -468,19 +460,13 @@ class Lock(Handle):
         except Exception:  # It was rejected or never sent, so there is nothing to cancel.
             self._asked = False
             raise
-        match answer:
-            case Granted(token):
-                self._token = token
-            case Queued():
-                pass
-            case Taken():
-                self._asked = False
-                raise UnavailableError(
-                    f"{self._title} is taken; pass wait=SECONDS to wait for it",
-                    reason="taken",
-                )
-            case other:
-                raise AssertionError(f"expected an answer to acquire, found {other!r}")
+        if isinstance(answer, Granted):
+            self._token = answer.token
+        elif isinstance(answer, Taken):
+            self._asked = False
+            raise UnavailableError(
+                f"{self._title} is taken; pass wait=SECONDS to wait for it", reason="taken"
+            )
 
     async def _wait_for_turn(self, session: Session, deadline: float) -> None:
         """Wait in the queue until the lock is granted, the deadline passes or the session ends.

@@ -204,7 +204,6 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
                 owner = lock.owners.pop(me, None)
                 if owner is None:
                     del lock.waiters[me]
-                if owner is None:
                     lost = Lost(*key, session, number, FencingToken(0))
                 else:
                     lost = Lost(*key, session, number, FencingToken(owner.number), owner.node)

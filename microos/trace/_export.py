@@ -9,6 +9,7 @@ Source: the JSON of Zipkin's API v2.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 from urllib.request import Request, urlopen
 
@@ -68,13 +69,9 @@ def _zipkin_span(span: Span) -> dict[str, Any]:
     return found
 
 
-def _to_zipkin(url: str) -> Send:
-    def send(spans: Sequence[Span]) -> None:
-        headers = {"Content-Type": "application/json"}
-        with urlopen(Request(url, zipkin_json(spans), headers), timeout=TIMEOUT):
-            pass
-
-    return send
+def _post_to_zipkin(url: str, spans: Sequence[Span]) -> None:
+    headers = {"Content-Type": "application/json"}
+    urlopen(Request(url, zipkin_json(spans), headers), timeout=TIMEOUT).close()
 
 
 class ExportFailed(msgspec.Struct, frozen=True):
@@ -101,7 +98,8 @@ def exporters_of(
     """Return an exporter for each server in the settings."""
     found = []
     if settings.zipkin:
-        found.append(start_exporter(settings.zipkin, _to_zipkin(settings.zipkin), observe))
+        send = partial(_post_to_zipkin, settings.zipkin)
+        found.append(start_exporter(settings.zipkin, send, observe))
     if settings.otlp:
         from microos.trace._otel import to_otlp  # Imported here because it needs an extra.
 

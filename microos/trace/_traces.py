@@ -319,11 +319,8 @@ class Traces(Handle):
             except Exception as error:
                 self._kernel.telemetry.internal_error("traces", error)
 
-    def _owner_of(self, trace: str) -> NodeId | None:
-        """Return the node that stores a trace; None if the ring has no owner that is alive."""
-        return next(iter(self._owners_of(trace)), None)
-
     def _owners_of(self, trace: str) -> list[NodeId]:
+        """Return the live owners of a trace. The first one stores it."""
         row = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
         alive = {m.node for m in self._kernel.members.all() if m.state is State.ALIVE}
         return [owner.node for owner in row if owner.node in alive]
@@ -331,8 +328,11 @@ class Traces(Handle):
     def _requests(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:
         """Remove the traces to keep, and return them with the nodes that should store them."""
         kept = self._recorder.kept
-        by_owner = self._by_owner(list(kept))
-        return [(node, {id: kept.pop(id) for id in ids}) for node, ids in by_owner.items()]
+        by_owner: dict[NodeId, dict[str, list[Span]]] = {}
+        for id in list(kept):
+            if owners := self._owners_of(id):
+                by_owner.setdefault(owners[0], {})[id] = kept.pop(id)
+        return list(by_owner.items())
 
     def _hand_over(self) -> None:
         """Ask the owners of the traces to keep to store them."""
@@ -340,14 +340,6 @@ class Traces(Handle):
         for node, traces in self._requests():
             done = partial(self._was_handed_over, traces)
             self._kernel.calls.post(node, KEEP, encode(traces), deadline, done)
-
-    def _by_owner(self, ids: Iterable[str]) -> dict[NodeId, list[str]]:
-        found: dict[NodeId, list[str]] = {}
-        for id in ids:
-            owner = self._owner_of(id)
-            if owner is not None:
-                found.setdefault(owner, []).append(id)
-        return found
 
     def _was_handed_over(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
         if isinstance(outcome, MicroosError):  # Ask the next owner.

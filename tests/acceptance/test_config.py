@@ -76,7 +76,7 @@ def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_not
         assert len(records) == 2 * 3
         stored = [each for node in cluster.nodes for each in node.config._machine.documents()]
         assert len(stored) == 2 * 3
-        assert len({item.document for _, _, item in stored}) == 1
+        assert len({item.document for item in stored}) == 1
         # The first state, and the only change.
         assert [len(follower.seen) for follower in followers] == [2] * 3
 
