@@ -157,8 +157,8 @@ def java(name: str, memory: int) -> list[str | Path]:
 
 
 def cassandra(folder: Path, port: int) -> Server:
-    from cassandra.auth import PlainTextAuthProvider  # type: ignore[import-untyped]
-    from cassandra.cluster import Cluster  # type: ignore[import-untyped]
+    from cassandra.auth import PlainTextAuthProvider
+    from cassandra.cluster import Cluster
 
     storage = free_port()
     seeds = {"class_name": "org.apache.cassandra.locator.SimpleSeedProvider"}

@@ -6,8 +6,8 @@ from urllib.parse import urlsplit
 
 import psycopg
 import pymysql
-from cassandra.auth import PlainTextAuthProvider  # type: ignore[import-untyped]
-from cassandra.cluster import Cluster  # type: ignore[import-untyped]
+from cassandra.auth import PlainTextAuthProvider
+from cassandra.cluster import Cluster
 from opensearchpy import OpenSearch
 
 
