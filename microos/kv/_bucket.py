@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
+from functools import partial
 from math import inf
 from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
 
@@ -256,7 +257,10 @@ class Bucket(Handle, Generic[T]):
         The state is an `Item`, or None without a value. A slow reader skips states, and always
         receives the newest. While the owners of the key cannot be reached, the iterator waits.
         """
-        return KeyWatch(self, key, _key(key))
+        data = _key(key)
+        read = partial(self._read, data, False, self._timeout)
+        wait_for_newer = partial(self._wait_for_newer, data)
+        return KeyWatch(read, wait_for_newer, self._pause, partial(self._item, key))
 
     def _item(self, key: str | bytes, entry: bytes | None) -> Item[T] | None:
         if entry is None or is_tombstone(entry):

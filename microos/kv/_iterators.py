@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar
 
 from microos._base.backoff import Backoff
 from microos._base.handle import in_caller, in_node
@@ -18,9 +18,6 @@ from microos.ring.entry import (
     shown_version_of,
     tombstone,
 )
-
-if TYPE_CHECKING:
-    from microos.kv._bucket import Bucket
 
 K = TypeVar("K")
 S = TypeVar("S")
@@ -84,11 +81,25 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
 class KeyWatch(ClosableIterator[S]):
     """Iterates over the states of a key. Made by `Bucket.watch`."""
 
-    def __init__(self, bucket: Bucket[Any], key: str | bytes, encoded_key: bytes) -> None:
-        """Called by microos only."""
-        self._bucket = bucket
-        self._key = key
-        self._encoded_key = encoded_key
+    def __init__(
+        self,
+        read: Callable[[], Awaitable[bytes | None]],
+        wait_for_newer: Callable[[bytes], Awaitable[bytes]],
+        pause: Callable[[float], Awaitable[None]],
+        state_of: Callable[[bytes | None], S],
+    ) -> None:
+        """Called by microos only.
+
+        Args:
+            read: Returns the present entry.
+            wait_for_newer: Returns the head of the newest entry, once the key may have changed.
+            pause: Waits for some seconds.
+            state_of: Returns the state that an entry shows to the user.
+        """
+        self._read = read
+        self._wait_for_newer = wait_for_newer
+        self._pause = pause
+        self._state_of = state_of
         self._known = b""
         """The head of the entry that was read last; empty before the first read."""
         self._shown: bytes | None = None
@@ -96,21 +107,21 @@ class KeyWatch(ClosableIterator[S]):
 
     @in_caller
     async def __anext__(self) -> S:
-        return cast(S, self._bucket._item(self._key, await in_node(self._next())))
+        return self._state_of(await in_node(self._next()))
 
     async def _receive(self) -> bytes | None:
         return await self._unless_closed(self._changed_entry())
 
     async def _changed_entry(self) -> bytes | None:
-        bucket, key, rereads = self._bucket, self._encoded_key, 0
+        rereads = 0
         while not self._is_closed:
-            newest = await bucket._wait_for_newer(key, self._known) if self._known else b""
+            newest = await self._wait_for_newer(self._known) if self._known else b""
             try:
-                entry = await bucket._read(key, False, bucket._timeout)
+                entry = await self._read()
             except UnavailableError as error:
                 if error.reason == "stopped":
                     raise
-                await bucket._pause(WATCH_PAUSE)
+                await self._pause(WATCH_PAUSE)
                 continue
             head = tombstone(NO_VERSION) if entry is None else entry[:HEAD]
             self._known = head
@@ -120,6 +131,6 @@ class KeyWatch(ClosableIterator[S]):
                 self._shown = version
                 return entry
             if newest and is_newer(newest, head):  # An owner has a write that is not complete.
-                await bucket._pause(REREAD_BACKOFF.delay(rereads))
+                await self._pause(REREAD_BACKOFF.delay(rereads))
                 rereads += 1
         raise StopAsyncIteration

@@ -87,8 +87,8 @@ class LossMachine(TypedMachine[Command, None, _State]):
     ) -> None:
         last = self.last
         if isinstance(command, Holding):
-            holders = {*self.holders, *command.add} - {*command.remove}
-            self.holders = tuple(sorted(holders))[:HOLDERS_MAX]
+            updated = {*self.holders, *command.add} - {*command.remove}
+            self.holders = tuple(sorted(updated))[:HOLDERS_MAX]
         elif last is None or command.revision > last.revision:
             # Slots settle in batches.
             if last is not None and last.ring_epoch == command.ring_epoch:
