@@ -43,7 +43,7 @@ import microos
 from microos._security.access import Identity, Policy, Rule, acting_as
 from microos._security.keyring import Keyring, key_text
 from microos.auth._machine import AuthMachine
-from microos.auth._messages import Account
+from microos.auth._messages import StoredAccount
 from microos.auth._tokens import ALGORITHM, Tokens, new_key
 
 RESULT = Path(__file__).parent / "results" / "auth_vs_peers.txt"
@@ -150,7 +150,7 @@ def tokens() -> list[str]:
     """Return the lines about the verification of tokens."""
     machine, keyring = AuthMachine(), Keyring((KEY,), "bench")
     key = new_key(os.urandom, keyring, 0)
-    account = Account("ann", scopes=("read", "write"), version=1)
+    account = StoredAccount("ann", scopes=("read", "write"), version=1)
     machine.keys[key.id], machine.accounts["ann"] = key, account
     checker = Tokens(machine, lambda: "bench", (), time.time)
     token = checker.sign(
