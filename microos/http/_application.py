@@ -292,9 +292,12 @@ def _api(find: Callable[[], Any]) -> list[BaseRoute]:
         node: Node = handle_of(proxy._opened() if hasattr(proxy, "_opened") else proxy)
         return node
 
-    async def index(request: Request) -> Response:
+    def index(request: Request) -> RawResponse:
+        if request.scope[TOKEN]:
+            caller = HttpCaller.of(find_node(), _api_request(request))
+            caller.wait_for(caller.authorize(operations()["status"], {}))
         paths = [binding.path for binding in exposed if binding.method == "GET"]
-        return _response(json_response({"paths": [*paths, "/openapi.json"]}))
+        return json_response({"paths": [*paths, "/openapi.json"]})
 
     def describe(request: Request) -> RawResponse:
         caller = HttpCaller.of(find_node(), _api_request(request))
@@ -303,13 +306,16 @@ def _api(find: Callable[[], Any]) -> list[BaseRoute]:
         url = request.scope["root_path"]
         return json_response(document(exposed, endpoints, caller.node.cluster, url))
 
-    async def openapi(request: Request) -> Response:
+    async def serve(read: Callable[[Request], RawResponse], request: Request) -> Response:
         try:
-            return _response(await reads.run(partial(describe, request)))
+            return _response(await reads.run(partial(read, request)))
         except REQUEST_ERRORS as error:
             return _failure(error)
 
-    routes: list[BaseRoute] = [Route("/", index), Route("/openapi.json", openapi)]
+    routes: list[BaseRoute] = [
+        Route("/", partial(serve, index)),
+        Route("/openapi.json", partial(serve, describe)),
+    ]
     for each in exposed:
         app = OperationApp(each, find_node, reads if each.method == "GET" else writes)
         routes.append(Route(each.path, app, methods=[each.method]))

@@ -144,6 +144,12 @@ def test_a_scope_that_depends_on_the_arguments_is_enforced(connect: Connect) -> 
         assert [client.get(f"/greetings/{name}").status_code for name in scopes] == [200, 403]
 
 
+def test_the_index_requires_the_scope_to_read_nodes(connect: Connect) -> None:
+    clients = connect(), connect("admin"), connect("kv:read")
+
+    assert [client.get("/").status_code for client in clients] == [200, 200, 403]
+
+
 def test_replacing_any_version_needs_only_the_scope_of_the_write(connect: Connect) -> None:
     client, existing = connect("kv:write"), {"If-Match": "*"}
 

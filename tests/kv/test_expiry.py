@@ -38,6 +38,9 @@ def test_a_write_that_reaches_an_owner_late_expires_on_time(pause: float) -> Non
         late = (cluster.leader() + 1) % 3
         writer = cluster[(late + 1) % 3]
         ring = writer.kv._ring()
+        # Delays are measured against earlier messages. The next test covers the first contact.
+        await writer.kv.bucket("contact", int).put("a", 1)
+        await cluster.sleep(0.1)
         for name, write in WRITES.items():
             bucket = writer.kv.bucket(name, int)
             # The first owner of a key coordinates its conditional writes, so it must be running.
