@@ -405,7 +405,7 @@ USED_BY = {"event": {"discovery"}, "router": {"discovery"}}
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_a_package_loads_no_other_package(package: str) -> None:
-    main = {"event": "messages", "sync": "lock"}.get(package, package)
+    main = {"event": "transient", "sync": "lock"}.get(package, package)
     code = (
         f"import importlib, sys; importlib.import_module('microos.{package}._{main}')\n"
         "print(*{name.split('.')[1] for name in sys.modules if name.startswith('microos.')})"

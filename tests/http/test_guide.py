@@ -40,7 +40,7 @@ def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
     guide = guide.replace("127.0.0.1:7946", own).replace("7980", str(free_port()))
     guide = guide.replace("microos-node ", f"microos-node --bind {own} --data-dir data ")
     # This answer has no end.
-    guide = re.sub("^(curl -N .*)$", r"\1 | head -n 1 > tail", guide, flags=re.MULTILINE)
+    guide = re.sub("^(curl -N .*)$", r"\1 | grep -m 1 ^data: > tail", guide, flags=re.MULTILINE)
     (program,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
     (tmp_path / "shop.py").write_text(program)
     start, *requests = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
