@@ -69,7 +69,7 @@ class SharingMachine(OwnershipMachine):
     @property
     def moved(self) -> RingChanged:
         """The message that announces the current ring to a store core."""
-        return self._rings.moved(self._state)[0]
+        return self._rings.moved(self.state)[0]
 
     def _apply(self, state: RingState, command: Command, revision: Revision) -> Applied:
         return self._rings.apply(state, command, revision)
@@ -79,7 +79,7 @@ class SharingMachine(OwnershipMachine):
 
     def _become(self, state: RingState) -> None:
         moved, frozen = self._rings.moved(state)
-        self._state, self._ring = state, moved.ring
+        self.state, self.ring = state, moved.ring
         self._frozen = frozen if state.revision else b""
         self.told(moved)
 
