@@ -50,7 +50,7 @@ from tests.acceptance.work import Calls, Work
 from tests.sim.disk_faults import corrupt
 from tests.sim.scenario import Cluster, run_cluster
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 FOUNDER = {"seeds": (), "bootstrap": "tokens"}
 SETTINGS = Settings.local(cluster="shop", bootstrap="tokens", raft={"dead_after": 5.0})

@@ -122,6 +122,7 @@ def overfilled_queues(cluster: Cluster) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.system
 def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
     async def stall_in_config(cluster: Cluster, versions: list[int]) -> None:
         async with cluster[1].config.watch("limits") as states:

@@ -377,6 +377,7 @@ def test_process_without_a_secret_does_not_start_outside_loopback() -> None:
 
 @pytest.mark.proc
 @pytest.mark.slow
+@pytest.mark.system
 def test_node_without_key_is_refused_and_rolling_restarts_rotate_keys(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text(A)

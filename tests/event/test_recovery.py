@@ -24,6 +24,8 @@ from tests.acceptance.test_client import start_client
 from tests.acceptance.test_events import SETTINGS, TTL, Group, Run, joined, key_of, members
 from tests.sim.scenario import Cluster, run_cluster
 
+pytestmark = pytest.mark.system
+
 HANDOVER = PROBE_INTERVAL + 2 * PROBE_TIMEOUT + 2.0
 """Seconds until a stalled consumer has left, including one command that times out locally."""
 

@@ -13,6 +13,8 @@ from microos.gossip.members import State
 from microos.settings import GossipSettings
 from tests.gossip.network import Process, World, address, alive, member, present
 
+pytestmark = pytest.mark.system
+
 GOSSIP_SPREAD = 8 * 0.2
 """Time for gossip to reach 50 nodes: ceil(log2(n) + 2) gossip intervals [s]."""
 

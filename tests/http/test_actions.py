@@ -283,6 +283,7 @@ def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gat
     }
 
 
+@pytest.mark.system
 def test_all_answers_are_described_by_the_openapi_document(
     gateway: Gateway, scale: int, tmp_path: Path
 ) -> None:

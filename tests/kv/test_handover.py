@@ -12,7 +12,7 @@ from microos.errors import LimitError, NoQuorumError
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 SLOW = Settings.lan(kv={"transfer_rate": 64 * 1024}, trace={"rate": 0})
 VALUE = b"x" * 32 * 1024
@@ -50,7 +50,6 @@ def noted(cluster: Cluster, kind: type) -> list[Any]:
     return [note.what for note in cluster.notes if isinstance(note.what, kind)]
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("in_memory", [True, False])
 def test_old_nodes_that_stop_together_wait_for_new_ones_that_are_not_ready(in_memory: bool) -> None:
     """The transfer outlasts `stall_timeout` several times, and no slot completes for most of it."""

@@ -82,6 +82,7 @@ class Update:
 
 @pytest.mark.prop
 @pytest.mark.seeds(1)
+@pytest.mark.system
 def test_updates_are_linearizable_while_nodes_fail(seed: int) -> None:
     chance = Random(seed)
     updates: list[Update] = []

@@ -349,6 +349,7 @@ def with_checks(count: int) -> Callable[[int], Sequence[Service]]:
     return services
 
 
+@pytest.mark.system
 def test_healthy_nodes_send_next_to_nothing_about_their_health() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready(60.0)

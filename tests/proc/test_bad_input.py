@@ -32,7 +32,7 @@ from tests.proc.processes import (
     run_node,
 )
 
-pytestmark = [pytest.mark.proc, pytest.mark.slow]
+pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 LABEL = label_hash(CLUSTER)
 
@@ -287,7 +287,6 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", mounted], check=True)
 
 
-@pytest.mark.system
 def test_node_with_a_full_disk_refuses_writes_and_serves_reads(small_disk: Path) -> None:
     with Processes(small_disk) as nodes:
         node = nodes.form(1)[0]

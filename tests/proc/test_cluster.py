@@ -21,7 +21,7 @@ from microos._security.keyring import key_text
 from microos.errors import NoQuorumError, RejectedError, UnavailableError
 from tests.proc.processes import Process, Processes, eventually, persistently, set_version
 
-pytestmark = [pytest.mark.proc, pytest.mark.slow]
+pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 TTL = 2.0
 """Time to live of locks whose owner is killed: at least `TWO_ELECTIONS` [s]."""

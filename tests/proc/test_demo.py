@@ -15,7 +15,7 @@ import pytest
 
 from tests.proc.processes import eventually
 
-pytestmark = [pytest.mark.proc, pytest.mark.slow]
+pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 DEMO = Path(__file__).parents[2] / "examples" / "cluster.py"
 

@@ -23,7 +23,7 @@ from tests.proc.processes import (
     run_node,
 )
 
-pytestmark = [pytest.mark.proc, pytest.mark.slow]
+pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 GUIDE = Path(__file__).parents[2] / "docs" / "operations.md"
 PROGRAMS = Path(sys.executable).parent

@@ -31,7 +31,7 @@ from tests.proc.processes import (
 )
 from tests.proc.test_cluster import held
 
-pytestmark = [pytest.mark.proc, pytest.mark.slow]
+pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 ROOT = Path(__file__).parents[2]
 

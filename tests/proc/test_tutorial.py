@@ -22,7 +22,7 @@ from microos.testing._daemons import QUICK
 from tests.proc.pages import BLOCK
 from tests.proc.processes import TIMEOUT, free_port
 
-pytestmark = [pytest.mark.proc, pytest.mark.slow]
+pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 TUTORIAL = Path(__file__).parents[2] / "docs" / "tutorial.md"
 PORTS = ("7946", "7947", "7948", "7980", "8000")

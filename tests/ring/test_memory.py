@@ -76,6 +76,7 @@ class Group:
 
 
 @pytest.mark.slow
+@pytest.mark.system
 def test_hour_of_short_lived_keys_fits_into_the_default_memory() -> None:
     """Half of the keys expire after a second, and half are deleted at once."""
     group = Group(KvSettings().memory // SCALE)

@@ -18,7 +18,7 @@ from microos.ring.ring import Owner
 from tests.ring.log import Log
 from tests.ring.world import SETTINGS, Operation, World, judge, judge_times, value, version
 
-pytestmark = pytest.mark.prop
+pytestmark = [pytest.mark.prop, pytest.mark.system]
 
 
 def formed(seed: int = 0, nodes: int = 5) -> World:

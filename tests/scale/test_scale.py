@@ -13,6 +13,8 @@ from tests.scale.gossip import Figures
 from tests.scale.picture import parse, render
 from tests.sim.scenario import Cluster, run_cluster
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 TABLE = ROOT / "benchmarks" / "results" / "scale.txt"
 PICTURE = ROOT / "docs" / "images" / "scale.svg"

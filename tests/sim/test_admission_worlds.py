@@ -87,6 +87,7 @@ class World:
 
 
 @pytest.mark.seeds(1)
+@pytest.mark.system
 def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         world = World(cluster, Random(seed))

@@ -275,6 +275,7 @@ def test_a_node_that_stops_hands_traces_over_in_two_ways_at_once() -> None:
     run_cluster(scenario, 3, seed=67, settings=settings)
 
 
+@pytest.mark.system
 def test_stored_traces_are_found_after_a_rolling_restart() -> None:
     shop = Shop()
 
