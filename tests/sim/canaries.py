@@ -800,7 +800,7 @@ CANARIES = (
         replacement="        key.waiters += 1\n        key.heads.clear()\n",
         world="features",
         dies=("liveness kv.watch",),
-        worlds=first(35, 40),
+        worlds=first(10, 40),
     ),
     Canary(
         name="writes-an-override-to-the-cluster",
