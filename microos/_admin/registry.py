@@ -294,4 +294,4 @@ def _run_typing_imports(module_name: str) -> None:
     module = sys.modules[module_name]
     for statement in ast.parse(inspect.getsource(module)).body:
         if isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING":
-            exec(compile(ast.Module(statement.body, []), module_name, "exec"), vars(module))
+            exec(compile(ast.Module(statement.body, []), "<string>", "exec"), vars(module))

@@ -500,11 +500,14 @@ log.setup(console=False, file="/dev/null", rate_max=float("inf"))
 logger, orders, took = log.get("shop"), metrics.Counter("a", "A."), metrics.Histogram("b", "B.")
 def handle(*_):
     logger.info("signal"); orders.inc(); took.observe(1.0)
+    signal.setitimer(signal.ITIMER_REAL, delay)  # A periodic timer could outrun a slow handler.
+delay = 0.0001
 signal.signal(signal.SIGALRM, handle)
-signal.setitimer(signal.ITIMER_REAL, 0.0001, 0.0001)
+signal.setitimer(signal.ITIMER_REAL, delay)
 for _ in range(20_000):
     logger.info("order placed"); orders.inc(); took.observe(1.0)
-signal.setitimer(signal.ITIMER_REAL, 0)
+delay = 0
+signal.setitimer(signal.ITIMER_REAL, delay)
 assert orders.labels().value == took.labels().read().count > 20_000
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60.0)
