@@ -38,6 +38,8 @@ class DialFailed(msgspec.Struct, frozen=True):
 class SameIdentity(msgspec.Struct, frozen=True):
     """Another live process uses this node's id."""
 
+    _logged_as = ("error", "same_identity")
+
     address: Address
     is_older: bool
     """Whether it has run for longer than this one."""
@@ -45,6 +47,8 @@ class SameIdentity(msgspec.Struct, frozen=True):
 
 class Foreign(msgspec.Struct, frozen=True):
     """Received data is not the microos protocol, or belongs to another cluster."""
+
+    _logged_as = ("warning", "foreign")
 
     source: Address
     what: str
@@ -54,6 +58,8 @@ class Foreign(msgspec.Struct, frozen=True):
 
 class FilesExhausted(msgspec.Struct, frozen=True):
     """This process has too many open files to accept connections. It tries again."""
+
+    _logged_as = ("warning", "files_exhausted")
 
 
 LinkNote = LinkUp | LinkLost | DialFailed | SameIdentity | Foreign | FilesExhausted

@@ -64,6 +64,8 @@ class EventFile(msgspec.Struct, frozen=True, array_like=True):
 class BackupIncomplete(msgspec.Struct, frozen=True):
     """A stale backup of an observer lacks the durable buckets, which observers don't hold."""
 
+    _logged_as = ("warning", "backup_incomplete")
+
     missing_buckets: tuple[str, ...]
 
 

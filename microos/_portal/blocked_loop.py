@@ -31,6 +31,8 @@ REPORTED = 0.5
 class LoopBlocked(msgspec.Struct, frozen=True):
     """A handler has blocked the event loop of its node: it did not `await` for this time."""
 
+    _logged_as = ("warning", "loop_blocked")
+
     seconds: float
     handler: str
     line: str

@@ -47,6 +47,8 @@ ANSWER_TIMEOUT = 10.0
 class ThreadsStuck(msgspec.Struct, frozen=True):
     """All threads for `def` handlers are busy with calls whose callers no longer wait."""
 
+    _logged_as = ("warning", "threads_stuck")
+
     threads: int
     advice: str = "give what these handlers wait for a timeout, then restart the program"
 

@@ -149,6 +149,8 @@ class Decision(msgspec.Struct, frozen=True):
 class Refused(msgspec.Struct, frozen=True):
     """Something was refused, or would be if the rules were enforced."""
 
+    _logged_as = ("warning", "refused")
+
     resource: str
     account: str
     """Empty: unknown."""

@@ -2,95 +2,16 @@
 
     gossip.joined node=3f… name=b address=127.0.0.1:7947
 
-Only notes useful to operators are logged. `microos status` shows the other facts.
+A diagnostic event is logged only if its class declares `_logged_as = (level, event_name)`. The name
+is explicit so that renaming the class can't change what operators search for.
 """
 
 from __future__ import annotations
 
-import re
 from enum import Enum
 from typing import Any
 
 import msgspec
-
-LEVELS = {
-    "AwaitingData": "info",
-    "BecameLeader": "info",
-    "ChangeAllowed": "info",
-    "CheckPassed": "info",
-    "ConfigurationChanged": "info",
-    "ConsumersResumed": "info",
-    "Admitting": "info",
-    "EpochProposed": "info",
-    "EventsAccepted": "info",
-    "DirectoryTakenOver": "info",
-    "DiskWritable": "info",
-    "Draining": "info",
-    "Founded": "info",
-    "GroupCreated": "info",
-    "Joined": "info",
-    "LeaderChanged": "info",
-    "LeaderTaskStarted": "info",
-    "Left": "info",
-    "Moved": "info",
-    "NoLocalSocket": "info",
-    "Opened": "info",
-    "Ready": "info",
-    "Refuted": "info",
-    "Restarted": "info",
-    "RingResumed": "info",
-    "SnapshotRestored": "info",
-    "SourceRecovered": "info",
-    "SteppedDown": "info",
-    "Accused": "warning",
-    "CheckFailed": "warning",
-    "ConsumersStalled": "warning",
-    "Died": "warning",
-    "DiskFull": "warning",
-    "EventLoopHung": "warning",
-    "EventsExpired": "warning",
-    "EventsRefused": "warning",
-    "EventsUnavailable": "warning",
-    "ExportFailed": "warning",
-    "Excluded": "warning",
-    "FilesExhausted": "warning",
-    "Foreign": "warning",
-    "FoundedAlone": "warning",
-    "GracePeriodExceeded": "warning",
-    "InMemoryDataDropped": "warning",
-    "LeaderTaskEnded": "warning",
-    "LoopBlocked": "warning",
-    "MajorityStopped": "warning",
-    "MessageFailed": "warning",
-    "NameConflict": "warning",
-    "BackupIncomplete": "warning",
-    "NoToken": "warning",
-    "NotReady": "warning",
-    "OtherCluster": "warning",
-    "OwnersGone": "warning",
-    "Refused": "warning",
-    "RemovalsHeld": "warning",
-    "RingPaused": "warning",
-    "SourceFailed": "warning",
-    "SnapshotFailed": "warning",
-    "SnapshotRefused": "warning",
-    "Stalled": "warning",
-    "Suspected": "warning",
-    "ThreadsStuck": "warning",
-    "UdpBlocked": "warning",
-    "ValueIgnored": "warning",
-    "VersionFailed": "warning",
-    "WrongSecret": "warning",
-    "CopiesLost": "error",
-    "HandlerFailed": "error",
-    "HandoverIncomplete": "error",
-    "InternalError": "error",
-    "Quarantined": "error",
-    "SameIdentity": "error",
-    "StorageFailed": "error",
-    "TakeoverFailed": "error",
-}
-"""The log level of each logged note, by class name."""
 
 NAMES_MAX = 4096
 """Names that a `NoteConverter` remembers. Further nodes appear with their ids."""
@@ -120,12 +41,13 @@ def record(level: str, event: str, fields: dict[str, Any]) -> LogRecord:
 
 def record_of(source: str, note: object) -> LogRecord | None:
     """Return the log record for a note, or None if such notes are not logged."""
-    name = type(note).__name__
-    if name not in LEVELS or not isinstance(note, msgspec.Struct):
+    logged_as = getattr(note, "_logged_as", None)
+    if logged_as is None or not isinstance(note, msgspec.Struct):
         return None
+    level, event = logged_as
     # An application that keeps nothing in memory loses nothing when all its workers restart.
-    level = LEVELS[name] if getattr(note, "application_data", True) else "info"
-    return record(level, f"{source}.{_snake(name)}", _fields(note))
+    level = level if getattr(note, "application_data", True) else "info"
+    return record(level, f"{source}.{event}", _fields(note))
 
 
 class NoteConverter:
@@ -163,10 +85,6 @@ def _fields(note: msgspec.Struct) -> dict[str, Any]:
         else:
             fields[name] = value
     return fields
-
-
-def _snake(name: str) -> str:
-    return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
 
 
 def _plain(value: Any) -> Any:

@@ -26,6 +26,8 @@ from microos.settings import AuthSettings
 class ChangeAllowed(msgspec.Struct, frozen=True):
     """An account was authorized to make a change over HTTP."""
 
+    _logged_as = ("info", "change_allowed")
+
     account: str
     command: str
     """The equivalent `microos` command."""

@@ -30,6 +30,8 @@ REPLACEMENT_WAIT = 2.0
 class NoToken(msgspec.Struct, frozen=True):
     """This service could not get a token. It tries again."""
 
+    _logged_as = ("warning", "no_token")
+
     account: str
     why: str
 

@@ -40,6 +40,8 @@ T = TypeVar("T")
 class WrongSecret(msgspec.Struct, frozen=True):
     """A login, or a request for a token, had a wrong password or client secret."""
 
+    _logged_as = ("warning", "wrong_secret")
+
     account: str
     """Empty: there is no such account. The name is not logged, because it may be a password."""
 

@@ -42,12 +42,16 @@ FILE_INTERVAL = 0.5
 class SourceFailed(msgspec.Struct, frozen=True):
     """A source cannot be read. Its last good documents stay in use."""
 
+    _logged_as = ("warning", "source_failed")
+
     source: str
     why: str
 
 
 class SourceRecovered(msgspec.Struct, frozen=True):
     """A source can be read again."""
+
+    _logged_as = ("info", "source_recovered")
 
     source: str
 

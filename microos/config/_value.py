@@ -52,6 +52,8 @@ class ConfigFault(msgspec.Struct, frozen=True):
 class ValueIgnored(msgspec.Struct, frozen=True):
     """A value doesn't match its declared type, so the last valid value stays in use."""
 
+    _logged_as = ("warning", "value_ignored")
+
     path: str
     why: str
 

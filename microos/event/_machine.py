@@ -142,9 +142,13 @@ class Removed(msgspec.Struct, frozen=True):
 class EventsRefused(msgspec.Struct, frozen=True):
     """New events are refused from now on, because the leader's disk is nearly full."""
 
+    _logged_as = ("warning", "events_refused")
+
 
 class EventsAccepted(msgspec.Struct, frozen=True):
     """New events are accepted again."""
+
+    _logged_as = ("info", "events_accepted")
 
 
 class _State(msgspec.Struct, frozen=True, array_like=True):

@@ -92,6 +92,8 @@ class Holdings(msgspec.Struct, frozen=True, array_like=True):
 class EventsUnavailable(msgspec.Struct, frozen=True):
     """Some retained events are on no reachable node, so this node continues without them."""
 
+    _logged_as = ("warning", "events_unavailable")
+
     chunks: int
     size: int
     """In bytes."""

@@ -94,15 +94,21 @@ PROBE_TIMEOUT = 5.0
 class ConsumersStalled(msgspec.Struct, frozen=True):
     """This node can't read new events, so its consumers leave their groups until it can."""
 
+    _logged_as = ("warning", "consumers_stalled")
+
     why: str
 
 
 class ConsumersResumed(msgspec.Struct, frozen=True):
     """This node can read new events again, so its consumers rejoin their groups."""
 
+    _logged_as = ("info", "consumers_resumed")
+
 
 class EventsExpired(msgspec.Struct, frozen=True):
     """Events were removed from the log before a group has handled them."""
+
+    _logged_as = ("warning", "events_expired")
 
     group: str
     count: int
@@ -111,6 +117,8 @@ class EventsExpired(msgspec.Struct, frozen=True):
 
 class GroupCreated(msgspec.Struct, frozen=True):
     """This node has created a group."""
+
+    _logged_as = ("info", "group_created")
 
     group: str
     backlog: int

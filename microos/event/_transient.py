@@ -99,6 +99,8 @@ class Message(msgspec.Struct, Generic[T], frozen=True):
 class MessageFailed(msgspec.Struct, frozen=True):
     """A subscriber on this node has refused a message, or has failed to handle it."""
 
+    _logged_as = ("warning", "message_failed")
+
     subscriber: str
     topic: str
     error: str

@@ -9,6 +9,8 @@ from microos.gossip.members import State
 class Joined(msgspec.Struct, frozen=True, gc=False):
     """An unknown member, or one that had left, is alive."""
 
+    _logged_as = ("info", "joined")
+
     node: NodeId
     name: str
     address: Address
@@ -23,6 +25,8 @@ class Updated(msgspec.Struct, frozen=True, gc=False):
 class Moved(msgspec.Struct, frozen=True, gc=False):
     """A member listens at a new address."""
 
+    _logged_as = ("info", "moved")
+
     node: NodeId
     old: Address
     new: Address
@@ -31,6 +35,8 @@ class Moved(msgspec.Struct, frozen=True, gc=False):
 class Restarted(msgspec.Struct, frozen=True, gc=False):
     """A member runs as a new process, so the old process is gone."""
 
+    _logged_as = ("info", "restarted")
+
     node: NodeId
     old: BootId
     new: BootId
@@ -38,6 +44,8 @@ class Restarted(msgspec.Struct, frozen=True, gc=False):
 
 class Suspected(msgspec.Struct, frozen=True, gc=False):
     """A member is suspected for the first time in this incarnation."""
+
+    _logged_as = ("warning", "suspected")
 
     node: NodeId
     incarnation: Incarnation
@@ -48,12 +56,16 @@ class Suspected(msgspec.Struct, frozen=True, gc=False):
 class Refuted(msgspec.Struct, frozen=True, gc=False):
     """A member that was suspect or dead has refuted it."""
 
+    _logged_as = ("info", "refuted")
+
     node: NodeId
     was: State
 
 
 class Died(msgspec.Struct, frozen=True, gc=False):
     """A member is dead. Noted once per death, never for a member that left."""
+
+    _logged_as = ("warning", "died")
 
     node: NodeId
     boot: BootId
@@ -63,6 +75,8 @@ class Died(msgspec.Struct, frozen=True, gc=False):
 
 class Left(msgspec.Struct, frozen=True, gc=False):
     """A member has left, or an operator asked to forget it."""
+
+    _logged_as = ("info", "left")
 
     node: NodeId
 
@@ -75,6 +89,8 @@ class Forgotten(msgspec.Struct, frozen=True, gc=False):
 
 class Accused(msgspec.Struct, frozen=True, gc=False):
     """Another node listed this one as suspect, dead or left, and this node refuted it."""
+
+    _logged_as = ("warning", "accused")
 
     by: NodeId | None
     incarnation: Incarnation
@@ -89,6 +105,8 @@ class LeaveDone(msgspec.Struct, frozen=True, gc=False):
 
 class NameConflict(msgspec.Struct, frozen=True, gc=False):
     """Two living members have the same name."""
+
+    _logged_as = ("warning", "name_conflict")
 
     name: str
     nodes: tuple[NodeId, NodeId]
@@ -111,11 +129,15 @@ class ClusterMismatch(msgspec.Struct, frozen=True, gc=False):
 class UdpBlocked(msgspec.Struct, frozen=True, gc=False):
     """A member answers on streams but not to datagrams. Noted once until it answers a datagram."""
 
+    _logged_as = ("warning", "udp_blocked")
+
     node: NodeId
 
 
 class Stalled(msgspec.Struct, frozen=True, gc=False):
     """This node did not run for a while. Timeouts in that time do not count against others."""
+
+    _logged_as = ("warning", "stalled")
 
     gap: float
     """Length of the stall [s]."""
@@ -129,6 +151,8 @@ class DigestRepaired(msgspec.Struct, frozen=True, gc=False):
 
 class Refused(msgspec.Struct, frozen=True, gc=False):
     """A node refuses to let this one join. Noted once per address, until the answer changes."""
+
+    _logged_as = ("warning", "refused")
 
     reason: str
     """`name`, `other_cluster`, or the reason of a `rejected:` dial (see `Dialled`)."""

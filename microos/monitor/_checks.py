@@ -68,6 +68,8 @@ class CheckResult(msgspec.Struct, frozen=True):
 class CheckFailed(msgspec.Struct, frozen=True):
     """A check gave a warning, or has failed."""
 
+    _logged_as = ("warning", "check_failed")
+
     check: str
     state: str
     why: str
@@ -75,6 +77,8 @@ class CheckFailed(msgspec.Struct, frozen=True):
 
 class CheckPassed(msgspec.Struct, frozen=True):
     """A check passes again."""
+
+    _logged_as = ("info", "check_passed")
 
     check: str
 

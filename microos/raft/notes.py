@@ -27,11 +27,15 @@ class BecameCandidate(msgspec.Struct, frozen=True):
 
 
 class BecameLeader(msgspec.Struct, frozen=True):
+    _logged_as = ("info", "became_leader")
+
     term: Term
 
 
 class SteppedDown(msgspec.Struct, frozen=True):
     """The member is no longer leader. Reasons: `higher_term`, `quorum`, `removed`, `stalled`."""
+
+    _logged_as = ("info", "stepped_down")
 
     term: Term
     reason: str
@@ -42,6 +46,8 @@ class TermChanged(msgspec.Struct, frozen=True):
 
 
 class LeaderChanged(msgspec.Struct, frozen=True):
+    _logged_as = ("info", "leader_changed")
+
     leader: NodeId | None
     term: Term
 
@@ -78,6 +84,8 @@ class SnapshotStarted(msgspec.Struct, frozen=True):
 
 
 class SnapshotRestored(msgspec.Struct, frozen=True):
+    _logged_as = ("info", "snapshot_restored")
+
     index: Index
 
 
@@ -89,6 +97,8 @@ class Compacted(msgspec.Struct, frozen=True):
 
 class ConfigurationChanged(msgspec.Struct, frozen=True):
     """The log has a new newest configuration. It can be replaced until it is committed."""
+
+    _logged_as = ("info", "configuration_changed")
 
     configuration: Configuration
 
@@ -102,6 +112,8 @@ class ReadConfirmed(msgspec.Struct, frozen=True):
 
 class Stalled(msgspec.Struct, frozen=True):
     """A write is not durable `age` seconds after it was handed to storage."""
+
+    _logged_as = ("warning", "stalled")
 
     since: float
     age: float

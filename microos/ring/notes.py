@@ -9,6 +9,8 @@ from microos.ring.ring import Owner
 class EpochProposed(msgspec.Struct, frozen=True):
     """A ring epoch was agreed on."""
 
+    _logged_as = ("info", "epoch_proposed")
+
     number: int
     revision: Revision
     members: int
@@ -31,6 +33,8 @@ class SlotsSettled(msgspec.Struct, frozen=True):
 class CopiesLost(msgspec.Struct, frozen=True):
     """Too many owners of these slots are gone: writes that only they had are lost."""
 
+    _logged_as = ("error", "copies_lost")
+
     revision: Revision
     slots: tuple[int, ...]
     owners: tuple[Owner, ...]
@@ -42,6 +46,8 @@ class CopiesLost(msgspec.Struct, frozen=True):
 class OwnersGone(msgspec.Struct, frozen=True):
     """These owners are dead for good, by proof or by an operator's command."""
 
+    _logged_as = ("warning", "owners_gone")
+
     revision: Revision
     owners: tuple[Owner, ...]
     application_data: bool = True
@@ -51,15 +57,21 @@ class OwnersGone(msgspec.Struct, frozen=True):
 class RingPaused(msgspec.Struct, frozen=True):
     """No changes are proposed until the ring is resumed."""
 
+    _logged_as = ("warning", "ring_paused")
+
     reason: str
 
 
 class RingResumed(msgspec.Struct, frozen=True):
     """Changes are proposed again."""
 
+    _logged_as = ("info", "ring_resumed")
+
 
 class RemovalsHeld(msgspec.Struct, frozen=True):
     """Too many members are dead at once, so none is removed without an operator's command."""
+
+    _logged_as = ("warning", "removals_held")
 
     dead: tuple[NodeId, ...]
     limit: int

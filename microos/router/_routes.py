@@ -59,6 +59,8 @@ Splits = dict[str, dict[str, float]]
 class VersionFailed(msgspec.Struct, frozen=True):
     """A version gets no more calls, because they fail more often than those of other versions."""
 
+    _logged_as = ("warning", "version_failed")
+
     service: str
     version: str
     """Or a label, as `NAME=VALUE`."""

@@ -97,6 +97,8 @@ class HandlerCall(msgspec.Struct):
 class HandlerFailed(msgspec.Struct, frozen=True):
     """A handler failed with an exception that is not a rejection of its request."""
 
+    _logged_as = ("error", "handler_failed")
+
     endpoint: str
     id: str
     """Also in the fact `id` of the caller's `RemoteError`."""

@@ -63,12 +63,16 @@ BoundLeaderTask = tuple[LeaderTask, Callable[..., Awaitable[Any]]]
 class LeaderTaskStarted(msgspec.Struct, frozen=True):
     """This node leads, and has started a task."""
 
+    _logged_as = ("info", "leader_task_started")
+
     task: str
     token: FencingToken
 
 
 class LeaderTaskEnded(msgspec.Struct, frozen=True):
     """A task has ended on this node, or the node could not wait for the leadership."""
+
+    _logged_as = ("warning", "leader_task_ended")
 
     task: str
     why: str

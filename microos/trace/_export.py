@@ -77,6 +77,8 @@ def _post_to_zipkin(url: str, spans: Sequence[Span]) -> None:
 class ExportFailed(msgspec.Struct, frozen=True):
     """A server does not accept traces. They are sent again, and dropped after some attempts."""
 
+    _logged_as = ("warning", "export_failed")
+
     url: str
     why: str
 

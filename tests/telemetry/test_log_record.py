@@ -1,24 +1,13 @@
-"""The table of logged notes."""
+"""Tests the conversion of diagnostic events to log records."""
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
-
-import microos
 from microos._base.types import BootId, NodeId, Revision
-from microos._telemetry.log_record import LEVELS, record_of
+from microos._telemetry.log_record import record_of
 from microos.raft.entry import Configuration
 from microos.raft.notes import ConfigurationChanged
 from microos.ring.notes import CopiesLost
 from microos.ring.ring import Owner
-
-
-def test_every_logged_note_class_exists() -> None:
-    sources = "\n".join(path.read_text() for path in Path(microos.__file__).parent.rglob("*.py"))
-    classes = re.findall(r"^class (\w+)\(", sources, re.MULTILINE)
-
-    assert LEVELS.keys() - set(classes) == set()
 
 
 def test_parts_of_a_note_are_written_as_fields() -> None:

@@ -86,6 +86,8 @@ GONE_AFTER = 600.0
 class Excluded(msgspec.Struct, frozen=True):
     """A member was excluded."""
 
+    _logged_as = ("warning", "excluded")
+
     node: str
     name: str
 

@@ -65,6 +65,8 @@ class Credentials(msgspec.Struct, frozen=True, array_like=True):
 class Admitting(msgspec.Struct, frozen=True):
     """This machine asks a node of the cluster for its admission."""
 
+    _logged_as = ("info", "admitting")
+
     address: str
 
 

@@ -75,6 +75,8 @@ that gets a lock and releases it again needs three."""
 class SnapshotRefused(msgspec.Struct, frozen=True):
     """This node cannot restore a snapshot that its leader has sent. It keeps its own state."""
 
+    _logged_as = ("warning", "snapshot_refused")
+
     node: NodeId
     why: str
 

@@ -90,6 +90,8 @@ _decode: Decoder[KeepAlive | KeepAliveAnswer] = Decoder(KeepAlive | KeepAliveAns
 class EventLoopHung(msgspec.Struct, frozen=True):
     """The application's event loop is blocked, so its leases are about to expire."""
 
+    _logged_as = ("warning", "event_loop_hung")
+
     advice: str = (
         "locks, leaderships and partitions aren't renewed until the event loop responds; move "
         "blocking calls to a thread or a `def` handler"

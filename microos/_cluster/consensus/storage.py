@@ -36,6 +36,8 @@ Storage = Literal["ok", "full", "failed"]
 class SnapshotFailed(msgspec.Struct, frozen=True):
     """A snapshot could not be written, so the log keeps growing. The node keeps trying."""
 
+    _logged_as = ("warning", "snapshot_failed")
+
     why: str
 
 

@@ -37,6 +37,8 @@ STATE_CLUSTER = 1
 class FoundedAlone(msgspec.Struct, frozen=True):
     """The only seed is this node itself, so it created a cluster of one."""
 
+    _logged_as = ("warning", "founded_alone")
+
     seed: Address
 
 

@@ -28,6 +28,8 @@ from microos.settings import Settings
 class GracePeriodExceeded(msgspec.Struct, frozen=True):
     """Application code was still running under these leases when the grace period ended."""
 
+    _logged_as = ("warning", "grace_period_exceeded")
+
     leases: tuple[str, ...]
     advice: str = (
         "these leases expire after their TTL instead of being released; make the code end sooner, "
