@@ -23,7 +23,7 @@ from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.log_record import LogRecord
 from microos.errors import MicroosError
 from microos.event._events import GroupInfo
-from microos.event._log import SPACE_KEPT, SPACE_KEPT_SHARE
+from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
 from microos.gossip.members import State, listed_members
 from microos.kv._durable import DurableUsage
 from microos.kv._losses import DataLoss
@@ -326,7 +326,7 @@ def _space(node: NodePicture) -> tuple[float, float]:
     """Return the free space on the disk of a node, and how much the cluster needs [bytes]."""
     if node.usage is None:
         return 0.0, 0.0
-    return node.usage.disk_free, min(SPACE_KEPT, node.usage.disk_size * SPACE_KEPT_SHARE)
+    return node.usage.disk_free, min(DISK_RESERVE, node.usage.disk_size * DISK_RESERVE_FRACTION)
 
 
 def _disk_remedy(node: NodePicture) -> str:

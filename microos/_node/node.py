@@ -40,7 +40,7 @@ from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError, RejectedError
 from microos.event._events import Events
 from microos.event._log import EventLog
-from microos.event._transient import MessageReader, Messages
+from microos.event._transient import MessageBus, MessageReader
 from microos.gossip.members import Member
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
@@ -182,7 +182,7 @@ class Node(Handle):
             for service in self._services
             for endpoint, subscription in service._subscribers
         }
-        self._messages = Messages(kernel, self.discovery, subscribers)
+        self._messages = MessageBus(kernel, self.discovery, subscribers)
         origin = names[0] if names else kernel.name
         self._auth = AuthDriver(kernel, settings.auth, kernel.name, names)
         self.auth = Auth(kernel, self._auth)

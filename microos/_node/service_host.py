@@ -12,7 +12,7 @@ from microos._cluster.kernel import Kernel
 from microos._telemetry.durations import Durations
 from microos.discovery._discovery import Discovery
 from microos.event._record import Event
-from microos.event._transient import Subscriber
+from microos.event._transient import MessageSubscriber
 from microos.router._middleware import of_kind
 from microos.rpc.messages import Reply
 from microos.service._endpoint import Endpoint
@@ -66,10 +66,10 @@ class ServiceHost:
             self._handlers[name] = self._traced(name, handler)
             self._kernel.calls.serve(name, self._handlers[name])
 
-    def subscriber(self, endpoint: Endpoint) -> Subscriber:
+    def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
         """Return an endpoint that is already being served as a receiver of messages or events."""
         second = [parameter.kind for parameter in endpoint.parameters[1:]]
-        return Subscriber(
+        return MessageSubscriber(
             self._handlers[endpoint.name],
             takes_topic=second == [str],
             takes_event=second in ([Event], [Event[Any]]),

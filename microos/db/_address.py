@@ -11,7 +11,7 @@ from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
 
-class Address(NamedTuple):
+class ServerAddress(NamedTuple):
     """The parts of a URL."""
 
     is_encrypted: bool
@@ -22,7 +22,7 @@ class Address(NamedTuple):
     name: str
 
 
-def parse_address(url: str, port: int, encrypted: str) -> Address:
+def parse_address(url: str, port: int, encrypted: str) -> ServerAddress:
     """Return the parts of a URL.
 
     Args:
@@ -49,4 +49,4 @@ def parse_address(url: str, port: int, encrypted: str) -> Address:
         )
     credentials = (unquote(name), unquote(password)) if at else None
     path = unquote(parts.path.strip("/"))
-    return Address(parts.scheme == encrypted, servers, credentials, path)
+    return ServerAddress(parts.scheme == encrypted, servers, credentials, path)

@@ -174,10 +174,10 @@ class DatabaseBackend(Protocol):
         """Close the connections that are not in use. Calls in progress end normally."""
 
 
-GROUP = "microos.db"
+ENTRY_POINT_GROUP = "microos.db"
 """The group of entry points in which other distributions register their backends."""
 
-OWN = {
+BUILTIN_BACKENDS = {
     "sqlite": "microos.db._sqlite:Sqlite",
     "postgresql": "microos.db._postgresql:PostgreSQL",
     "mysql": "microos.db._mysql:MySQL",
@@ -206,16 +206,16 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
     scheme, colon, _ = url.partition("://")
     name = scheme.partition("+")[0] if colon else ""
     make: Any
-    if name in OWN:
-        module, _, attribute = OWN[name].partition(":")
+    if name in BUILTIN_BACKENDS:
+        module, _, attribute = BUILTIN_BACKENDS[name].partition(":")
         make = getattr(import_module(module), attribute)
     else:
-        found = {each.name: each for each in entry_points(group=GROUP)}
+        found = {each.name: each for each in entry_points(group=ENTRY_POINT_GROUP)}
         if name not in found:
             # The URL may contain a password, so it is not shown.
             raise ValueError(
                 "the URL of a database begins with its kind, such as sqlite:///shop.db; found "
-                f"{name or 'none'!r}, and the known kinds are {', '.join(sorted({*OWN, *found}))}"
+                f"{name or 'none'!r}, and the known kinds are {', '.join(sorted({*BUILTIN_BACKENDS, *found}))}"
             )
         make = found[name].load()
     backend: DatabaseBackend = make(url, threads)

@@ -54,16 +54,16 @@ except ImportError as error:
 READ_MAX = 10_000
 """Most rows that a search reads."""
 
-READ_TOGETHER = 100
+FETCH_SIZE = 100
 """Rows in one answer of the server. Each may have a megabyte."""
 
-PURGED = 1000
+PURGE_BATCH_SIZE = 1000
 """Rows that `purge` deletes together."""
 
 INDEX_TIMEOUT = 5.0
 """Longest wait for an index that is new, or on a server that has just started [s]."""
 
-STATEMENTS = 1000
+STATEMENT_CACHE_SIZE = 1000
 """Prepared statements that are kept."""
 
 TYPES: Mapping[str, FieldKind] = {
@@ -85,17 +85,17 @@ COMPARISONS: Mapping[str, Callable[[Any, Any], bool]] = {
 }
 
 
-class _Client:
+class _CassandraSession:
     """A connected session of the driver."""
 
     def __init__(self, session: Any) -> None:
         self.session = session
-        self.prepare = lru_cache(STATEMENTS)(session.prepare)
+        self.prepare = lru_cache(STATEMENT_CACHE_SIZE)(session.prepare)
         self.users = 0
         """Number of calls that use it."""
 
 
-class Cassandra:
+class CassandraBackend:
     """A keyspace."""
 
     blocks = True
@@ -106,7 +106,7 @@ class Cassandra:
         self._keyspace = self._address.name
         if not self._keyspace:
             raise ValueError("the URL of a Cassandra database ends with its keyspace: /NAME")
-        self._client: _Client | None = None
+        self._client: _CassandraSession | None = None
         self._connecting = threading.Lock()
         # Transactions on one row delay each other, up to a timeout.
         self._writing = [threading.Lock() for _ in range(8 * threads)]
@@ -256,7 +256,7 @@ class Cassandra:
 
     def count(self, table: str, query: RowQuery) -> int:
         """See `DatabaseBackend`."""
-        selections, others = _selections(query)
+        selections, others = _split_conditions(query)
         if others:
             return sum(1 for _ in self._rows(table, query))
         return sum(
@@ -275,10 +275,10 @@ class Cassandra:
         Args:
             after: Begin after the row with this id.
         """
-        selections, others = _selections(query)
+        selections, others = _split_conditions(query)
         fields = [*(each.field for each in others), query.order or "_id"]
         columns = f'token("_id"), {_names((*COLUMNS, *fields))}'
-        together = READ_TOGETHER if others or not query.limit else query.limit
+        together = FETCH_SIZE if others or not query.limit else query.limit
         results = []
         with self._connected():  # The results read further rows.
             for where, values in selections:
@@ -296,21 +296,19 @@ class Cassandra:
                         "or leave out the order"
                     )
                 row, compared = found[: len(COLUMNS)], found[len(COLUMNS) :]
-                if all(map(_is_true, others, compared)):
+                if all(map(_satisfies, others, compared)):
                     yield StoredRow(*row), compared[-1]
 
     def purge(self, table: str, now: int) -> bool:
         """See `DatabaseBackend`."""
-        expired = (
-            f'SELECT "_id", "_version" FROM {self._path(table)} WHERE "_ends" <= ? LIMIT {PURGED}'
-        )
+        expired = f'SELECT "_id", "_version" FROM {self._path(table)} WHERE "_ends" <= ? LIMIT {PURGE_BATCH_SIZE}'
         rows = list(self._execute(expired, [now]))
         with self._connected() as client:
             delete = client.prepare(
                 f'DELETE FROM {self._path(table)} WHERE "_id" = ? IF "_version" = ?'
             )
             execute_concurrent_with_args(client.session, delete, rows)
-        return len(rows) == PURGED
+        return len(rows) == PURGE_BATCH_SIZE
 
     # Connections.
 
@@ -350,7 +348,7 @@ class Cassandra:
                 time.sleep(0.05)
 
     @contextmanager
-    def _connected(self) -> Iterator[_Client]:
+    def _connected(self) -> Iterator[_CassandraSession]:
         """Use the session. Connect first if necessary."""
         with self._connecting:
             if self._client is None:
@@ -370,7 +368,7 @@ class Cassandra:
                 client.users -= 1
             self._end_unused(client)
 
-    def _connect(self) -> _Client:
+    def _connect(self) -> _CassandraSession:
         profile = ExecutionProfile(
             load_balancing_policy=TokenAwarePolicy(DCAwareRoundRobinPolicy()),
             consistency_level=driver.ConsistencyLevel.QUORUM,
@@ -386,7 +384,7 @@ class Cassandra:
             schema_event_refresh_window=0,  # `write` needs all columns.
         )
         try:
-            return _Client(cluster.connect())
+            return _CassandraSession(cluster.connect())
         except BaseException:
             cluster.shutdown()
             raise
@@ -398,7 +396,7 @@ class Cassandra:
         if client is not None:
             self._end_unused(client)
 
-    def _end_unused(self, client: _Client) -> None:
+    def _end_unused(self, client: _CassandraSession) -> None:
         """Close the connections of a session that no call will use."""
         if client is not self._client and not client.users:
             client.session.cluster.shutdown()
@@ -408,7 +406,7 @@ def _names(columns: Any) -> str:
     return ", ".join(f'"{name}"' for name in columns)
 
 
-def _selections(query: RowQuery) -> tuple[list[tuple[str, list[Any]]], list[FieldCondition]]:
+def _split_conditions(query: RowQuery) -> tuple[list[tuple[str, list[Any]]], list[FieldCondition]]:
     """Return the conditions in CQL, and those that Cassandra cannot decide.
 
     The rows are those of all returned statements together.
@@ -437,7 +435,7 @@ def _selections(query: RowQuery) -> tuple[list[tuple[str, list[Any]]], list[Fiel
     return [(text, [*values, value]) for value in different], others
 
 
-def _is_true(condition: FieldCondition, found: Any) -> bool:
+def _satisfies(condition: FieldCondition, found: Any) -> bool:
     """Return whether a stored value fulfils a condition."""
     value = condition.value
     if found is None or value is None:

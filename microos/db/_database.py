@@ -29,8 +29,8 @@ from microos.db._backend import (
     RowWrite,
     StoredRow,
 )
-from microos.db._fields import TableFields
-from microos.db._messages import Found, Mode, Schema, Search
+from microos.db._fields import IndexedFields
+from microos.db._messages import Mode, SearchRequest, SearchResponse, TableSchema
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -38,12 +38,12 @@ from microos.errors import (
     RejectedError,
     RemoteProtocolError,
 )
-from microos.event._record import Record
+from microos.event._record import EventRecord
 
 ATTEMPTS = 100
 """A write is repeated this often if others write the same record at the same time."""
 
-PURGE_TIME = 1_000_000
+PURGE_BUDGET = 1_000_000
 """Time after which `purge` leaves the other expired records to its next call [µs]."""
 
 
@@ -58,18 +58,18 @@ class Database:
         self.name = name
         self.backend = backend
         self._wall = wall
-        self._tables: dict[str, TableFields] = {}
+        self._tables: dict[str, IndexedFields] = {}
         self._preparing = threading.Lock()
 
     # Reading.
 
-    def read(self, schema: Schema, id: str) -> StoredRow | None:
+    def read(self, schema: TableSchema, id: str) -> StoredRow | None:
         """Return a record, or None if there is none."""
         self._table(schema)
         row = self.backend.read(schema.name, id)
         return None if row is None or row.expires <= self.now() else row
 
-    def search(self, schema: Schema, search: Search) -> Found:
+    def search(self, schema: TableSchema, search: SearchRequest) -> SearchResponse:
         """Return one page of the selected records.
 
         Raises:
@@ -86,8 +86,8 @@ class Database:
             table.kind(order)
         conditions = table.conditions(search.where)
         if conditions is None:
-            return Found((), "")
-        after = _position(search.after, order) if search.after else None
+            return SearchResponse((), "")
+        after = _decode_cursor(search.after, order) if search.after else None
         query = RowQuery(self.now(), conditions, order, search.reverse, after, search.limit + 1)
         found = self.backend.search(schema.name, query)
         rows: list[StoredRow] = []
@@ -98,12 +98,12 @@ class Database:
             rows.append(row)
             size += len(row.data.encode())
         if len(rows) == len(found):
-            return Found(tuple(rows), "")
+            return SearchResponse(tuple(rows), "")
         value = table.values(rows[-1].data)[order] if order else None
         cursor = urlsafe_b64encode(encode((order, value, rows[-1].id)))
-        return Found(tuple(rows), cursor.decode())
+        return SearchResponse(tuple(rows), cursor.decode())
 
-    def count(self, schema: Schema, where: dict[str, Any]) -> int:
+    def count(self, schema: TableSchema, where: dict[str, Any]) -> int:
         """Return the number of records that fulfil the conditions."""
         table = self._table(schema)
         conditions = table.conditions(where)
@@ -115,13 +115,13 @@ class Database:
 
     def write(
         self,
-        schema: Schema,
+        schema: TableSchema,
         id: str,
         data: str,
         mode: Mode,
         version: int | None,
         ttl: float | None,
-        events: Sequence[Record] = (),
+        events: Sequence[EventRecord] = (),
     ) -> int:
         """Write a record; return its new version.
 
@@ -165,7 +165,7 @@ class Database:
             found = self.backend.read(schema.name, id)
         raise self._overloaded(schema, id)
 
-    def delete(self, schema: Schema, id: str, version: int | None) -> None:
+    def delete(self, schema: TableSchema, id: str, version: int | None) -> None:
         """Delete a record, whether or not it exists.
 
         Raises:
@@ -183,7 +183,7 @@ class Database:
 
     def purge(self) -> None:
         """Remove expired records from the tables that were used, for about a second at most."""
-        end = self.now() + PURGE_TIME
+        end = self.now() + PURGE_BUDGET
         self._forget_changed()
         for name in list(self._tables):
             while self.backend.purge(name, self.now()) and self.now() < end:
@@ -201,7 +201,12 @@ class Database:
                     del self._tables[name]
 
     def _check(
-        self, schema: Schema, id: str, present: StoredRow | None, mode: Mode, version: int | None
+        self,
+        schema: TableSchema,
+        id: str,
+        present: StoredRow | None,
+        mode: Mode,
+        version: int | None,
     ) -> None:
         where = f"table {schema.name!r}, record {id!r}"
         if present is None:
@@ -221,7 +226,7 @@ class Database:
                 version=present.version,
             )
 
-    def _overloaded(self, schema: Schema, id: str) -> OverloadedError:
+    def _overloaded(self, schema: TableSchema, id: str) -> OverloadedError:
         return OverloadedError(
             f"table {schema.name!r}, record {id!r}: nothing was written, because others write it "
             "all the time; write it less often"
@@ -237,7 +242,7 @@ class Database:
         """Return all tables with their fields."""
         return self.backend.tables()
 
-    def _table(self, schema: Schema) -> TableFields:
+    def _table(self, schema: TableSchema) -> IndexedFields:
         """Return a table. At its first use, create it, and add its new fields."""
         known = self._tables.get(schema.name)
         if known is None or not (schema.fields or {}).items() <= known.kinds.items():
@@ -245,7 +250,7 @@ class Database:
                 known = self._tables[schema.name] = self._prepared(schema)
         return known
 
-    def _prepared(self, schema: Schema) -> TableFields:
+    def _prepared(self, schema: TableSchema) -> IndexedFields:
         tables = self.backend.tables()
         found = tables.get(schema.name)
         if schema.fields is None:
@@ -254,7 +259,7 @@ class Database:
                 raise RejectedError(
                     f"database {self.name!r} has no table {schema.name!r}; its tables are: {names}"
                 )
-            return TableFields(schema.name, found)
+            return IndexedFields(schema.name, found)
         known = found or {}
         for name, kind in schema.fields.items():
             if known.get(name, kind) != kind:
@@ -273,7 +278,7 @@ class Database:
             )
         if new or found is None:
             self.backend.prepare(schema.name, new)
-        return TableFields(schema.name, {**known, **new})
+        return IndexedFields(schema.name, {**known, **new})
 
 
 def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:
@@ -288,7 +293,7 @@ def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:
 _decode_position: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
 
 
-def _position(cursor: str, order: str) -> tuple[FieldValue | None, str]:
+def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
     """Return the value and the id in a cursor.
 
     Raises:

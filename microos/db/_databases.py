@@ -33,7 +33,7 @@ from microos.service._service import Service
 
 T = TypeVar("T")
 
-SPREAD = 1.0
+DISCOVERY_TIMEOUT = 1.0
 """Longest wait until this node knows a database that another one has just begun to serve [s]."""
 
 THREADS = 8
@@ -44,7 +44,7 @@ IDEMPOTENT = ("read", "search", "count", "tables")
 _tables: Decoder[dict[str, dict[str, FieldKind]]] = Decoder(dict[str, dict[str, FieldKind]])
 
 
-class _Endpoint(msgspec.Struct, frozen=True):
+class _DatabaseEndpoint(msgspec.Struct, frozen=True):
     """An endpoint of a database, as the router needs it."""
 
     name: str
@@ -122,10 +122,10 @@ class Databases(Handle):
         arguments: tuple[Any, ...],
         timeout: float | None,
     ) -> T:
-        endpoint = _Endpoint(f"db.{database}.{function}", function in IDEMPOTENT, decode)
+        endpoint = _DatabaseEndpoint(f"db.{database}.{function}", function in IDEMPOTENT, decode)
         # A program uses data as its service, also within the call of a user. A command does not.
         acting = acting_as(None) if actor.get() is None else nullcontext()
-        known_by = self._clock.now() + SPREAD
+        known_by = self._clock.now() + DISCOVERY_TIMEOUT
         try:
             with acting:
                 while True:
@@ -135,7 +135,7 @@ class Databases(Handle):
                     except NoMemberError as error:
                         if error.reason != "unknown_service" or self._clock.now() >= known_by:
                             raise
-                    await self._clock.sleep_until(self._clock.now() + SPREAD / 20)
+                    await self._clock.sleep_until(self._clock.now() + DISCOVERY_TIMEOUT / 20)
         except NoMemberError as error:
             known = ", ".join(sorted({each.database for each in self.all()})) or "none"
             raise NoMemberError(

@@ -33,7 +33,7 @@ TYPES: Mapping[FieldKind, Any] = {
 COMPARISONS = ("lt", "lte", "gt", "gte")
 
 
-class TableFields:
+class IndexedFields:
     """The indexed fields of one table."""
 
     def __init__(self, table: str, kinds: FieldKinds) -> None:

@@ -20,7 +20,7 @@ Mode = Literal["create", "update", "put"]
 """Whether a record must be absent or present before it is written, or neither."""
 
 
-class Schema(msgspec.Struct, frozen=True, array_like=True):
+class TableSchema(msgspec.Struct, frozen=True, array_like=True):
     """A table, as a program declares it."""
 
     name: Name
@@ -28,7 +28,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True):
     """None: the table exists, and the program does not know its fields."""
 
 
-class Search(msgspec.Struct, frozen=True, array_like=True):
+class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
     """Selects records. `Table.search` describes the fields, and `where`."""
 
     where: dict[str, Any] = {}
@@ -38,9 +38,9 @@ class Search(msgspec.Struct, frozen=True, array_like=True):
     limit: int = 10
 
 
-class Found(msgspec.Struct, frozen=True, array_like=True):
+class SearchResponse(msgspec.Struct, frozen=True, array_like=True):
     """One page of the selected rows."""
 
     rows: tuple[StoredRow, ...]
     next: str
-    """Continues the search as `Search.after`. Empty if there are no more rows."""
+    """Continues the search as `SearchRequest.after`. Empty if there are no more rows."""

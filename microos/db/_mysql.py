@@ -20,7 +20,7 @@ from microos.db._sql import (
     IDLE_TIMEOUT,
     SILENCE_TIMEOUT,
     STATEMENT_TIMEOUT,
-    SqlDatabase,
+    SQLBackend,
     check_url,
 )
 
@@ -44,7 +44,7 @@ SESSION = (
 )
 
 
-class MySQL(SqlDatabase):
+class MySQLBackend(SQLBackend):
     """A database on a MySQL or MariaDB server."""
 
     _types: Mapping[FieldKind, tuple[str, str]] = {

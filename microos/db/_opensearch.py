@@ -28,7 +28,7 @@ try:
 except ImportError as error:
     raise ImportError(missing_extra("the OpenSearch backend", "opensearch")) from error
 
-PURGED = 1000
+PURGE_BATCH_SIZE = 1000
 """Rows that `purge` deletes together."""
 
 ROW = {
@@ -51,14 +51,14 @@ TYPES: Mapping[FieldKind, Mapping[str, Any]] = {
 }
 
 
-class _Connection(Urllib3HttpConnection):
+class _QuietConnection(Urllib3HttpConnection):
     """A connection that logs no errors, because the node reports them."""
 
     def log_request_fail(self, *arguments: Any, **options: Any) -> None:
         pass
 
 
-class OpenSearch:
+class OpenSearchBackend:
     """The indexes whose names have one beginning."""
 
     blocks = True
@@ -78,7 +78,7 @@ class OpenSearch:
             "hosts": [{"host": host, "port": port} for host, port in address.servers],
             "http_auth": address.credentials,
             "use_ssl": address.is_encrypted,
-            "connection_class": _Connection,
+            "connection_class": _QuietConnection,
             "maxsize": threads,
             "max_retries": 0,  # A repeated write would find its own version.
         }
@@ -201,7 +201,7 @@ class OpenSearch:
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
         keys = [query.order, "_key"] if query.order else ["_key"]
-        selected = _selected(query)
+        selected = _query_dsl(query)
         if query.order:
             selected["bool"]["filter"].append({"exists": {"field": query.order}})
         body = {
@@ -224,13 +224,13 @@ class OpenSearch:
         """See `DatabaseBackend`."""
         index = self._index(table)
         self._client.indices.refresh(index=index)
-        return int(self._client.count(index=index, body={"query": _selected(query)})["count"])
+        return int(self._client.count(index=index, body={"query": _query_dsl(query)})["count"])
 
     def purge(self, table: str, now: int) -> bool:
         """See `DatabaseBackend`."""
         body = {
             "query": {"range": {"_expires": {"lte": now}}},
-            "size": PURGED,
+            "size": PURGE_BATCH_SIZE,
             "_source": False,
             "seq_no_primary_term": True,
         }
@@ -246,7 +246,7 @@ class OpenSearch:
         ]
         if deletes:
             self._client.bulk(index=self._index(table), body=deletes)
-        return len(deletes) == PURGED
+        return len(deletes) == PURGE_BATCH_SIZE
 
     def close(self) -> None:
         """See `DatabaseBackend`."""
@@ -262,7 +262,7 @@ def _row(document: Any) -> StoredRow:
     return StoredRow(*(document["_source"][name] for name in ROW))
 
 
-def _selected(query: RowQuery) -> dict[str, Any]:
+def _query_dsl(query: RowQuery) -> dict[str, Any]:
     """Return the conditions in the query language of OpenSearch."""
     required: list[Any] = [{"range": {"_expires": {"gt": query.now}}}]
     excluded = []

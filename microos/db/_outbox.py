@@ -27,17 +27,17 @@ from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.hashing import u64
 from microos.db._backend import NEVER, RowWrite, StoredRow
-from microos.db._messages import Schema, Search
+from microos.db._messages import SearchRequest, TableSchema
 from microos.errors import LimitError, UncertainError
 from microos.event._events import TIMEOUT, Events
-from microos.event._record import Record, decode_record
+from microos.event._record import EventRecord, decode_record
 
-SCHEMA = Schema("microos_outbox", {})
+SCHEMA = TableSchema("microos_outbox", {})
 
-INTERVAL = 0.2
+POLL_INTERVAL = 0.2
 """Time between two looks for new events [s]."""
 
-LONG_INTERVAL = 5.0
+SLOW_POLL_INTERVAL = 5.0
 """Seconds between polls while a topic is at its quota or the outbox table doesn't exist."""
 
 REPORT_INTERVAL = 60.0
@@ -49,7 +49,7 @@ WRITE_TIME = 60.0
 _decode = msgspec.json.Decoder(bytes).decode
 
 
-def writes(table: str, row: StoredRow, events: Sequence[Record]) -> Iterator[RowWrite]:
+def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterator[RowWrite]:
     """Yield the writes that store events together with a record."""
     writer = u64(f"{table}/{row.id}".encode())
     for number, event in enumerate(events):
@@ -75,7 +75,7 @@ async def publish_events(
         LimitError: A topic has been at its quota. The node logs it, and calls this function again.
     """
 
-    async def publish(records: Sequence[Record]) -> None:
+    async def publish(records: Sequence[EventRecord]) -> None:
         if records:
             await events._append(records[0].topic, records, TIMEOUT)
             # One after the other, each would wait behind the requests of users.
@@ -88,13 +88,13 @@ async def publish_events(
         if clock.now() >= list_tables_at:
             if SCHEMA.name in await use(lambda database: database.tables()):
                 break
-            list_tables_at = clock.now() + LONG_INTERVAL
-        await clock.sleep_until(clock.now() + INTERVAL)
+            list_tables_at = clock.now() + SLOW_POLL_INTERVAL
+        await clock.sleep_until(clock.now() + POLL_INTERVAL)
 
     after, full = "", dict[str, LimitError]()
     report = clock.now() + REPORT_INTERVAL
     while True:
-        search = Search(after=after, limit=limits.DB_PAGE_MAX)
+        search = SearchRequest(after=after, limit=limits.DB_PAGE_MAX)
         found, now = await use(lambda d: (d.search(SCHEMA, search), d.now()))  # noqa: B023
         records = [replace(decode_record(_decode(row.data)), id=row.id) for row in found.rows]
         records = [record for record in records if record.topic not in full]
@@ -115,5 +115,5 @@ async def publish_events(
             continue
         if full and clock.now() > report:
             raise next(iter(full.values()))
-        await clock.sleep_until(clock.now() + (LONG_INTERVAL if full else INTERVAL))
+        await clock.sleep_until(clock.now() + (SLOW_POLL_INTERVAL if full else POLL_INTERVAL))
         after, full = "", {}

@@ -19,7 +19,7 @@ from microos.db._sql import (
     IDLE_TIMEOUT,
     SILENCE_TIMEOUT,
     STATEMENT_TIMEOUT,
-    SqlDatabase,
+    SQLBackend,
     check_url,
 )
 
@@ -30,7 +30,7 @@ except ImportError as error:
     raise ImportError(missing_extra("the PostgreSQL backend", "postgresql")) from error
 
 
-class PostgreSQL(SqlDatabase):
+class PostgreSQLBackend(SQLBackend):
     """A database on a PostgreSQL server."""
 
     _types: Mapping[FieldKind, tuple[str, str]] = {

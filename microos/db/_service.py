@@ -30,11 +30,11 @@ from microos.config._config import Config
 from microos.config._value import Value
 from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database
-from microos.db._messages import Data, Found, Id, Mode, Schema, Search
-from microos.db._outbox import INTERVAL as OUTBOX_INTERVAL
+from microos.db._messages import Data, Id, Mode, SearchRequest, SearchResponse, TableSchema
+from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
 from microos.db._outbox import SCHEMA as OUTBOX
 from microos.db._outbox import publish_events
-from microos.db._workers import Workers
+from microos.db._workers import DatabaseThreadPool
 from microos.discovery._discovery import Discovery
 from microos.errors import (
     ConflictError,
@@ -45,8 +45,8 @@ from microos.errors import (
     UncertainError,
 )
 from microos.event._events import Events
-from microos.event._record import Record
-from microos.event._topic import check_own_topic
+from microos.event._record import EventRecord
+from microos.event._topic import check_publishable
 from microos.service._current import current_call
 from microos.service._service import Service
 
@@ -62,7 +62,7 @@ CLAIM_TIMEOUT = 5.0
 IN_BRACES = r"\{([^{}]+)\}"
 
 
-class Assignment(msgspec.Struct, frozen=True):
+class DatabaseAssignment(msgspec.Struct, frozen=True):
     """The database that has a name in this cluster."""
 
     id: str
@@ -70,7 +70,7 @@ class Assignment(msgspec.Struct, frozen=True):
     """The name of the first node that has served it."""
 
 
-Assignments = dict[str, Assignment]
+Assignments = dict[str, DatabaseAssignment]
 
 
 def assignments(config: Config) -> Value[Assignments]:
@@ -108,8 +108,8 @@ class ServedDatabase:
         self._node = node
         self._template = url
         self._threads = threads
-        self._workers = Workers(threads)
-        self._checks = Workers(1)
+        self._workers = DatabaseThreadPool(threads)
+        self._checks = DatabaseThreadPool(1)
         self._url = ""
         """The one in use, with its secrets."""
         self._config_values: list[str] = []
@@ -145,7 +145,7 @@ class ServedDatabase:
         self,
         database: Database,
         function: Callable[[Database], R],
-        workers: Workers,
+        workers: DatabaseThreadPool,
         *,
         writes: bool = False,
     ) -> R:
@@ -311,7 +311,7 @@ class ServedDatabase:
                         f"database is gone for good, run `microos db forget {self.name}`",
                         reason="version" if node == self._node else "exists",
                     )
-            return {**known, self.name: Assignment(id, self._node)}
+            return {**known, self.name: DatabaseAssignment(id, self._node)}
 
         await self._assignments.update(change, timeout=CLAIM_TIMEOUT)
 
@@ -355,7 +355,7 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
             return False
         return True
 
-    def require_write(schema: Schema) -> None:
+    def require_write(schema: TableSchema) -> None:
         require(f"db.write/{served.name}.{schema.name}")
         if schema.name == OUTBOX.name:
             raise RejectedError(
@@ -364,17 +364,17 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
             )
 
     @service.rpc(idempotent=True, internal=True, public=True)
-    async def read(schema: Schema, id: Id) -> StoredRow | None:
+    async def read(schema: TableSchema, id: Id) -> StoredRow | None:
         require(f"db.read/{served.name}.{schema.name}")
         return await served.use(lambda database: database.read(schema, id))
 
     @service.rpc(idempotent=True, internal=True, public=True)
-    async def search(schema: Schema, search: Search) -> Found:
+    async def search(schema: TableSchema, search: SearchRequest) -> SearchResponse:
         require(f"db.read/{served.name}.{schema.name}")
         return await served.use(lambda database: database.search(schema, search))
 
     @service.rpc(idempotent=True, internal=True, public=True)
-    async def count(schema: Schema, where: dict[str, Any]) -> int:
+    async def count(schema: TableSchema, where: dict[str, Any]) -> int:
         require(f"db.read/{served.name}.{schema.name}")
         return await served.use(lambda database: database.count(schema, where))
 
@@ -387,17 +387,17 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
 
     @service.rpc(internal=True, public=True)
     async def write(
-        schema: Schema,
+        schema: TableSchema,
         id: Id,
         data: Data,
         mode: Mode,
         if_version: int | None,
         ttl: float | None,
-        events: list[Record],
+        events: list[EventRecord],
     ) -> int:
         require_write(schema)
         for event in events:
-            check_own_topic(event.topic)
+            check_publishable(event.topic)
             require(f"event.write/{event.topic}")
         version = await served.use(
             lambda database: database.write(schema, id, data, mode, if_version, ttl, events),
@@ -408,7 +408,7 @@ def service_of(served: ServedDatabase, events: Events) -> Service:
         return version
 
     @service.rpc(internal=True, public=True)
-    async def delete(schema: Schema, id: Id, if_version: int | None) -> None:
+    async def delete(schema: TableSchema, id: Id, if_version: int | None) -> None:
         require_write(schema)
         await served.use(lambda database: database.delete(schema, id, if_version), writes=True)
 

@@ -39,10 +39,10 @@ Otherwise, a node that is suspended or cut off would keep its locks, and others 
 SILENCE_TIMEOUT = 40
 """A connection is closed if the server does not answer for this time [s]."""
 
-LIFETIME = 200.0
+CONNECTION_MAX_AGE = 200.0
 """A connection to a server is replaced after this time, because firewalls forget idle ones [s]."""
 
-PURGED = 900
+PURGE_BATCH_SIZE = 900
 """Rows that `purge` deletes together. Old versions of SQLite accept 999 values."""
 
 DATABASE = "_database"
@@ -52,15 +52,15 @@ COLUMNS = "_id, _version, _created, _expires, _data"
 OPERATORS = {"eq": "=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
 
 
-class _ChangedError(Exception):
+class _VersionMismatchError(Exception):
     """A row does not have the required version."""
 
 
-class _CommitError(Exception):
+class _UncertainCommitError(Exception):
     """It is unknown whether a transaction was committed."""
 
 
-class SqlDatabase:
+class SQLBackend:
     """A database with SQL. Subclasses contain what differs.
 
     Args:
@@ -78,7 +78,7 @@ class SqlDatabase:
     _read_time: str
     """A statement that returns the time since 1970 [s]."""
     _begin = "BEGIN"
-    _lifetime = LIFETIME
+    _lifetime = CONNECTION_MAX_AGE
 
     def __init__(self, driver: Any, connections: int) -> None:
         self._driver: Any = driver
@@ -145,7 +145,7 @@ class SqlDatabase:
                 try:
                     cursor.execute("COMMIT")
                 except self._driver.Error as error:
-                    raise _CommitError(str(error)) from error
+                    raise _UncertainCommitError(str(error)) from error
             except BaseException:
                 with suppress(self._driver.Error):  # The connection may be lost.
                     cursor.execute("ROLLBACK")
@@ -163,7 +163,7 @@ class SqlDatabase:
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`. Writes are transactions, so only a commit is uncertain."""
-        if isinstance(error, _CommitError):
+        if isinstance(error, _UncertainCommitError):
             return UncertainError
         driver = self._driver
         temporary = (driver.OperationalError, driver.InterfaceError, driver.InternalError)
@@ -265,7 +265,7 @@ class SqlDatabase:
             with self._transaction() as cursor:
                 for write in writes:
                     self._write(cursor, write)
-        except (_ChangedError, self._driver.IntegrityError):
+        except (_VersionMismatchError, self._driver.IntegrityError):
             return False
         return True
 
@@ -273,10 +273,12 @@ class SqlDatabase:
         row = write.row
         # The new row has no value in columns that other nodes have added meanwhile.
         if write.version and not self._delete(cursor, write.table, row.id, write.version):
-            raise _ChangedError
+            raise _VersionMismatchError
         names = "".join(f', "{name}"' for name in write.fields)
         values = (row.id, row.version, row.created, row.expires, row.data, *write.fields.values())
-        statement = f'INSERT INTO "{write.table}" ({COLUMNS}{names}) VALUES ({_marks(values)})'
+        statement = (
+            f'INSERT INTO "{write.table}" ({COLUMNS}{names}) VALUES ({_placeholders(values)})'
+        )
         self._execute(cursor, statement, values)
 
     def delete(self, table: str, id: str, version: int) -> bool:
@@ -293,7 +295,7 @@ class SqlDatabase:
     def remove(self, table: str, ids: Sequence[str]) -> None:
         """See `DatabaseBackend`."""
         with self._transaction() as cursor:
-            self._execute(cursor, f'DELETE FROM "{table}" WHERE _id IN ({_marks(ids)})', ids)
+            self._execute(cursor, f'DELETE FROM "{table}" WHERE _id IN ({_placeholders(ids)})', ids)
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
@@ -330,14 +332,16 @@ class SqlDatabase:
         # The first condition selects the partial index of SQLite and PostgreSQL.
         expired = f'FROM "{table}" WHERE _expires < {NEVER} AND _expires <= ?'
         with self._transaction() as cursor:
-            self._execute(cursor, f"SELECT _id {expired} LIMIT {PURGED}", (now,))
+            self._execute(cursor, f"SELECT _id {expired} LIMIT {PURGE_BATCH_SIZE}", (now,))
             ids = [id for (id,) in cursor]
             if ids:
-                self._execute(cursor, f"DELETE {expired} AND _id IN ({_marks(ids)})", (now, *ids))
-        return len(ids) == PURGED
+                self._execute(
+                    cursor, f"DELETE {expired} AND _id IN ({_placeholders(ids)})", (now, *ids)
+                )
+        return len(ids) == PURGE_BATCH_SIZE
 
 
-def _marks(values: Sequence[Any]) -> str:
+def _placeholders(values: Sequence[Any]) -> str:
     """Return the marks of parameters for these values."""
     return ", ".join("?" * len(values))
 
@@ -350,7 +354,7 @@ def _where(conditions: Sequence[FieldCondition], now: int) -> tuple[str, list[An
         if value is None:
             parts.append(f"{field} IS NULL")
         elif condition.operator == "in":
-            parts.append(f"{field} IN ({_marks(value)})")
+            parts.append(f"{field} IN ({_placeholders(value)})")
             values += value
         else:
             parts.append(f"{field} {OPERATORS[condition.operator]} ?")

@@ -19,14 +19,14 @@ from datetime import datetime
 from typing import Any
 
 from microos.db._backend import NEVER, FieldKind
-from microos.db._sql import SqlDatabase
+from microos.db._sql import SQLBackend
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
 BUSY_TIMEOUT = 5.0
 """Longest wait while another process writes [s]."""
 
 
-class Sqlite(SqlDatabase):
+class SQLiteBackend(SQLBackend):
     """A database in a file or in memory."""
 
     # SQLite stores times as texts.
@@ -107,7 +107,7 @@ class Sqlite(SqlDatabase):
         *,
         prepare: bool = False,
     ) -> None:
-        cursor.execute(statement, [_stored(value) for value in values])
+        cursor.execute(statement, [_to_sqlite(value) for value in values])
 
     def meaning_of(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`. A transaction that has failed is always rolled back."""
@@ -131,7 +131,7 @@ class Sqlite(SqlDatabase):
             yield f'CREATE INDEX "{table}.{name}" ON "{table}" ("{name}", _id)'
 
 
-def _stored(value: Any) -> Any:
+def _to_sqlite(value: Any) -> Any:
     """Return a value as SQLite stores it. Times are texts that sort correctly."""
     if isinstance(value, datetime):
         return value.replace(tzinfo=None).isoformat(" ", "microseconds")

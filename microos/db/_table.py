@@ -26,11 +26,11 @@ from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._values import UNTYPED, Codec, InvalidValueError, codec_of
 from microos._values.shapes import Shape, members_of
 from microos.db._backend import NEVER, FieldKind, StoredRow
-from microos.db._messages import NAME, Found, Mode, Schema, Search
+from microos.db._messages import NAME, Mode, SearchRequest, SearchResponse, TableSchema
 from microos.errors import LimitError, RejectedError
 from microos.event._events import Events
-from microos.event._record import Record as EventRecord
-from microos.event._topic import check_own_topic
+from microos.event._record import EventRecord
+from microos.event._topic import check_publishable
 from microos.kv._iterators import Scan
 
 T = TypeVar("T")
@@ -41,7 +41,7 @@ Call = Callable[..., Any]
 _row: Decoder[StoredRow | None] = Decoder(StoredRow | None)
 _integer: Decoder[int] = Decoder(int)
 _nothing: Decoder[None] = Decoder(None)
-_found: Decoder[Found] = Decoder(Found)
+_found: Decoder[SearchResponse] = Decoder(SearchResponse)
 
 
 class Record(msgspec.Struct, Generic[T], frozen=True):
@@ -86,7 +86,7 @@ class Table(Handle, Generic[T]):
         self._keys = {field.name: key for each in records for key, field in each.fields.items()}
         self._keys |= {key: key for key in self._keys.values()}
         """Searches accept both the attribute name of a field and its alias."""
-        self._schema = Schema(name, None if type is Any else fields_of(self._codec))
+        self._schema = TableSchema(name, None if type is Any else fields_of(self._codec))
 
     # Reading.
 
@@ -103,7 +103,7 @@ class Table(Handle, Generic[T]):
             UnavailableError: The database does not answer.
             RejectedError: The stored record is not of this table's type.
         """
-        row = await in_node(self._call("read", _row, (self._schema, _checked(id)), timeout))
+        row = await in_node(self._call("read", _row, (self._schema, _check_id(id)), timeout))
         return None if row is None else self._record(row)
 
     @in_caller
@@ -144,7 +144,7 @@ class Table(Handle, Generic[T]):
             RejectedError: A field is not indexed, or a value does not fit it.
             NoMemberError, UnavailableError: As `read`.
         """
-        search = Search(self._conditions(where), self._key(order_by), reverse, after, limit)
+        search = SearchRequest(self._conditions(where), self._key(order_by), reverse, after, limit)
         found = await in_node(self._call("search", _found, (self._schema, search), timeout))
         page, unreadable = Page[T](), dict[str, RejectedError]()
         for row in found.rows:
@@ -171,7 +171,7 @@ class Table(Handle, Generic[T]):
         conditions = self._conditions(where)
 
         async def read_page(after: bytes) -> tuple[list[tuple[str, StoredRow]], bytes, bool]:
-            search = Search(
+            search = SearchRequest(
                 conditions, self._key(order_by), reverse, after.decode(), limits.DB_PAGE_MAX
             )
             found = await self._call("search", _found, (self._schema, search), timeout)
@@ -270,7 +270,7 @@ class Table(Handle, Generic[T]):
             ConflictError: It does not have the version `if_version`.
             NoMemberError, UnavailableError, UncertainError: As `create`.
         """
-        await self._call("delete", _nothing, (self._schema, _checked(id), if_version), timeout)
+        await self._call("delete", _nothing, (self._schema, _check_id(id), if_version), timeout)
 
     async def _write(
         self,
@@ -288,12 +288,12 @@ class Table(Handle, Generic[T]):
                 raise ValueError(f"table {self.name!r}: ttl must be above 0 s, found {ttl}")
         data = self._encoded(id, value)
         events = [self._event(topic, each, id) for topic, each in (publish or {}).items()]
-        arguments = (self._schema, _checked(id), data, mode, if_version, ttl, events)
+        arguments = (self._schema, _check_id(id), data, mode, if_version, ttl, events)
         version: int = await in_node(self._call("write", _integer, arguments, timeout))
         return version
 
     def _event(self, topic: str, value: Any, id: str) -> EventRecord:
-        check_own_topic(topic)
+        check_publishable(topic)
         self._events._require_write(topic)
         return self._events._record(topic, value, id, "", {}, "")
 
@@ -334,7 +334,7 @@ class Table(Handle, Generic[T]):
         return Record(row.id, value, row.version, row.created / 1e6, row.version / 1e6, expires)
 
 
-def _checked(id: str) -> str:
+def _check_id(id: str) -> str:
     require_text("the id of a record", id)
     if not 0 < len(id) <= limits.DB_TEXT or "\0" in id:
         raise ValueError(

@@ -27,7 +27,7 @@ from microos.errors import OverloadedError
 R = TypeVar("R")
 
 
-class _Job:
+class _DatabaseJob:
     """A function, and its result or its exception once it is done."""
 
     __slots__ = ("error", "function", "has_ended", "noticed", "result")
@@ -41,19 +41,19 @@ class _Job:
         self.error: Exception | None = None
 
 
-class Workers:
+class DatabaseThreadPool:
     """Runs functions in a limited number of threads."""
 
     def __init__(self, threads: int) -> None:
         self._threads = threads
         self._running = 0
         """Number of threads."""
-        self._waiting: deque[_Job] = deque()
+        self._waiting: deque[_DatabaseJob] = deque()
         self._abandoned = 0
         """Functions whose callers timed out or were cancelled before they started."""
         self._changing = threading.Lock()
         """Held to add a function, and to end a thread because there is none."""
-        self._first: _Job | None = None
+        self._first: _DatabaseJob | None = None
         """The one whose end the pipe reports."""
         self._output, self._input = os.pipe()
         for end in (self._output, self._input):
@@ -74,7 +74,7 @@ class Workers:
 
         If the caller is cancelled, the function either does not begin, or runs to its end.
         """
-        job = _Job(function)
+        job = _DatabaseJob(function)
         if self._first is None:
             self._first = job
         with self._changing:
@@ -100,7 +100,7 @@ class Workers:
         result: R = job.result
         return result
 
-    async def _wait_first(self, job: _Job) -> None:
+    async def _wait_first(self, job: _DatabaseJob) -> None:
         while not job.has_ended:  # The pipe may report an earlier one that was cancelled.
             await trio.lowlevel.wait_readable(self._output)
             os.read(self._output, 100)

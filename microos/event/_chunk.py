@@ -15,13 +15,13 @@ import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos.errors import RemoteProtocolError
-from microos.event._record import PARTITIONS, Found, Record, decode_record, key_hash
-from microos.event._topic import OWN, selects
+from microos.event._record import PARTITIONS, EventRecord, StoredEvent, decode_record, key_hash
+from microos.event._topic import PLATFORM_PREFIX, topic_matches
 
 ALL_PARTITIONS = (1 << PARTITIONS) - 1
 
 
-class Selection(msgspec.Struct, frozen=True, array_like=True):
+class EventFilter(msgspec.Struct, frozen=True, array_like=True):
     """Selects events."""
 
     patterns: tuple[str, ...] = ("**",)
@@ -41,14 +41,14 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
 
     def selects_topic(self, topic: str) -> bool:
         """Return whether the topic is selected."""
-        return any(selects(pattern, topic) for pattern in self.patterns)
+        return any(topic_matches(pattern, topic) for pattern in self.patterns)
 
     @property
     def needs_record(self) -> bool:
         """Whether the index of a chunk is not enough to select events."""
         return bool(self.key or self.origin or self.metadata or self.since > 0 or self.until < inf)
 
-    def selects_record(self, record: Record) -> bool:
+    def selects_record(self, record: EventRecord) -> bool:
         """Return whether an event is selected. Its topic and partition are."""
         return (
             self.key in ("", record.key)
@@ -58,7 +58,7 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-class _File(msgspec.Struct, frozen=True, array_like=True):
+class _ChunkFile(msgspec.Struct, frozen=True, array_like=True):
     topics: tuple[str, ...]
     positions: list[int]
     numbers: list[int]
@@ -66,10 +66,10 @@ class _File(msgspec.Struct, frozen=True, array_like=True):
     records: list[bytes]
 
 
-_decode: Decoder[_File] = Decoder(_File)
+_decode: Decoder[_ChunkFile] = Decoder(_ChunkFile)
 
 
-class Chunk:
+class EventChunk:
     """Some consecutive events."""
 
     def __init__(self) -> None:
@@ -91,7 +91,7 @@ class Chunk:
         """The positions of the first and last event. There must be one."""
         return self._positions[0], self._positions[-1]
 
-    def add(self, topic: str, found: Found) -> None:
+    def add(self, topic: str, found: StoredEvent) -> None:
         """Append an event."""
         self._positions.append(found.position)
         self._numbers.append(self.topics.setdefault(topic, len(self.topics)))
@@ -109,7 +109,7 @@ class Chunk:
             return range(bisect_left(self._positions, after) - 1, -1, -1)
         return range(bisect_right(self._positions, after), len(self._records))
 
-    def select(self, selection: Selection, indexes: range) -> Iterator[Found]:
+    def select(self, selection: EventFilter, indexes: range) -> Iterator[StoredEvent]:
         """Yield the selected events among those with these indexes."""
         wanted = [selection.selects_topic(topic) for topic in self.topics]
         if not any(wanted) or not selection.partitions:
@@ -117,7 +117,9 @@ class Chunk:
         key = key_hash(selection.key, 0) if selection.key else None
         partitions, needs_record = selection.partitions, selection.needs_record
         numbers, keys = self._numbers, self._keys
-        after = [selection.platform_after * topic.startswith(OWN) for topic in self.topics]
+        after = [
+            selection.platform_after * topic.startswith(PLATFORM_PREFIX) for topic in self.topics
+        ]
         for i in indexes:
             if (
                 wanted[numbers[i]]
@@ -128,12 +130,12 @@ class Chunk:
                     needs_record and not selection.selects_record(decode_record(self._records[i]))
                 )
             ):
-                yield Found(self._positions[i], keys[i], self._records[i])
+                yield StoredEvent(self._positions[i], keys[i], self._records[i])
 
     def encode(self) -> bytes:
         """Return the chunk as a file. Equal chunks give equal bytes."""
         return encode(
-            _File(
+            _ChunkFile(
                 tuple(self.topics),
                 self._positions.tolist(),
                 self._numbers.tolist(),
@@ -143,14 +145,14 @@ class Chunk:
         )
 
 
-def decode_chunk(data: bytes) -> Chunk:
+def decode_chunk(data: bytes) -> EventChunk:
     """Return the chunk in a file.
 
     Raises:
         RemoteProtocolError: The bytes are not a chunk.
     """
     file = _decode(data)
-    chunk = Chunk()
+    chunk = EventChunk()
     try:
         chunk._positions = array("Q", file.positions)
         chunk._numbers = array("H", file.numbers)

@@ -32,23 +32,23 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos.event._group_machine import OpenEvent, Progress
+from microos.event._group_machine import PartitionProgress, UnackedEvent
 from microos.event._record import (
     FAILED_ATTEMPTS,
     FAILED_GROUP,
     FAILED_ID,
-    FAILED_WHY,
+    FAILED_REASON,
     PARTITIONS,
-    Found,
-    Record,
+    EventRecord,
+    StoredEvent,
     decode_record,
     id_of,
 )
-from microos.event._topic import DEAD_LETTERS
+from microos.event._topic import DEAD_LETTER_SUFFIX
 
 REDELIVERY_BACKOFF = Backoff(1.0, 60.0)
 
-IDLE_REPORTS = 100
+IDLE_COMMIT_PERIOD = 100
 """One in so many reports includes the partitions without new events. Otherwise their next owner
 would read the log from their last event on, and so would `microos event groups`."""
 
@@ -67,45 +67,45 @@ NOT_STARTED_DELAY = 1.0
 """Seconds before an event that never reached its handler is delivered again."""
 
 
-class Delivery(msgspec.Struct, frozen=True):
+class EventDelivery(msgspec.Struct, frozen=True):
     """An event to handle now."""
 
-    found: Found
+    found: StoredEvent
     attempt: int
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
     """An event that will not be handled again."""
 
-    found: Found
+    found: StoredEvent
     attempts: int
     why: str
 
-    def record(self, group: str) -> Record:
+    def record(self, group: str) -> EventRecord:
         """Return the event to publish in its place."""
         record = decode_record(self.found.record)
         metadata = {
             **record.metadata,
             FAILED_ID: id_of(record, self.found.position),
             FAILED_GROUP: group,
-            FAILED_WHY: self.why[: limits.EVENT_TEXT],
+            FAILED_REASON: self.why[: limits.EVENT_TEXT],
             FAILED_ATTEMPTS: str(self.attempts),
         }
         return msgspec.structs.replace(
             record,
-            topic=record.topic + DEAD_LETTERS,
+            topic=record.topic + DEAD_LETTER_SUFFIX,
             id=f"{self.found.position:x}/{group}",
             metadata=metadata,
         )
 
 
-class _Open(msgspec.Struct, eq=False):
-    found: Found
+class _PendingEvent(msgspec.Struct, eq=False):
+    found: StoredEvent
     attempts: int = 0
     """That have begun."""
     is_running: bool = False
     crashes: int = 0
-    """See `OpenEvent`."""
+    """See `UnackedEvent`."""
     is_doubtful: bool = False
     """Whether an earlier owner may have begun it."""
     needs_announcing: bool = False
@@ -121,21 +121,21 @@ class _Open(msgspec.Struct, eq=False):
         return self.crashes >= SUSPECT_CRASHES
 
 
-class _Partition(msgspec.Struct, eq=False):
+class _PartitionCursor(msgspec.Struct, eq=False):
     number: int
     position: int
     """All events up to here were read, except those of `inherited` and `later`."""
-    inherited: dict[int, OpenEvent]
+    inherited: dict[int, UnackedEvent]
     """Open events of the earlier owner that are not read again yet, by position."""
     later: dict[int, int]
     """Keys that are behind. Only their events up to this position were read."""
     doubtful: int
     """Events up to here may have been begun by the earlier owner."""
     crashes: int
-    """See `Progress`."""
+    """See `PartitionProgress`."""
     doubted: int = 0
     """How many doubtful events have been read."""
-    open: dict[int, _Open] = {}
+    open: dict[int, _PendingEvent] = {}
     """By position."""
     running: int = 0
     is_read: bool = False
@@ -148,7 +148,7 @@ class _Partition(msgspec.Struct, eq=False):
     """Its progress is not reported yet."""
 
 
-class Consumer:
+class ConsumerCore:
     """The events that one member of a group handles.
 
     Args:
@@ -171,30 +171,30 @@ class Consumer:
         self._ordered = ordered
         self._parallel = parallel
         self._may_isolate = may_isolate
-        self._partitions: dict[int, _Partition] = {}
+        self._partitions: dict[int, _PartitionCursor] = {}
         self._lacks_read = False
         """Whether the current read leaves out a partition."""
-        self._revoked: dict[int, _Partition] = {}
+        self._revoked: dict[int, _PartitionCursor] = {}
         """Those among them that are given back as soon as nothing is running."""
-        self._queues: dict[int, deque[_Open]] = {}
+        self._queues: dict[int, deque[_PendingEvent]] = {}
         """Open events by key. Only the first of each may run."""
-        self._ready: deque[_Open] = deque()
-        self._doubtful: deque[_Open] = deque()
+        self._ready: deque[_PendingEvent] = deque()
+        self._doubtful: deque[_PendingEvent] = deque()
         """Events to announce."""
-        self._suspects: list[tuple[int, int, _Open]] = []
+        self._suspects: list[tuple[int, int, _PendingEvent]] = []
         """The same, as a heap of (attempts, position, event)."""
-        self._delayed: list[tuple[float, int, _Open]] = []
+        self._delayed: list[tuple[float, int, _PendingEvent]] = []
         """A heap of (due, position, event)."""
-        self._announced: list[_Open] = []
+        self._announced: list[_PendingEvent] = []
         """They begin as soon as the last report is in the log."""
-        self._next: list[_Open] = []
+        self._next: list[_PendingEvent] = []
         """Announced events that may begin now."""
-        self._dead: list[_Open] = []
+        self._dead: list[_PendingEvent] = []
         self._given: frozenset[int] = frozenset()
         """Partitions that the last report gives back. It is not in the log yet."""
         self._reports = 0
         self._running = 0
-        self._suspect: _Open | None = None
+        self._suspect: _PendingEvent | None = None
         """It is announced or running. No other event may begin."""
         self._bytes = 0
         self.is_leaving = False
@@ -202,7 +202,7 @@ class Consumer:
 
     # Partitions.
 
-    def assign(self, progress: Progress, end: int) -> None:
+    def assign(self, progress: PartitionProgress, end: int) -> None:
         """Begin to handle a partition where its earlier owner has stopped.
 
         Args:
@@ -211,7 +211,7 @@ class Consumer:
         self._lacks_read = True
         inherited = {event.position: event for event in progress.open}
         doubtful = end if progress.crashes else 0
-        self._partitions[progress.partition] = _Partition(
+        self._partitions[progress.partition] = _PartitionCursor(
             progress.partition,
             progress.position,
             inherited,
@@ -273,7 +273,7 @@ class Consumer:
             not each.is_read and self._can_read(each) for each in self._partitions.values()
         )
 
-    def _can_read(self, partition: _Partition) -> bool:
+    def _can_read(self, partition: _PartitionCursor) -> bool:
         # One that had no room is read again once there is room for many events.
         most = limits.EVENTS_OPEN if partition.is_read else limits.EVENTS_OPEN // 2
         return (
@@ -295,7 +295,7 @@ class Consumer:
         # Each time, the events of other keys are read again, too. So it is not done for a few.
         return self._room(key) >= limits.EVENTS_OPEN_KEY // 2
 
-    def offer(self, found: Found) -> None:
+    def offer(self, found: StoredEvent) -> None:
         """Add the next event that was read."""
         partition = self._partitions.get(found.key % PARTITIONS)
         if partition is None or not partition.is_read:
@@ -327,9 +327,9 @@ class Consumer:
         if len(queue) == 1:
             self._enter(event)
 
-    def _open(self, partition: _Partition, found: Found) -> _Open:
+    def _open(self, partition: _PartitionCursor, found: StoredEvent) -> _PendingEvent:
         """Return the state of an event that was read, including what earlier owners reported."""
-        event = _Open(found, is_doubtful=found.position <= partition.doubtful)
+        event = _PendingEvent(found, is_doubtful=found.position <= partition.doubtful)
         if event.is_doubtful:
             partition.doubted += 1
             event.needs_announcing = partition.crashes > 1 or partition.doubted <= ANNOUNCED_EVENTS
@@ -359,7 +359,7 @@ class Consumer:
                 elif position > each.position:
                     each.position = position
 
-    def _advance(self, partition: _Partition, position: int) -> None:
+    def _advance(self, partition: _PartitionCursor, position: int) -> None:
         """Note that all events of a partition up to a position were offered."""
         partition.position = max(partition.position, position)
         for key in [key for key in partition.later if key in partition.again]:
@@ -372,10 +372,10 @@ class Consumer:
             del partition.inherited[gone]  # It was removed from the log, or is read again later.
             partition.has_progress = True
 
-    def _queue_of(self, found: Found) -> int:
+    def _queue_of(self, found: StoredEvent) -> int:
         return found.key if self._ordered else found.position
 
-    def _enter(self, event: _Open) -> None:
+    def _enter(self, event: _PendingEvent) -> None:
         """Let an event begin as soon as it may."""
         position = event.found.position
         may_be_innocent = 0 < event.crashes <= SUSPECT_CRASHES
@@ -397,13 +397,13 @@ class Consumer:
         """When the next delayed event is due [s]."""
         return self._delayed[0][0] if self._delayed else inf
 
-    def take(self, now: float) -> list[Delivery | DeadLetter]:
+    def take(self, now: float) -> list[EventDelivery | DeadLetter]:
         """Return what is to be done now. Report the end of each with `handled` or `failed`."""
         while self._delayed and self._delayed[0][0] <= now:
             event = heappop(self._delayed)[2]
             event.due = -inf
             self._enter(event)
-        taken: list[Delivery | DeadLetter] = []
+        taken: list[EventDelivery | DeadLetter] = []
         dead, self._dead = self._dead, []
         taken += [
             DeadLetter(event.found, event.attempts, event.why)
@@ -430,14 +430,14 @@ class Consumer:
             return 0
         return self._parallel - self._running - len(self._announced) - len(self._next)
 
-    def _deliver(self, event: _Open, taken: list[Delivery | DeadLetter]) -> None:
+    def _deliver(self, event: _PendingEvent, taken: list[EventDelivery | DeadLetter]) -> None:
         if self._begin(event):
             event.attempts += 1
-            taken.append(Delivery(event.found, event.attempts))
+            taken.append(EventDelivery(event.found, event.attempts))
         elif event is self._suspect:
             self._suspect = None
 
-    def _begin(self, event: _Open) -> bool:
+    def _begin(self, event: _PendingEvent) -> bool:
         """Mark an event as running, unless its partition is given back."""
         partition = self._partitions.get(event.found.key % PARTITIONS)
         if partition is None or partition.leaves:
@@ -448,7 +448,7 @@ class Consumer:
         self._running += 1
         return True
 
-    def handled(self, found: Found) -> None:
+    def handled(self, found: StoredEvent) -> None:
         """Note that an event is handled, or stored as a dead letter."""
         partition, event = self._ended(found)
         del partition.open[found.position]
@@ -465,7 +465,7 @@ class Consumer:
             partition.is_read = False
             self._lacks_read = True
 
-    def failed(self, found: Found, why: str, now: float, *, for_good: bool = False) -> None:
+    def failed(self, found: StoredEvent, why: str, now: float, *, for_good: bool = False) -> None:
         """Note that the handler of an event has raised.
 
         Args:
@@ -483,14 +483,14 @@ class Consumer:
             self._remove_later(partition, self._queues[self._queue_of(found)])
         self._enter(event)
 
-    def not_started(self, found: Found, now: float) -> None:
+    def not_started(self, found: StoredEvent, now: float) -> None:
         """Deliver an event again without using an attempt: it never ran, or was interrupted."""
         _, event = self._ended(found)
         event.attempts -= 1
         event.due = now + NOT_STARTED_DELAY
         self._enter(event)
 
-    def _remove_later(self, partition: _Partition, queue: deque[_Open]) -> None:
+    def _remove_later(self, partition: _PartitionCursor, queue: deque[_PendingEvent]) -> None:
         """Remove all events of a key but the first from memory, until that one is handled."""
         first = queue[0].found
         while len(queue) > 1:
@@ -500,7 +500,7 @@ class Consumer:
             partition.later[found.key] = first.position
             partition.again.discard(found.key)
 
-    def _ended(self, found: Found) -> tuple[_Partition, _Open]:
+    def _ended(self, found: StoredEvent) -> tuple[_PartitionCursor, _PendingEvent]:
         partition = self._partitions[found.key % PARTITIONS]
         event = partition.open[found.position]
         event.is_running = event.is_announced = False
@@ -529,7 +529,7 @@ class Consumer:
             return not (self._running or self._announced or self._next) and self._may_isolate()
         return bool(self._doubtful) and self._places > 0
 
-    def report(self, queued: Collection[int] = ()) -> tuple[Progress, ...]:
+    def report(self, queued: Collection[int] = ()) -> tuple[PartitionProgress, ...]:
         """Return the progress since the last call. Call `reported` once it is in the log.
 
         Args:
@@ -541,7 +541,7 @@ class Consumer:
         while self._doubtful and self._can_announce:
             self._announce(self._doubtful.popleft())
         self._reports += 1
-        includes_idle = self._reports % IDLE_REPORTS == 0
+        includes_idle = self._reports % IDLE_COMMIT_PERIOD == 0
         progress = []
         for each in list(self._partitions.values()):
             gives = each.leaves and not each.running
@@ -554,13 +554,15 @@ class Consumer:
                 self._given |= {each.number}
         return tuple(progress)
 
-    def _announce(self, event: _Open) -> None:
+    def _announce(self, event: _PendingEvent) -> None:
         event.is_announced = True
         self._announced.append(event)
         partition = self._partitions[event.found.key % PARTITIONS]
         partition.has_progress = True
 
-    def _progress(self, partition: _Partition, queued: Collection[int], *, gives: bool) -> Progress:
+    def _progress(
+        self, partition: _PartitionCursor, queued: Collection[int], *, gives: bool
+    ) -> PartitionProgress:
         events = []
         for position, event in partition.open.items():
             is_in_flight = event.is_running or (event.is_announced and not gives)
@@ -571,13 +573,13 @@ class Consumer:
                 attempts -= position in queued
             elif is_in_flight and not event.is_running:
                 attempts += 1  # If it kills the process, there will be no further report.
-            events.append(OpenEvent(position, attempts, is_in_flight, event.crashes))
+            events.append(UnackedEvent(position, attempts, is_in_flight, event.crashes))
         is_doubtful = (
             min((partition.position, *partition.later.values())) < partition.doubtful
             or (partition.doubtful > 0 and bool(partition.inherited))
             or any(event.is_doubtful for event in partition.open.values())
         )
-        return Progress(
+        return PartitionProgress(
             partition.number,
             partition.position,
             (*partition.inherited.values(), *events),
@@ -592,14 +594,14 @@ class Consumer:
         self._next += self._announced
         self._announced = []
 
-    def _drop(self, partition: _Partition) -> None:
+    def _drop(self, partition: _PartitionCursor) -> None:
         """Forget a partition that has another owner now."""
         del self._partitions[partition.number], self._revoked[partition.number]
         for event in partition.open.values():
             self._bytes -= len(event.found.record)
             self._queues.pop(self._queue_of(event.found), None)
 
-        def stays(event: _Open | None) -> bool:
+        def stays(event: _PendingEvent | None) -> bool:
             return event is not None and event.found.position not in partition.open
 
         self._ready = deque(filter(stays, self._ready))

@@ -27,43 +27,43 @@ from microos._cluster.kernel import Kernel
 from microos._telemetry.durations import Durations
 from microos._values import UNTYPED, Codec, codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
-from microos.event._chunk import Selection
+from microos.event._chunk import EventFilter
 from microos.event._consumer import DeadLetter
-from microos.event._group_machine import Forget, Group, GroupMachine
+from microos.event._group_machine import ConsumerGroup, DeleteGroup, GroupMachine
 from microos.event._log import EventLog
-from microos.event._machine import Keep, Retention
+from microos.event._machine import Retention, SetRetention
 from microos.event._record import (
     FAILED_ATTEMPTS,
-    FAILED_WHY,
+    FAILED_REASON,
     Event,
-    Found,
-    Record,
+    EventRecord,
+    StoredEvent,
     decode_event,
     decode_record,
     id_of,
+    original_id,
     packed_value,
-    repeated_id,
 )
-from microos.event._store import READ_WAIT, EventStore, Page, in_parts
-from microos.event._subscriber import Groups
+from microos.event._store import READ_WAIT, EventPage, EventStore, in_batches
+from microos.event._subscriber import ConsumerGroups
 from microos.event._topic import (
-    DEAD_LETTERS,
-    check_own_topic,
+    DEAD_LETTER_SUFFIX,
     check_patterns,
+    check_publishable,
     check_topic,
     require_read,
 )
-from microos.event._transient import MessageFailed, Messages
+from microos.event._transient import MessageBus, MessageFailed
 
 T = TypeVar("T")
 
 TIMEOUT = 5.0
 """Default timeout of publishing [s]."""
 
-PAUSE = 1.0
+RETRY_DELAY = 1.0
 """Before a subscription repeats a failed request [s]."""
 
-BEHIND_MAX = 10_000
+LAG_MAX = 10_000
 """Maximum number of unhandled events that are counted per group."""
 
 
@@ -83,7 +83,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
 class Events(Handle):
     """The durable events of the cluster."""
 
-    def __init__(self, kernel: Kernel, messages: Messages, *, name: str, origin: str) -> None:
+    def __init__(self, kernel: Kernel, messages: MessageBus, *, name: str, origin: str) -> None:
         """Called by microos only.
 
         Args:
@@ -97,7 +97,7 @@ class Events(Handle):
         # Members always have the machine of the log, because their snapshots may contain its state.
         self._log = None if kernel.settings.client else EventLog(kernel)
         self._store = _open_store(kernel, self._log)
-        self._groups_of_node = Groups(kernel, self._store, name, self._publish_dead_letter)
+        self._groups_of_node = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
         if isinstance(self._store, EventLog):
             self._store.on_expired = self._groups_of_node.expired
         self._durations = Durations(
@@ -132,7 +132,9 @@ class Events(Handle):
         """Raise an UnauthorizedError if this program may not publish to a topic."""
         self._access.require("event.write", topic)
 
-    async def _append(self, topic: str, records: Sequence[Record], timeout: float) -> list[str]:
+    async def _append(
+        self, topic: str, records: Sequence[EventRecord], timeout: float
+    ) -> list[str]:
         """Store records in this order; return the ids of the events.
 
         Args:
@@ -149,7 +151,7 @@ class Events(Handle):
             # A dead letter gets a new time, so that a search for the last minutes finds it.
             now = int(self._clock.wall() * 1e6)
             records = [msgspec.structs.replace(record, time=now, span=packed) for record in records]
-            for part in in_parts(map(encode, records), lambda record: (record,)):
+            for part in in_batches(map(encode, records), lambda record: (record,)):
                 try:
                     published = await self._store.publish(part, timeout=timeout)
                 except MicroosError as error:
@@ -164,8 +166,8 @@ class Events(Handle):
                 for i, position in enumerate(published.positions):
                     record = records[len(ids)]
                     ids.append(id_of(record, position))
-                    if i not in repeated and not repeated_id(record):
-                        self._messages.send_copy(record.topic, _message_of(record), packed)
+                    if i not in repeated and not original_id(record):
+                        self._messages.send_copy(record.topic, _message_payload(record), packed)
         return ids
 
     def _record(
@@ -178,7 +180,7 @@ class Events(Handle):
         content_type: str,
         origin: str = "",
         codec: Codec[Any] = UNTYPED,
-    ) -> Record:
+    ) -> EventRecord:
         """Return the record of a new event. `store` sets its time.
 
         Args:
@@ -226,7 +228,7 @@ class Events(Handle):
                 f"{limits.EVENT_MAX}; put the data into the store and publish its key"
             )
         origin = origin or self._origin
-        return Record(topic, key, id, 0, origin, data, content_type, dict(metadata))
+        return EventRecord(topic, key, id, 0, origin, data, content_type, dict(metadata))
 
     async def _publish_dead_letter(self, group: str, letter: DeadLetter) -> None:
         """Publish the dead letter of an event that a group could not handle."""
@@ -243,34 +245,34 @@ class Events(Handle):
             topic: With or without `.dlq`.
         """
         check_topic(topic)
-        topic = topic.removesuffix(DEAD_LETTERS)
+        topic = topic.removesuffix(DEAD_LETTER_SUFFIX)
         self._require_write(topic)
-        letters = Selection((topic + DEAD_LETTERS,))
+        letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
         first = await self._store.search(letters, limit=1)
         if not first.events:
             return 0
         done = {
             record.id
-            async for page in _Pages(self, Selection((topic,)), first.events[0].position)
+            async for page in _PageIterator(self, EventFilter((topic,)), first.events[0].position)
             for found in page
-            if repeated_id(record := decode_record(found.record))
+            if original_id(record := decode_record(found.record))
         }
         count = 0
-        async for page in _Pages(self, letters):
-            again = [_again(found, topic) for found in page]
+        async for page in _PageIterator(self, letters):
+            again = [_redelivery_record(found, topic) for found in page]
             records = [record for record in again if record.id not in done]
             count += len(await self._append(topic, records, timeout))
         return count
 
     # Reading.
 
-    async def _read(self, after: int, selection: Selection) -> Page:
+    async def _read(self, after: int, selection: EventFilter) -> EventPage:
         """Return the next events after a position, perhaps none."""
         page = await self._store.read(after, selection, until=self._clock.now())
         self._report_missing(page, selection)
         return page
 
-    def _readable(self, events: Sequence[Found]) -> Sequence[Found]:
+    def _readable(self, events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
         """Return the events that this program may read."""
         if not self._access.guards_data:
             return events
@@ -325,7 +327,7 @@ class Events(Handle):
         require_seconds("until", until)
         for name, number in (("limit", limit), ("offset", offset), ("after", after or 0)):
             require_count(name, number)
-        selection = Selection(
+        selection = EventFilter(
             (topic,), key=key, origin=origin, since=since, until=until or float("inf")
         )
         with self._within("search", timeout):
@@ -345,7 +347,7 @@ class Events(Handle):
         require_text("key", key)
         if not key:
             raise ValueError("chain: the key is empty; events without a key have no chain")
-        pages = _Pages(self, Selection(key=key))
+        pages = _PageIterator(self, EventFilter(key=key))
         with self._within("chain", timeout):
             return [
                 decode_event(found, UNTYPED)
@@ -365,7 +367,9 @@ class Events(Handle):
             reason="deadline",
         )
 
-    async def _read_after(self, after: int, selection: Selection) -> tuple[Sequence[Found], int]:
+    async def _read_after(
+        self, after: int, selection: EventFilter
+    ) -> tuple[Sequence[StoredEvent], int]:
         """Wait for the next events of a subscription.
 
         Raises:
@@ -379,7 +383,7 @@ class Events(Handle):
                     page = await self._store.read(after, selection, until=until)
             except (UnavailableError, UncertainError):
                 # A subscription continues when the server or a member answers again.
-                await self._clock.sleep_until(self._clock.now() + PAUSE)
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 continue
             if page is None:  # The rules have changed.
                 continue
@@ -388,7 +392,7 @@ class Events(Handle):
             if events:
                 return events, after
 
-    def _report_missing(self, page: Page, selection: Selection) -> None:
+    def _report_missing(self, page: EventPage, selection: EventFilter) -> None:
         if page.missing:
             why = "some older events are missing, because no node can send them now"
             self._report_failure(selection.patterns[0], why)
@@ -405,7 +409,7 @@ class Events(Handle):
         with self._within("groups", timeout):
             return [await self._info(name, group) for name, group in found]
 
-    async def _info(self, name: str, group: Group) -> GroupInfo:
+    async def _info(self, name: str, group: ConsumerGroup) -> GroupInfo:
         progress = [partition.progress for partition in group.partitions]
         # An attempt that has not ended has not failed.
         opened = {
@@ -416,13 +420,13 @@ class Events(Handle):
         after = min(until for each in progress for _, until in ((0, each.position), *each.later))
         behind = sum(position <= after for position in opened)
         is_handled = group.progress()
-        async for page in _Pages(self, group.selection(), after):
+        async for page in _PageIterator(self, group.selection(), after):
             behind += sum(not is_handled(found.position, found.key) for found in page)
-            if behind >= BEHIND_MAX:
+            if behind >= LAG_MAX:
                 break
         nodes = tuple(member.node for _, member in group.members)
         failing = sum(attempts > 0 for attempts in opened.values())
-        return GroupInfo(name, group.patterns, nodes, min(behind, BEHIND_MAX), failing)
+        return GroupInfo(name, group.patterns, nodes, min(behind, LAG_MAX), failing)
 
     async def forget(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a group without members. A handler that joins later creates it anew.
@@ -433,7 +437,7 @@ class Events(Handle):
         """
         if all(each.name != group for each in await self.groups()):
             raise RejectedError(f"there is no group {group!r}; `microos event groups` lists them")
-        await self._kernel.log.execute(GroupMachine, Forget(group), timeout=timeout)
+        await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
 
     async def keep(
         self,
@@ -469,7 +473,7 @@ class Events(Handle):
             require_count(f"the quota of {topic!r}", quota)
             if quota >= 1 << 62:
                 raise ValueError(f"keep: the quota of {topic!r} is too large: {quota}")
-        keep = Keep(None if seconds is None else int(seconds), size, dict(quotas or {}))
+        keep = SetRetention(None if seconds is None else int(seconds), size, dict(quotas or {}))
         return await self._store.keep(keep, timeout=timeout)
 
 
@@ -542,7 +546,7 @@ class Topic(Handle, Generic[T]):
             keys, ids: One for each value, or none.
             metadata: For all events, or one for each.
         """
-        check_own_topic(self.name)
+        check_publishable(self.name)
         require_seconds("timeout", timeout)
         pairs = [metadata or {}] * len(values) if isinstance(metadata, Mapping | None) else metadata
         for name, given in (("keys", keys), ("ids", ids), ("metadata", pairs)):
@@ -564,7 +568,7 @@ class Topic(Handle, Generic[T]):
         ]
         return await in_node(self._store(records, timeout))
 
-    async def _store(self, records: Sequence[Record], timeout: float) -> list[str]:
+    async def _store(self, records: Sequence[EventRecord], timeout: float) -> list[str]:
         self._events._require_write(self.name)
         return await self._events._append(self.name, records, timeout)
 
@@ -598,7 +602,7 @@ class Topic(Handle, Generic[T]):
             require_count("after", after)
         for name, text in (metadata or {}).items():
             require_text(f"metadata {name!r}", text)
-        selection = Selection(
+        selection = EventFilter(
             (self.name,), origin=origin, since=since or 0.0, metadata=dict(metadata or {})
         )
         if after is None and since is not None:
@@ -610,14 +614,14 @@ class EventReader(ClosableIterator[Event[T]]):
     """Iterates over the events of a topic, in order. `Topic.subscribe` returns it."""
 
     def __init__(
-        self, events: Events, selection: Selection, codec: Codec[T], after: int | None
+        self, events: Events, selection: EventFilter, codec: Codec[T], after: int | None
     ) -> None:
         self._events = events
         self._selection = selection
         self._codec = codec
         self._starts_at_end = after is None
         self._position = after or 0
-        self._pending: deque[Found] = deque()
+        self._pending: deque[StoredEvent] = deque()
 
     async def _acquire(self) -> None:
         if self._starts_at_end:
@@ -635,7 +639,7 @@ class EventReader(ClosableIterator[Event[T]]):
                     partial(self._events._report_failure, self._selection.patterns[0], str(error))
                 )
 
-    async def _receive(self) -> Found:
+    async def _receive(self) -> StoredEvent:
         while not self._pending:
             read = self._events._read_after(self._position, self._selection)
             found, self._position = await self._unless_closed(read)
@@ -643,19 +647,19 @@ class EventReader(ClosableIterator[Event[T]]):
         return self._pending.popleft()
 
 
-class _Pages:
+class _PageIterator:
     """Iterates over the selected events that are stored now, without loading all at once."""
 
-    def __init__(self, events: Events, selection: Selection, after: int = 0) -> None:
+    def __init__(self, events: Events, selection: EventFilter, after: int = 0) -> None:
         self._events = events
         self._selection = selection
         self._after = after
         self._end: int | None = None
 
-    def __aiter__(self) -> _Pages:
+    def __aiter__(self) -> _PageIterator:
         return self
 
-    async def __anext__(self) -> tuple[Found, ...]:
+    async def __anext__(self) -> tuple[StoredEvent, ...]:
         if self._end is None:
             self._end = await self._events._store.end()
         if self._after >= self._end:
@@ -672,25 +676,25 @@ def _open_store(kernel: Kernel, log: EventLog | None) -> EventStore:
 
         return RedisLog(kernel)
     if log is None:
-        from microos.event._publisher import Publisher
+        from microos.event._publisher import EventPublisher
         from microos.event._remote import RemoteLog
 
-        return RemoteLog(kernel, Publisher(kernel))
+        return RemoteLog(kernel, EventPublisher(kernel))
     return log
 
 
-def _again(dead: Found, topic: str) -> Record:
+def _redelivery_record(dead: StoredEvent, topic: str) -> EventRecord:
     """Return the event that repeats a dead letter for the group that has failed to handle it."""
     record = decode_record(dead.record)
     metadata = dict(record.metadata)
-    for name in (FAILED_WHY, FAILED_ATTEMPTS):
+    for name in (FAILED_REASON, FAILED_ATTEMPTS):
         metadata.pop(name, None)
     return msgspec.structs.replace(
         record, topic=topic, id=f"{dead.position:x}/again", metadata=metadata
     )
 
 
-def _message_of(record: Record) -> bytes:
+def _message_payload(record: EventRecord) -> bytes:
     """Return the value for the subscribers of messages: as bytes if it cannot be decoded."""
     try:
         return packed_value(record)

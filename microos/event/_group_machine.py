@@ -5,7 +5,7 @@ one owner at a time. So the events of one key are handled in order.
 
     Join, Leave, end of session ─▶ the partitions are assigned again
         free partition     ─▶ its new owner has it at once
-        owned by another   ─▶ that one gives it back when its handlers have ended (`Progress.gives`)
+        owned by another   ─▶ that one gives it back when its handlers have ended (`PartitionProgress.gives`)
 
 Owners report their progress: all events up to a position are handled, except the open ones. If the
 session of an owner ends, the next owner begins there. It can't know which further events had
@@ -25,7 +25,7 @@ import msgspec
 from microos._base import limits
 from microos._base.types import SessionId
 from microos.errors import ConflictError, LimitError
-from microos.event._chunk import ALL_PARTITIONS, Chunk, Selection
+from microos.event._chunk import ALL_PARTITIONS, EventChunk, EventFilter
 from microos.event._record import PARTITIONS
 from microos.raft.entry import Stamp
 from microos.raft.machine import TypedMachine
@@ -38,7 +38,7 @@ _Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
-class OpenEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class UnackedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An event that is not handled yet, although later ones may be."""
 
     position: _Position
@@ -50,13 +50,13 @@ class OpenEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How many earlier owners lost their session while it was in flight, since it last raised."""
 
 
-class Progress(msgspec.Struct, frozen=True, array_like=True):
+class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
     """How far the owner of a partition is."""
 
     partition: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS)]
     position: _Position
     """All events up to here are handled, except the open ones."""
-    open: Annotated[tuple[OpenEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_OPEN)] = ()
+    open: Annotated[tuple[UnackedEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_OPEN)] = ()
     crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
     """How many owners in a row, up to two, lost their session with events in doubt."""
     gives: bool = False
@@ -67,7 +67,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     """Hashes of keys that are behind, and the position up to which their events are handled."""
 
 
-class Join(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Become a member of a group. A new group begins after `position`."""
 
     group: _Name
@@ -81,38 +81,38 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """A new group also skips the events of platform topics up to this position."""
 
 
-class Leave(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """End a membership, after its last progress was reported."""
 
     group: _Name
     member: int
 
 
-class Report(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class CommitOffsets(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Report the progress of a member."""
 
     group: _Name
     member: int
     number: _Position
     """Increases by one. An older report that arrives later is ignored."""
-    progress: Annotated[tuple[Progress, ...], msgspec.Meta(max_length=PARTITIONS)]
+    progress: Annotated[tuple[PartitionProgress, ...], msgspec.Meta(max_length=PARTITIONS)]
     keeps: Annotated[tuple[int, ...], msgspec.Meta(max_length=PARTITIONS)] | None = None
     """If the member's node is stopping: the partitions that it may still be working on."""
 
 
-class Forget(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Delete a group without members."""
 
     group: _Name
 
 
-class Done(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of a command that was applied."""
 
 
-Command = Join | Leave | Report | Forget
+Command = JoinGroup | LeaveGroup | CommitOffsets | DeleteGroup
 
-Member = tuple[SessionId, int]
+ConsumerId = tuple[SessionId, int]
 """(session, member number)."""
 
 
@@ -122,38 +122,38 @@ class GroupChanged(msgspec.Struct, frozen=True):
     group: str
 
 
-class Partition(msgspec.Struct, array_like=True):
+class GroupPartition(msgspec.Struct, array_like=True):
     """One share of the events of a group."""
 
-    progress: Progress
-    owner: Member | None = None
-    next: Member | None = None
+    progress: PartitionProgress
+    owner: ConsumerId | None = None
+    next: ConsumerId | None = None
     """The owner gives it to this member."""
 
 
-class _Member(msgspec.Struct, array_like=True):
+class _ConsumerState(msgspec.Struct, array_like=True):
     node: str
     report: int = 0
     """The number of its last report."""
     is_stopping: bool = False
 
 
-class Group(msgspec.Struct, array_like=True):
+class ConsumerGroup(msgspec.Struct, array_like=True):
     """A group of subscribers."""
 
     patterns: tuple[str, ...]
     """Of all its members. They may only change while it has none."""
-    members: list[tuple[Member, _Member]]
+    members: list[tuple[ConsumerId, _ConsumerState]]
     """In the order of joining."""
-    partitions: list[Partition]
+    partitions: list[GroupPartition]
     platform_after: int = 0
     """The group skips the events of platform topics up to this position."""
 
-    def selection(self, partitions: int = ALL_PARTITIONS) -> Selection:
+    def selection(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return the selection of this group's events in some partitions, given as a bit mask."""
-        return Selection(self.patterns, partitions, platform_after=self.platform_after)
+        return EventFilter(self.patterns, partitions, platform_after=self.platform_after)
 
-    def unhandled(self, chunk: Chunk) -> int:
+    def unhandled(self, chunk: EventChunk) -> int:
         """Return how many events of a chunk are not handled. Cost: O(events)."""
         _, last = chunk.bounds
         progress = [partition.progress for partition in self.partitions]
@@ -185,44 +185,44 @@ class Group(msgspec.Struct, array_like=True):
 
         return is_handled
 
-    def staying(self) -> list[Member]:
+    def staying(self) -> list[ConsumerId]:
         """Return the members that can take partitions."""
         return [member for member, found in self.members if not found.is_stopping]
 
-    def member(self, wanted: Member) -> _Member | None:
+    def member(self, wanted: ConsumerId) -> _ConsumerState | None:
         """Return a member, or None. Cost: O(members)."""
         return next((found for member, found in self.members if member == wanted), None)
 
 
-class _State(msgspec.Struct, frozen=True, array_like=True):
-    groups: dict[str, Group] = {}
+class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
+    groups: dict[str, ConsumerGroup] = {}
 
 
-class GroupMachine(TypedMachine[Command, Done, _State]):
+class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     """All groups of the cluster."""
 
     number = NUMBER
     name = "groups of subscribers"
 
     def __init__(self) -> None:
-        self.groups: dict[str, Group] = {}
+        self.groups: dict[str, ConsumerGroup] = {}
 
     def execute(
         self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
-    ) -> Done:
+    ) -> GroupCommandApplied:
         """Apply one command of an open session. Cost: O(members of the group)."""
         match command:
-            case Join():
+            case JoinGroup():
                 self._join((session, command.member), command, events)
-            case Leave(name, member):
+            case LeaveGroup(name, member):
                 self._remove(name, ((session, member),), events)
-            case Report():
+            case CommitOffsets():
                 self._report((session, command.member), command, events)
-            case Forget(name):
+            case DeleteGroup(name):
                 self._forget(name)
-        return Done()
+        return GroupCommandApplied()
 
-    def _join(self, member: Member, body: Join, events: list[object]) -> None:
+    def _join(self, member: ConsumerId, body: JoinGroup, events: list[object]) -> None:
         group = self.groups.get(body.group)
         if group is None:
             if len(self.groups) >= limits.EVENT_GROUPS_MAX:
@@ -231,8 +231,10 @@ class GroupMachine(TypedMachine[Command, Done, _State]):
                     f"{limits.EVENT_GROUPS_MAX}; delete some with `microos event forget`",
                     reason="count",
                 )
-            partitions = [Partition(Progress(n, body.position)) for n in range(PARTITIONS)]
-            group = Group(body.patterns, [], partitions, body.platform_after)
+            partitions = [
+                GroupPartition(PartitionProgress(n, body.position)) for n in range(PARTITIONS)
+            ]
+            group = ConsumerGroup(body.patterns, [], partitions, body.platform_after)
             self.groups[body.group] = group
         if group.members and set(group.patterns) != set(body.patterns):
             # Each event goes to one member, and one with other topics would leave it out.
@@ -247,11 +249,11 @@ class GroupMachine(TypedMachine[Command, Done, _State]):
                 reason="count",
             )
         if group.member(member) is None:
-            group.members.append((member, _Member(body.node)))
+            group.members.append((member, _ConsumerState(body.node)))
         group.patterns = body.patterns
         self._rebalance(body.group, events)
 
-    def _report(self, member: Member, body: Report, events: list[object]) -> None:
+    def _report(self, member: ConsumerId, body: CommitOffsets, events: list[object]) -> None:
         group = self.groups.get(body.group)
         found = None if group is None else group.member(member)
         if group is None or found is None or body.number <= found.report:
@@ -294,7 +296,12 @@ class GroupMachine(TypedMachine[Command, Done, _State]):
         return tuple(events)
 
     def _remove(
-        self, name: str, gone: tuple[Member, ...], events: list[object], *, crashed: bool = False
+        self,
+        name: str,
+        gone: tuple[ConsumerId, ...],
+        events: list[object],
+        *,
+        crashed: bool = False,
     ) -> None:
         group = self.groups.get(name)
         if group is None or not any(member in gone for member, _ in group.members):
@@ -316,9 +323,9 @@ class GroupMachine(TypedMachine[Command, Done, _State]):
         group = self.groups[name]
         members = group.staying()
         events.append(GroupChanged(name))
-        counts: dict[Member | None, int] = dict.fromkeys(members, 0)
+        counts: dict[ConsumerId | None, int] = dict.fromkeys(members, 0)
         least, more = divmod(PARTITIONS, len(members)) if members else (0, 0)
-        moving: list[Partition] = []
+        moving: list[GroupPartition] = []
         for partition in group.partitions:
             member = partition.next if partition.next in counts else partition.owner
             if member in counts and counts[member] < least + (more > 0):
@@ -333,14 +340,14 @@ class GroupMachine(TypedMachine[Command, Done, _State]):
             self._assign(partition, member)
 
     @staticmethod
-    def _assign(partition: Partition, member: Member | None) -> None:
+    def _assign(partition: GroupPartition, member: ConsumerId | None) -> None:
         if partition.owner is None:
             partition.owner = member
         partition.next = member if member != partition.owner else None
 
     # Local reads of the state that this member has applied.
 
-    def owned(self, name: str, member: Member) -> dict[int, Partition]:
+    def owned(self, name: str, member: ConsumerId) -> dict[int, GroupPartition]:
         """Return the partitions of a member by number. Some may have to be given back."""
         group = self.groups.get(name)
         if group is None:
@@ -349,10 +356,10 @@ class GroupMachine(TypedMachine[Command, Done, _State]):
 
     # Snapshots and invariants.
 
-    def dump(self) -> _State:
-        return _State(self.groups)
+    def dump(self) -> _GroupSnapshot:
+        return _GroupSnapshot(self.groups)
 
-    def load(self, state: _State) -> None:
+    def load(self, state: _GroupSnapshot) -> None:
         self.groups = dict(state.groups)
 
     def check(self) -> None:

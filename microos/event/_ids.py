@@ -23,7 +23,7 @@ WINDOW = 600_000_000
 BUCKETS = 4096
 
 BLOCK_IDS = 4096
-BLOCK_TIME = 60_000_000
+BLOCK_DURATION = 60_000_000
 """A block is complete when it has as many ids, or is as old [µs]."""
 
 _hash = Struct("<QQ")
@@ -31,7 +31,7 @@ _entry = Struct("<16sQ")
 """The hash of an id, and the position of its event."""
 
 
-class Block(msgspec.Struct, frozen=True, array_like=True):
+class IdBlock(msgspec.Struct, frozen=True, array_like=True):
     """Consecutive ids that are forgotten together."""
 
     began: int
@@ -43,11 +43,11 @@ class Block(msgspec.Struct, frozen=True, array_like=True):
     count: int
 
 
-class Ids(msgspec.Struct, frozen=True, array_like=True):
+class IdWindowSnapshot(msgspec.Struct, frozen=True, array_like=True):
     """The state of an `IdWindow`."""
 
     forgotten: int = 0
-    blocks: tuple[Block, ...] = ()
+    blocks: tuple[IdBlock, ...] = ()
     buckets: tuple[tuple[int, bytearray], ...] = ()
     """By number."""
 
@@ -55,7 +55,7 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
 class IdWindow:
     """Finds recent events by topic and id."""
 
-    def __init__(self, ids: Ids) -> None:
+    def __init__(self, ids: IdWindowSnapshot) -> None:
         self._forgotten = ids.forgotten
         """The ids of events up to this position are forgotten."""
         self._blocks = deque(ids.blocks)
@@ -69,7 +69,7 @@ class IdWindow:
 
     def find(self, topic: str, id: str) -> int | None:
         """Return the position of the event with this id, if it is recent."""
-        number, hashed = _hashed(topic, id)
+        number, hashed = _bucket_and_hash(topic, id)
         bucket = self._buckets.get(number)
         if bucket is None:
             return None
@@ -84,16 +84,16 @@ class IdWindow:
 
     def add(self, topic: str, id: str, position: int, time: int) -> None:
         """Remember an event."""
-        number, hashed = _hashed(topic, id)
+        number, hashed = _bucket_and_hash(topic, id)
         self._buckets.setdefault(number, bytearray()).extend(_entry.pack(hashed, position))
         self._count += 1
         began, count = time, 0
         if self._blocks:
             block = self._blocks[-1]
-            if block.count < BLOCK_IDS and time - block.began < BLOCK_TIME:
+            if block.count < BLOCK_IDS and time - block.began < BLOCK_DURATION:
                 began, count = block.began, block.count
                 self._blocks.pop()
-        self._blocks.append(Block(began, time, position, count + 1))
+        self._blocks.append(IdBlock(began, time, position, count + 1))
 
     def forget(self, now: int) -> None:
         """Forget old ids."""
@@ -104,9 +104,11 @@ class IdWindow:
         if not self._count:
             self._buckets.clear()
 
-    def freeze(self) -> Ids:
+    def freeze(self) -> IdWindowSnapshot:
         """Return the state, which must be encoded at once."""
-        return Ids(self._forgotten, tuple(self._blocks), tuple(sorted(self._buckets.items())))
+        return IdWindowSnapshot(
+            self._forgotten, tuple(self._blocks), tuple(sorted(self._buckets.items()))
+        )
 
     def check(self) -> None:
         recent = 0
@@ -117,7 +119,7 @@ class IdWindow:
         assert recent == self._count
 
 
-def _hashed(topic: str, id: str) -> tuple[int, bytes]:
+def _bucket_and_hash(topic: str, id: str) -> tuple[int, bytes]:
     """Return the number of the bucket and the hash."""
     data = f"{topic}\0{id}".encode()
     high = xxh3(data)

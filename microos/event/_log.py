@@ -20,39 +20,39 @@ from microos._base.codec import Decoder, encode
 from microos._cluster.calls.incoming import Incoming
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError
-from microos.event._chunk import Chunk, Selection, decode_chunk
+from microos.event._chunk import EventChunk, EventFilter, decode_chunk
 from microos.event._chunk_store import ChunkStore
 from microos.event._machine import (
+    ChunkRemoved,
     ClosedChunk,
     EventMachine,
-    EventsAccepted,
-    EventsRefused,
-    Keep,
-    Published,
-    Removed,
+    PublishingPaused,
+    PublishingResumed,
+    PublishResult,
     Retention,
+    SetRetention,
 )
-from microos.event._publisher import Publisher
-from microos.event._record import Found
+from microos.event._publisher import EventPublisher
+from microos.event._record import StoredEvent
 from microos.event._replication import ChunkReplication
-from microos.event._store import READ, EventStore, Page, Request
+from microos.event._store import READ, EventPage, EventStore, ReadEventsRequest
 from microos.raft.composite import Restored
 
-SPACE_KEPT = 256 * limits.MIB
-SPACE_KEPT_SHARE = 0.125
+DISK_RESERVE = 256 * limits.MIB
+DISK_RESERVE_FRACTION = 0.125
 """New events are refused while the leader's disk has less free space than that, and less than this
 share of its size."""
 
-SPACE_INTERVAL = 1.0
+DISK_POLL_INTERVAL = 1.0
 """Between two looks at the disk while events arrive [s]."""
 
-SPACE_PAUSE = 2.0
+DISK_POLL_INTERVAL_PAUSED = 2.0
 """The same while they are refused [s]."""
 
-LOADED_MAX = 8
+CHUNK_CACHE_SIZE = 8
 """Chunks of files that are kept in memory for their readers."""
 
-_decode_request: Decoder[Request] = Decoder(Request)
+_decode_request: Decoder[ReadEventsRequest] = Decoder(ReadEventsRequest)
 
 
 class EventLog:
@@ -66,10 +66,10 @@ class EventLog:
         self._changed = trio.Event()
         self._store = ChunkStore(kernel.runtime.disk, self.machine)
         self._replication = ChunkReplication(kernel, self.machine, self._store)
-        self._loaded: dict[str, Chunk] = {}
+        self._loaded: dict[str, EventChunk] = {}
         """Chunks that were read from files, the last one used last."""
-        self._publisher = Publisher(kernel)
-        self.on_expired: Callable[[Chunk], Awaitable[None]] = _ignore
+        self._publisher = EventPublisher(kernel)
+        self.on_expired: Callable[[EventChunk], Awaitable[None]] = _ignore
         """Called on the leader with each chunk that was removed because of its age or size."""
         self._expiring = trio.Lock()
         """A thousand chunks may be removed at once. They do not fit into memory together."""
@@ -87,18 +87,18 @@ class EventLog:
             self._has_old_files |= not self._kernel.log.is_local
         # A node that starts applies old entries. The leader of that time has reported them.
         reports = self._kernel.log.leads() and self._kernel.members.health.phase == "ready"
-        if isinstance(event, Removed):
+        if isinstance(event, ChunkRemoved):
             if reports:
                 chunk = self.machine.chunk_in_memory(event.closed)
                 self._kernel.tasks.spawn(partial(self._expired, chunk or event.closed))
             self.machine.forget(event.closed.file)
             self._has_old_files = True
-        elif isinstance(event, EventsRefused | EventsAccepted) and reports:
+        elif isinstance(event, PublishingPaused | PublishingResumed) and reports:
             self._kernel.runtime.observe("event", event)
         self._changed.set()
         self._changed = trio.Event()
 
-    async def _expired(self, removed: ClosedChunk | Chunk) -> None:
+    async def _expired(self, removed: ClosedChunk | EventChunk) -> None:
         async with self._expiring:
             chunk = await self.load(removed)
             if chunk is not None:
@@ -106,11 +106,11 @@ class EventLog:
 
     # Publishing.
 
-    async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
+    async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
         """See `EventStore`."""
         return await self._publisher.publish(records, timeout=timeout)
 
-    async def keep(self, command: Keep, *, timeout: float) -> Retention:
+    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`."""
         return await self._publisher.keep(command, timeout=timeout)
 
@@ -127,7 +127,7 @@ class EventLog:
         """See `EventStore`."""
         return self.machine.last if self._kernel.log.is_local else await self._remote.end()
 
-    async def read(self, after: int, selection: Selection, *, until: float) -> Page:
+    async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
         if after < self.machine.last or self._clock.now() >= until:
             await trio.lowlevel.checkpoint()  # In all other cases it waits below.
@@ -141,30 +141,30 @@ class EventLog:
                 with self._clock.timeout_at(until):
                     await self._changed.wait()
             else:
-                return Page((), after)
+                return EventPage((), after)
         return await self._remote.read(after, selection, until=until)
 
-    async def _next(self, after: int, selection: Selection) -> Page:
+    async def _next(self, after: int, selection: EventFilter) -> EventPage:
         """Return the next selected events, perhaps none."""
-        end, found = self.machine.last, list[Found]()
+        end, found = self.machine.last, list[StoredEvent]()
 
-        def take(part: Iterator[Found]) -> bool:
+        def take(part: Iterator[StoredEvent]) -> bool:
             found.extend(part)
             return bool(found)
 
         missing = await self._visit(selection, after, take)
-        return Page(tuple(found), found[-1].position if found else max(after, end), missing)
+        return EventPage(tuple(found), found[-1].position if found else max(after, end), missing)
 
     async def search(
-        self, selection: Selection, *, limit: int, offset: int = 0, reverse: bool = False
-    ) -> Page:
+        self, selection: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
+    ) -> EventPage:
         """See `EventStore`."""
         if not self._kernel.log.is_local:
             return await self._remote.search(selection, limit=limit, offset=offset, reverse=reverse)
-        found: list[Found] = []
+        found: list[StoredEvent] = []
         size, position = 0, self.machine.last
 
-        def take(part: Iterator[Found]) -> bool:
+        def take(part: Iterator[StoredEvent]) -> bool:
             nonlocal offset, size, position
             for event in part:
                 if offset:
@@ -179,13 +179,13 @@ class EventLog:
 
         after = position + 1 if reverse else 0
         missing = await self._visit(selection, after, take, reverse=reverse) if limit else 0
-        return Page(tuple(found), position, missing)
+        return EventPage(tuple(found), position, missing)
 
     async def _visit(
         self,
-        selection: Selection,
+        selection: EventFilter,
         after: int,
-        take: Callable[[Iterator[Found]], bool],
+        take: Callable[[Iterator[StoredEvent]], bool],
         *,
         reverse: bool = False,
     ) -> int:
@@ -215,11 +215,11 @@ class EventLog:
         return missing
 
     def _chunks(
-        self, selection: Selection, after: int, *, reverse: bool = False
-    ) -> list[ClosedChunk | Chunk]:
+        self, selection: EventFilter, after: int, *, reverse: bool = False
+    ) -> list[ClosedChunk | EventChunk]:
         """Return the chunks that may contain selected events, in order, the open one as it is."""
         # If the open chunk is closed meanwhile, it still has all events that are the newest now.
-        chunks: list[ClosedChunk | Chunk] = [self.machine.open]
+        chunks: list[ClosedChunk | EventChunk] = [self.machine.open]
         for each in reversed(self.machine.closed):
             if not reverse and each.last <= after:
                 break  # Most readers are near the end, and there can be thousands of chunks.
@@ -242,9 +242,9 @@ class EventLog:
 
     # Closed chunks.
 
-    async def load(self, closed: ClosedChunk | Chunk) -> Chunk | None:
+    async def load(self, closed: ClosedChunk | EventChunk) -> EventChunk | None:
         """Return a chunk from memory, a file or another member. None if none has it."""
-        if isinstance(closed, Chunk):
+        if isinstance(closed, EventChunk):
             return closed
         chunk = self.machine.chunk_in_memory(closed) or self._loaded.pop(closed.file, None)
         if chunk is None:
@@ -253,7 +253,7 @@ class EventLog:
                 return None
             chunk = decode_chunk(data)
         self._loaded[closed.file] = chunk
-        if len(self._loaded) > LOADED_MAX:
+        if len(self._loaded) > CHUNK_CACHE_SIZE:
             del self._loaded[next(iter(self._loaded))]
         return chunk
 
@@ -265,11 +265,11 @@ class EventLog:
         """
         while True:
             if self.machine.is_paused:
-                await self._clock.sleep_until(self._clock.now() + SPACE_PAUSE)
+                await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL_PAUSED)
             else:
                 if not self._has_old_files:
                     await self._changed.wait()
-                await self._clock.sleep_until(self._clock.now() + SPACE_INTERVAL)
+                await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL)
             try:
                 # `_expired` still reads the files.
                 if self.machine.is_paused or (self._has_old_files and not self._expiring.locked()):
@@ -277,12 +277,12 @@ class EventLog:
                     await self._store.remove_old()
                 if self._kernel.log.leads():
                     free, size = await self._kernel.runtime.disk.space()
-                    is_short = free < min(SPACE_KEPT, size * SPACE_KEPT_SHARE)
+                    is_short = free < min(DISK_RESERVE, size * DISK_RESERVE_FRACTION)
                     if is_short or self.machine.is_paused:  # This also removes old events.
                         await self._publisher.pause(is_short)
             except (MicroosError, OSError):
                 self._has_old_files = True  # Try again.
 
 
-async def _ignore(chunk: Chunk) -> None:
+async def _ignore(chunk: EventChunk) -> None:
     """Do nothing."""

@@ -24,9 +24,9 @@ from microos._base import limits
 from microos._base.hashing import xxh3
 from microos._base.types import SessionId, packed
 from microos.errors import LimitError, OverloadedError
-from microos.event._chunk import Chunk, decode_chunk
-from microos.event._ids import Ids, IdWindow
-from microos.event._record import Found, Record, decode_record, key_hash
+from microos.event._chunk import EventChunk, decode_chunk
+from microos.event._ids import IdWindow, IdWindowSnapshot
+from microos.event._record import EventRecord, StoredEvent, decode_record, key_hash
 from microos.raft.entry import Stamp
 from microos.raft.machine import TypedMachine
 
@@ -38,7 +38,7 @@ CHUNK_BYTES = 1 * limits.MIB
 CHUNK_TOPICS = 256
 """Or this number of topics, because its description names them."""
 
-CHUNK_SHARE = 24
+CHUNKS_PER_RETENTION = 24
 """Or this part of the time for which events are kept."""
 
 SECOND = 1_000_000
@@ -47,13 +47,13 @@ SECOND = 1_000_000
 _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
-class Publish(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Append events to the log, all or none."""
 
     records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENTS_TOGETHER)]
 
 
-class Keep(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Change how long and how many events are kept. None: no change."""
 
     seconds: _Number | None = None
@@ -72,7 +72,7 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
     quotas: dict[str, int] = {}
     """Most bytes of single topics. Further events of such a topic are refused."""
 
-    def _changed(self, by: Keep) -> "Retention":
+    def _changed(self, by: SetRetention) -> "Retention":
         """Return the values after a command."""
         quotas = {topic: size for topic, size in {**self.quotas, **by.quotas}.items() if size}
         return Retention(
@@ -82,28 +82,28 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-class Pause(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class PausePublishing(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Refuse new events because the leader's disk is nearly full, or accept them again."""
 
     is_paused: bool
 
 
-class Published(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The result of `Publish`."""
+class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The result of `PublishEvents`."""
 
     positions: tuple[int, ...]
     repeated: tuple[int, ...] = ()
     """Indexes of events that were published before."""
 
 
-class Kept(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The result of `Keep` and `Pause`."""
+class RetentionResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The result of `SetRetention` and `PausePublishing`."""
 
     retention: Retention
 
 
-Command = Publish | Keep | Pause
-Result = Published | Kept
+Command = PublishEvents | SetRetention | PausePublishing
+Result = PublishResult | RetentionResult
 
 
 class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
@@ -129,29 +129,29 @@ class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
         return f"events-{self.first:016x}-{self.digest:016x}"
 
 
-class Appended(msgspec.Struct, frozen=True):
+class EventsAppended(msgspec.Struct, frozen=True):
     """There are new events."""
 
 
-class Removed(msgspec.Struct, frozen=True):
+class ChunkRemoved(msgspec.Struct, frozen=True):
     """A chunk was removed, because its events are too old or too many."""
 
     closed: ClosedChunk
 
 
-class EventsRefused(msgspec.Struct, frozen=True):
+class PublishingPaused(msgspec.Struct, frozen=True):
     """New events are refused from now on, because the leader's disk is nearly full."""
 
     _logged_as = ("warning", "events_refused")
 
 
-class EventsAccepted(msgspec.Struct, frozen=True):
+class PublishingResumed(msgspec.Struct, frozen=True):
     """New events are accepted again."""
 
     _logged_as = ("info", "events_accepted")
 
 
-class _State(msgspec.Struct, frozen=True, array_like=True):
+class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
     last: int = 0
     keep: Retention = Retention()
     closed: tuple[ClosedChunk, ...] = ()
@@ -159,11 +159,11 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     began: int = 0
     times: tuple[int, int] = (0, 0)
     topics: dict[str, int] = {}
-    ids: Ids = Ids()
+    ids: IdWindowSnapshot = IdWindowSnapshot()
     is_paused: bool = False
 
 
-class EventMachine(TypedMachine[Command, Result, _State]):
+class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
     """The events of the cluster."""
 
     number = NUMBER
@@ -172,20 +172,20 @@ class EventMachine(TypedMachine[Command, Result, _State]):
     def __init__(self) -> None:
         self.keeps_files = False
         """Whether this node has files for the closed chunks. If not, it forgets the older ones."""
-        self.recent: dict[str, Chunk] = {}
+        self.recent: dict[str, EventChunk] = {}
         """Closed chunks in memory, by the name of their file."""
         self._recent_size = 0
         self._unsaved: dict[str, bytes] = {}
         """Files that this node has not written yet."""
-        self.load(_State())
+        self.load(_EventLogSnapshot())
 
-    def load(self, state: _State) -> None:
+    def load(self, state: _EventLogSnapshot) -> None:
         self.last = state.last
         """Position of the newest event that was ever published; 0 if there is none."""
         self.keep = state.keep
         self.closed = deque(state.closed)
         """Oldest first."""
-        self.open = decode_chunk(state.open) if state.open else Chunk()
+        self.open = decode_chunk(state.open) if state.open else EventChunk()
         self._began = state.began
         """Log time of the first event of the open chunk [µs]."""
         self._times = state.times
@@ -207,18 +207,18 @@ class EventMachine(TypedMachine[Command, Result, _State]):
         """Apply one command. Cost: O(events in it), and sometimes O(chunk)."""
         try:
             match command:
-                case Publish():
+                case PublishEvents():
                     return self._publish(command, stamp, events)
-                case Keep():
+                case SetRetention():
                     self.keep = self.keep._changed(command)
-                case Pause(is_paused) if is_paused != self.is_paused:
-                    events.append(EventsRefused() if is_paused else EventsAccepted())
+                case PausePublishing(is_paused) if is_paused != self.is_paused:
+                    events.append(PublishingPaused() if is_paused else PublishingResumed())
                     self.is_paused = is_paused
-            return Kept(self.keep)
+            return RetentionResult(self.keep)
         finally:
             self._remove_old(stamp, events)  # Retention applies even to a rejected command.
 
-    def _publish(self, body: Publish, stamp: Stamp, events: list[object]) -> Result:
+    def _publish(self, body: PublishEvents, stamp: Stamp, events: list[object]) -> Result:
         decoded = [decode_record(record) for record in body.records]
         self._ids.forget(stamp.time)
         self._require_room(decoded, body.records)
@@ -234,11 +234,11 @@ class EventMachine(TypedMachine[Command, Result, _State]):
             positions.append(position)
             if event.id:
                 self._ids.add(event.topic, event.id, position, stamp.time)
-            self._append(event, Found(position, key_hash(event.key, position), record), stamp)
-        events.append(Appended())
-        return Published(tuple(positions), tuple(repeated))
+            self._append(event, StoredEvent(position, key_hash(event.key, position), record), stamp)
+        events.append(EventsAppended())
+        return PublishResult(tuple(positions), tuple(repeated))
 
-    def _require_room(self, decoded: list[Record], records: tuple[bytes, ...]) -> None:
+    def _require_room(self, decoded: list[EventRecord], records: tuple[bytes, ...]) -> None:
         """Reject the events if they would exceed a limit or quota."""
         new = [
             (event, len(record))
@@ -271,13 +271,13 @@ class EventMachine(TypedMachine[Command, Result, _State]):
                     reason="quota",
                 )
 
-    def _append(self, event: Record, found: Found, stamp: Stamp) -> None:
+    def _append(self, event: EventRecord, found: StoredEvent, stamp: Stamp) -> None:
         chunk = self.open
         if len(chunk) and (
             chunk.size >= CHUNK_BYTES
             or len(chunk) >= limits.EVENTS_PER_CHUNK
             or (len(chunk.topics) >= CHUNK_TOPICS and event.topic not in chunk.topics)
-            or stamp.time - self._began >= self.keep.seconds * SECOND // CHUNK_SHARE
+            or stamp.time - self._began >= self.keep.seconds * SECOND // CHUNKS_PER_RETENTION
         ):
             self._close(stamp)
             chunk = self.open
@@ -300,7 +300,7 @@ class EventMachine(TypedMachine[Command, Result, _State]):
         if self.keeps_files:
             self._unsaved[closed.file] = data
         self.remember(closed, chunk)
-        self.open, self._topics = Chunk(), {}
+        self.open, self._topics = EventChunk(), {}
 
     def _remove_old(self, stamp: Stamp, events: list[object]) -> None:
         oldest = stamp.time - self.keep.seconds * SECOND
@@ -311,11 +311,11 @@ class EventMachine(TypedMachine[Command, Result, _State]):
         ):
             closed = self.closed.popleft()
             self._size -= closed.size
-            events.append(Removed(closed))
+            events.append(ChunkRemoved(closed))
 
     # Closed chunks on this node. They are no part of the replicated state.
 
-    def remember(self, closed: ClosedChunk, chunk: Chunk) -> None:
+    def remember(self, closed: ClosedChunk, chunk: EventChunk) -> None:
         """Keep a chunk in memory, and forget the oldest ones above the limit."""
         if closed.file not in self.recent:
             self.recent[closed.file] = chunk
@@ -352,7 +352,7 @@ class EventMachine(TypedMachine[Command, Result, _State]):
         """Note that a file is durable."""
         self._unsaved.pop(file, None)
 
-    def chunk_in_memory(self, closed: ClosedChunk) -> Chunk | None:
+    def chunk_in_memory(self, closed: ClosedChunk) -> EventChunk | None:
         """Return a closed chunk if this node has it in memory."""
         chunk = self.recent.get(closed.file)
         if chunk is None and closed.file in self._unsaved:
@@ -361,8 +361,8 @@ class EventMachine(TypedMachine[Command, Result, _State]):
 
     # Snapshots and invariants.
 
-    def dump(self) -> _State:
-        return _State(
+    def dump(self) -> _EventLogSnapshot:
+        return _EventLogSnapshot(
             self.last,
             self.keep,
             tuple(self.closed),

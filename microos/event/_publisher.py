@@ -15,14 +15,14 @@ from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, RejectedError, UncertainError
 from microos.event._machine import (
     EventMachine,
-    Keep,
-    Kept,
-    Pause,
-    Publish,
-    Published,
+    PausePublishing,
+    PublishEvents,
+    PublishResult,
     Retention,
+    RetentionResult,
+    SetRetention,
 )
-from microos.event._store import in_parts
+from microos.event._store import in_batches
 
 INTERVAL = 0.01
 """Shortest time between two entries with the events of several callers [s]. Otherwise 1000 calls
@@ -33,20 +33,20 @@ TIMEOUT = 5.0
 """For a command of the leader [s]."""
 
 
-class _Request(msgspec.Struct, eq=False):
+class _PendingPublish(msgspec.Struct, eq=False):
     """The events of one call of `publish`."""
 
     records: Sequence[bytes]
-    result: Published | MicroosError | None = None
+    result: PublishResult | MicroosError | None = None
 
 
-class Publisher:
+class EventPublisher:
     """Commits the events of one node. It is the `Target` of a combiner."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._waiting: Combiner[list[_Request]] = Combiner(
+        self._waiting: Combiner[list[_PendingPublish]] = Combiner(
             "event.publish",
             self._clock,
             kernel.runtime.random("event.publish"),
@@ -57,11 +57,11 @@ class Publisher:
         """Of `publish`, now."""
         kernel.telemetry.add_queues(self._waiting.queues)
 
-    async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
+    async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
         """See `EventStore`."""
-        request = _Request(records)
+        request = _PendingPublish(records)
 
-        def add(requests: list[_Request]) -> list[_Request]:
+        def add(requests: list[_PendingPublish]) -> list[_PendingPublish]:
             requests.append(request)
             return requests
 
@@ -83,26 +83,28 @@ class Publisher:
         assert request.result is not None
         return request.result
 
-    async def keep(self, command: Keep, *, timeout: float) -> Retention:
+    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`."""
         answer = await self._kernel.log.execute(EventMachine, command, timeout=timeout)
-        assert isinstance(answer, Kept)
+        assert isinstance(answer, RetentionResult)
         return answer.retention
 
     async def pause(self, is_paused: bool) -> None:
         """Refuse new events on all nodes, or accept them again."""
-        await self._kernel.log.execute(EventMachine, Pause(is_paused), timeout=TIMEOUT)
+        await self._kernel.log.execute(EventMachine, PausePublishing(is_paused), timeout=TIMEOUT)
 
     # The target of the combiner.
 
-    async def read(self, deadline: float) -> list[_Request]:
+    async def read(self, deadline: float) -> list[_PendingPublish]:
         return []
 
     async def release(self) -> None: ...
 
-    async def write(self, before: list[_Request], after: list[_Request], deadline: float) -> None:
+    async def write(
+        self, before: list[_PendingPublish], after: list[_PendingPublish], deadline: float
+    ) -> None:
         """Commit requests, and set their results."""
-        for part in in_parts(after, lambda request: request.records):
+        for part in in_batches(after, lambda request: request.records):
             try:
                 await self._commit(part, deadline)
             except MicroosError as error:
@@ -113,13 +115,15 @@ class Publisher:
                     else:
                         request.result = copy(error)
 
-    async def _commit(self, requests: Sequence[_Request], deadline: float) -> None:
+    async def _commit(self, requests: Sequence[_PendingPublish], deadline: float) -> None:
         records = tuple(record for request in requests for record in request.records)
         timeout = deadline - self._clock.now()
-        answer = await self._kernel.log.execute(EventMachine, Publish(records), timeout=timeout)
-        assert isinstance(answer, Published)
+        answer = await self._kernel.log.execute(
+            EventMachine, PublishEvents(records), timeout=timeout
+        )
+        assert isinstance(answer, PublishResult)
         end = 0
         for request in requests:
             begin, end = end, end + len(request.records)
             repeated = tuple(i - begin for i in answer.repeated if begin <= i < end)
-            request.result = Published(answer.positions[begin:end], repeated)
+            request.result = PublishResult(answer.positions[begin:end], repeated)

@@ -9,7 +9,7 @@ from microos._base.codec import DECODE_ERRORS, Decoder, encode, encode_in_order,
 from microos._base.hashing import xxh3
 from microos._values import Codec
 from microos.errors import RejectedError
-from microos.event._topic import DEAD_LETTERS
+from microos.event._topic import DEAD_LETTER_SUFFIX
 
 T = TypeVar("T")
 
@@ -20,7 +20,7 @@ PARTITIONS = 64
 FAILED_GROUP = "microos.group"
 """The group that has failed to handle the event. No other group gets it again."""
 
-FAILED_WHY = "microos.reason"
+FAILED_REASON = "microos.reason"
 FAILED_ATTEMPTS = "microos.attempts"
 FAILED_ID = "microos.id"
 """The id of the event that the group has failed to handle."""
@@ -55,7 +55,7 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     """How often a group has begun to handle it."""
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class EventRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An event in the log. Its position is kept beside it."""
 
     topic: Annotated[str, msgspec.Meta(min_length=1, max_length=limits.EVENT_TEXT)]
@@ -75,7 +75,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Of the publisher (`rpc/messages.py`)."""
 
 
-class Found(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StoredEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A record and its place in the log."""
 
     position: int
@@ -84,7 +84,7 @@ class Found(msgspec.Struct, frozen=True, array_like=True, gc=False):
     record: bytes
 
 
-decode_record: Decoder[Record] = Decoder(Record)
+decode_record: Decoder[EventRecord] = Decoder(EventRecord)
 
 
 def key_hash(key: str, position: int) -> int:
@@ -92,14 +92,14 @@ def key_hash(key: str, position: int) -> int:
     return (xxh3(key.encode()) if key else position) & 0xFFFF_FFFF
 
 
-def id_of(record: Record, position: int) -> str:
+def id_of(record: EventRecord, position: int) -> str:
     """Return the id of an event, as programs see it."""
-    return repeated_id(record) or record.id or f"{position:x}"
+    return original_id(record) or record.id or f"{position:x}"
 
 
-def repeated_id(record: Record) -> str:
+def original_id(record: EventRecord) -> str:
     """Return the id of the event that this one repeats after its dead letter, or an empty text."""
-    return "" if record.topic.endswith(DEAD_LETTERS) else record.metadata.get(FAILED_ID, "")
+    return "" if record.topic.endswith(DEAD_LETTER_SUFFIX) else record.metadata.get(FAILED_ID, "")
 
 
 def media_type(content_type: str) -> str:
@@ -112,7 +112,7 @@ def is_json(kind: str) -> bool:
     return kind == "application/json" or kind.endswith("+json")
 
 
-def packed_value(record: Record, of: Any = Any) -> bytes:
+def packed_value(record: EventRecord, of: Any = Any) -> bytes:
     """Return the value in MessagePack, as handlers get it.
 
     Args:
@@ -133,12 +133,12 @@ def packed_value(record: Record, of: Any = Any) -> bytes:
         raise ValueError(f"cannot read it as {kind}: {error}") from error
 
 
-def has_json(record: Record) -> bool:
+def has_json(record: EventRecord) -> bool:
     """Return whether the publisher has encoded the value of a record as JSON."""
     return is_json(media_type(record.content_type))
 
 
-def decode_event(found: Found, codec: Codec[T]) -> Event[T]:
+def decode_event(found: StoredEvent, codec: Codec[T]) -> Event[T]:
     """Return an event. If any type is allowed, a value that is damaged is returned as bytes.
 
     Raises:
@@ -160,7 +160,7 @@ def decode_event(found: Found, codec: Codec[T]) -> Event[T]:
     return event_of(record, found.position, value)
 
 
-def event_of(record: Record, position: int, value: Any, attempt: int = 1) -> Event[Any]:
+def event_of(record: EventRecord, position: int, value: Any, attempt: int = 1) -> Event[Any]:
     """Return the event of a record, with this value."""
     return Event(
         record.topic,

@@ -29,11 +29,11 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.event._chunk import Chunk, Selection
+from microos.event._chunk import EventChunk, EventFilter
 from microos.event._ids import WINDOW
-from microos.event._machine import Keep, Published, Retention
-from microos.event._record import Found, decode_record, key_hash
-from microos.event._store import Page
+from microos.event._machine import PublishResult, Retention, SetRetention
+from microos.event._record import StoredEvent, decode_record, key_hash
+from microos.event._store import EventPage
 from microos.event._transient import MessageFailed
 
 R = TypeVar("R")
@@ -87,7 +87,7 @@ Each entry contains the bytes of all records up to it, so the size of the stream
 READ_COUNT = 100
 """Events that are read at once. A stream keeps as many together."""
 
-CLOCK_ERROR = 3600.0
+CLOCK_SKEW_MAX = 3600.0
 """How far the clock of a publisher may be ahead of that of Redis [s]. A search by time begins this
 much earlier."""
 
@@ -101,12 +101,12 @@ THREADS = 32
 """Most requests of this node at once. Others wait."""
 
 
-class _Request(msgspec.Struct, eq=False):
+class _RedisPublish(msgspec.Struct, eq=False):
     """Some events to store together."""
 
     records: Sequence[bytes]
     is_sent: bool = False
-    result: Published | MicroosError | None = None
+    result: PublishResult | MicroosError | None = None
     done: trio.Event = msgspec.field(default_factory=trio.Event)
 
 
@@ -131,7 +131,7 @@ class RedisLog:
         prefix = f"{{microos:{kernel.settings.cluster}}}:events"
         self._stream, self._state, self._ids = prefix, f"{prefix}:state", f"{prefix}:id"
         self._limiter = trio.CapacityLimiter(THREADS)
-        self._requests: deque[_Request] = deque()
+        self._requests: deque[_RedisPublish] = deque()
         """Events that are not sent yet."""
         self._is_sending = False
         self._newest = 0
@@ -144,7 +144,7 @@ class RedisLog:
 
     # Publishing.
 
-    async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
+    async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
         """See `EventStore`.
 
         Raises:
@@ -152,7 +152,7 @@ class RedisLog:
             UncertainError: The events may have been stored.
             RejectedError: Redis refuses them, for example because its memory is full.
         """
-        request = _Request(records)
+        request = _RedisPublish(records)
         self._requests.append(request)
         if not self._is_sending:
             self._is_sending = True
@@ -192,7 +192,7 @@ class RedisLog:
                 request.done.set()
         self._is_sending = False
 
-    def _publish(self, requests: Sequence[_Request]) -> None:
+    def _publish(self, requests: Sequence[_RedisPublish]) -> None:
         pool = self._client.connection_pool
         # This connects if necessary. So later errors mean that the requests may have been sent.
         connection = pool.get_connection()
@@ -203,9 +203,11 @@ class RedisLog:
             while left:
                 try:
                     positions, repeated = connection.read_response()
-                    left[0].result = Published(tuple(map(_position, positions)), tuple(repeated))
+                    left[0].result = PublishResult(
+                        tuple(map(_position, positions)), tuple(repeated)
+                    )
                 except self._redis.ResponseError as error:
-                    left[0].result = _refused(error)
+                    left[0].result = _rejected(error)
                 left.popleft()
         except (self._redis.RedisError, OSError) as error:
             for request in left:
@@ -221,7 +223,7 @@ class RedisLog:
         kept = (WINDOW // 1000, limits.EVENTS_KEPT_SECONDS, limits.EVENTS_KEPT_BYTES)
         return ("EVAL", PUBLISH, len(keys), *keys, *kept, *records)
 
-    async def keep(self, command: Keep, *, timeout: float) -> Retention:
+    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`.
 
         Raises:
@@ -236,7 +238,7 @@ class RedisLog:
             return await self._run(partial(self._keep, command))
         raise UncertainError(f"event.backend: no answer within {timeout:g} s; set the values again")
 
-    def _keep(self, command: Keep) -> Retention:
+    def _keep(self, command: SetRetention) -> Retention:
         given = {"seconds": command.seconds, "size": command.size}
         changes = {name: value for name, value in given.items() if value is not None}
         if changes:
@@ -254,13 +256,13 @@ class RedisLog:
             self._newest = max(self._newest, _position(entry))
         return self._newest
 
-    async def read(self, after: int, selection: Selection, *, until: float) -> Page:
+    async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`.
 
         Raises:
             UnavailableError: Redis cannot be reached.
         """
-        after = max(after, _beginning(selection))
+        after = max(after, _start_position(selection))
         while True:
             newest = self._newest
             chunk = await self._load(after + 1, POSITION_MAX)
@@ -271,17 +273,17 @@ class RedisLog:
             if is_end:
                 after = max(after, newest)
             if found or (is_end and self._clock.now() >= until):
-                return Page(found, after)
+                return EventPage(found, after)
             if is_end and after >= self._newest:
                 await self._wait(after, until)
 
     async def search(
-        self, selection: Selection, *, limit: int, offset: int = 0, reverse: bool = False
-    ) -> Page:
+        self, selection: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
+    ) -> EventPage:
         """See `EventStore`."""
-        found: list[Found] = []
+        found: list[StoredEvent] = []
         size = 0
-        first, last = _beginning(selection) + 1, await self.end()
+        first, last = _start_position(selection) + 1, await self.end()
         while limit and first <= last:
             chunk = await self._load(first, last, reverse=reverse)
             indexes = chunk.indexes(last + 1 if reverse else first - 1, reverse=reverse)
@@ -292,35 +294,35 @@ class RedisLog:
                 found.append(event)
                 size += len(event.record)
                 if len(found) >= limit or size >= limits.RPC_BODY_MAX // 2:
-                    return Page(tuple(found), event.position)
+                    return EventPage(tuple(found), event.position)
             if len(chunk) < READ_COUNT:
                 break
             if reverse:
                 last = chunk.bounds[0] - 1
             else:
                 first = chunk.bounds[1] + 1
-        return Page(tuple(found), self._newest)
+        return EventPage(tuple(found), self._newest)
 
-    async def _load(self, first: int, last: int, *, reverse: bool = False) -> Chunk:
+    async def _load(self, first: int, last: int, *, reverse: bool = False) -> EventChunk:
         """Return the first events between two positions, or with `reverse` the last ones."""
-        chunk = await self._run(partial(self._read, _entry(first), _entry(last), reverse))
+        chunk = await self._run(partial(self._read, _entry_id(first), _entry_id(last), reverse))
         if len(chunk):
             self._newest = max(self._newest, chunk.bounds[1])
         return chunk
 
-    def _read(self, first: str, last: str, reverse: bool) -> Chunk:
+    def _read(self, first: str, last: str, reverse: bool) -> EventChunk:
         entries: Iterable[tuple[bytes, dict[bytes, bytes]]]
         if reverse:
             entries = self._client.xrevrange(self._stream, last, first, count=READ_COUNT)[::-1]
         else:
             entries = self._client.xrange(self._stream, first, last, count=READ_COUNT)
-        chunk = Chunk()
+        chunk = EventChunk()
         for entry, fields in entries:
             position, data = _position(entry), fields[b"record"]
             record = decode_record(data)
             # The low bits of positions are mostly 0, so they would all give the same partition.
             key = key_hash(record.key or f"{position:x}", position)
-            chunk.add(record.topic, Found(position, key, data))
+            chunk.add(record.topic, StoredEvent(position, key, data))
         return chunk
 
     async def _wait(self, after: int, until: float) -> None:
@@ -333,7 +335,7 @@ class RedisLog:
 
     async def _wait_for_all(self, after: int) -> None:
         """Wait for an event in one request for all readers. Then let them read."""
-        streams = {self._stream: _entry(after)}
+        streams = {self._stream: _entry_id(after)}
         try:
             await self._run(partial(self._client.xread, streams, count=1, block=BLOCK))
         except MicroosError:
@@ -352,7 +354,7 @@ class RedisLog:
                 function, abandon_on_cancel=True, limiter=self._limiter
             )
         except self._redis.ResponseError as error:
-            raise _refused(error) from error
+            raise _rejected(error) from error
         except (self._redis.RedisError, OSError) as error:
             why = str(error).rstrip(".") or type(error).__name__
             lost = UnavailableError(
@@ -368,7 +370,7 @@ class RedisLog:
         return result
 
 
-def _refused(error: Exception) -> RejectedError:
+def _rejected(error: Exception) -> RejectedError:
     return RejectedError(
         f"event.backend: Redis refuses the request: {error}; see the settings of the server"
     )
@@ -388,12 +390,12 @@ def _position(entry: bytes) -> int:
     return int(ms) << NUMBER_BITS | int(number)
 
 
-def _entry(position: int) -> str:
+def _entry_id(position: int) -> str:
     """Return the id of the entry at a position."""
     return f"{position >> NUMBER_BITS}-{position & (1 << NUMBER_BITS) - 1}"
 
 
-def _beginning(selection: Selection) -> int:
+def _start_position(selection: EventFilter) -> int:
     """Return a position before all selected events."""
-    ms = int(max(0.0, selection.since - CLOCK_ERROR) * 1000)
+    ms = int(max(0.0, selection.since - CLOCK_SKEW_MAX) * 1000)
     return min(ms << NUMBER_BITS, POSITION_MAX - 1)

@@ -8,20 +8,20 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, NoMemberError
-from microos.event._chunk import Selection
-from microos.event._machine import Keep, Published, Retention
-from microos.event._publisher import Publisher
-from microos.event._store import READ, READ_WAIT, Page, Request
+from microos.event._chunk import EventFilter
+from microos.event._machine import PublishResult, Retention, SetRetention
+from microos.event._publisher import EventPublisher
+from microos.event._store import READ, READ_WAIT, EventPage, ReadEventsRequest
 from microos.rpc.messages import LONG_POLL
 
-ANSWER_TIMEOUT = 60.0
+RESPONSE_TIMEOUT = 60.0
 """Longest wait for an answer, beside the wait for an event [s]. A member may have to read all files
 for it."""
 
-PAUSE = 0.1
+RETRY_DELAY = 0.1
 """Before another member is asked [s]."""
 
-_decode: Decoder[Page] = Decoder(Page)
+_decode: Decoder[EventPage] = Decoder(EventPage)
 
 
 class RemoteLog:
@@ -31,47 +31,47 @@ class RemoteLog:
         publisher: Of this node.
     """
 
-    def __init__(self, kernel: Kernel, publisher: Publisher) -> None:
+    def __init__(self, kernel: Kernel, publisher: EventPublisher) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._random = kernel.runtime.random("events")
         self._publisher = publisher
 
-    async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
+    async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
         """See `EventStore`."""
         return await self._publisher.publish(records, timeout=timeout)
 
-    async def keep(self, command: Keep, *, timeout: float) -> Retention:
+    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`."""
         return await self._publisher.keep(command, timeout=timeout)
 
     async def end(self) -> int:
         """See `EventStore`."""
-        return (await self.search(Selection(), limit=0)).position
+        return (await self.search(EventFilter(), limit=0)).position
 
-    async def read(self, after: int, selection: Selection, *, until: float) -> Page:
+    async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
         while True:
             wait = min(READ_WAIT, max(0.0, until - self._clock.now()))
-            page = await self._ask(Request(selection, after, wait))
+            page = await self._ask(ReadEventsRequest(selection, after, wait))
             if page.events or page.missing or self._clock.now() >= until:
                 return page
             after = page.position
 
     async def search(
-        self, selection: Selection, *, limit: int, offset: int = 0, reverse: bool = False
-    ) -> Page:
+        self, selection: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
+    ) -> EventPage:
         """See `EventStore`."""
-        request = Request(selection, None, limit=limit, offset=offset, reverse=reverse)
+        request = ReadEventsRequest(selection, None, limit=limit, offset=offset, reverse=reverse)
         return await self._ask(request)
 
-    async def _ask(self, request: Request) -> Page:
+    async def _ask(self, request: ReadEventsRequest) -> EventPage:
         """Ask a member, and others if it fails.
 
         Raises:
             MicroosError: No member has answered in time.
         """
-        deadline = self._clock.now() + request.wait + ANSWER_TIMEOUT
+        deadline = self._clock.now() + request.wait + RESPONSE_TIMEOUT
         flags = LONG_POLL if request.wait else 0
         # The followed member has all that this node has published or read before.
         member = self._kernel.log.followed
@@ -87,9 +87,9 @@ class RemoteLog:
                 member = self._kernel.log.followed
             except MicroosError:
                 member = None
-                if self._clock.now() + PAUSE >= deadline:
+                if self._clock.now() + RETRY_DELAY >= deadline:
                     raise
-            await self._clock.sleep_until(self._clock.now() + PAUSE)
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     def _choose(self) -> NodeId:
         members = self._kernel.members.with_log()

@@ -35,7 +35,7 @@ from microos._cluster.notes import Ready
 from microos._cluster.shutdown.handover import Backlog
 from microos._cluster.statistics import names_of
 from microos.errors import MicroosError, StorageError, UnavailableError
-from microos.event._chunk import Chunk
+from microos.event._chunk import EventChunk
 from microos.event._chunk_store import ChunkStore
 from microos.event._machine import ClosedChunk, EventMachine
 from microos.gossip.members import Member, State
@@ -44,13 +44,13 @@ CHUNK = "microos.event.chunk"
 """Endpoint that returns the contents of a chunk file."""
 
 HOLDINGS = "microos.event.holdings"
-"""Endpoint that returns `Holdings`."""
+"""Endpoint that returns `ChunkInventory`."""
 
 CHUNK_TIMEOUT = 10.0
 """Seconds to wait for one chunk."""
 
 HOLDINGS_TIMEOUT = 2.0
-"""Seconds to wait for a node's `Holdings`."""
+"""Seconds to wait for a node's `ChunkInventory`."""
 
 CONCURRENT_FETCHES = 4
 
@@ -61,7 +61,7 @@ UNAVAILABLE_BACKOFF = Backoff(FETCH_BACKOFF.initial, 300.0)
 """Replaces `FETCH_BACKOFF` once chunks have been reported as unavailable."""
 
 POLL_INTERVAL = 0.05
-"""Seconds between a stopping node's requests for `Holdings`."""
+"""Seconds between a stopping node's requests for `ChunkInventory`."""
 
 REPLICAS = 3
 """A stopping node waits for this many other replicas of each chunk, if enough nodes stay."""
@@ -70,7 +70,7 @@ UNREACHABLE_AFTER = 60.0
 """Seconds without progress after which a live but unresponsive node no longer delays readiness."""
 
 
-class Holdings(msgspec.Struct, frozen=True, array_like=True):
+class ChunkInventory(msgspec.Struct, frozen=True, array_like=True):
     """The events that a node holds."""
 
     last: int
@@ -103,7 +103,7 @@ class EventsUnavailable(msgspec.Struct, frozen=True):
     )
 
 
-_decode_holdings: Decoder[Holdings] = Decoder(Holdings)
+_decode_holdings: Decoder[ChunkInventory] = Decoder(ChunkInventory)
 _decode_name: Decoder[str] = Decoder(str)
 
 
@@ -123,11 +123,11 @@ class ChunkReplication:
         self._storage_error = ""
         self._handover_end: int | None = None
         """The last position that this node must hand over; None until it is stopping."""
-        self._recipients: dict[NodeId, Holdings] = {}
+        self._recipients: dict[NodeId, ChunkInventory] = {}
         """The latest response of each node that was asked to take over."""
         self._unresponsive: set[NodeId] = set()
         self._catching_up: dict[NodeId, tuple[int, int]] = {}
-        """The furthest `Holdings.progress` of each recipient while it was behind this node."""
+        """The furthest `ChunkInventory.progress` of each recipient while it was behind this node."""
         store.on_damage = self.wake
         kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
         kernel.calls.serve_inline(HOLDINGS, self._send_holdings)
@@ -220,11 +220,11 @@ class ChunkReplication:
             self._kernel.telemetry.note("event", EventsUnavailable(len(missing), size))
         self._unavailable = files
 
-    async def _ask(self, nodes: Sequence[NodeId]) -> dict[NodeId, Holdings]:
+    async def _ask(self, nodes: Sequence[NodeId]) -> dict[NodeId, ChunkInventory]:
         """Return the holdings of those nodes that respond."""
         deadline = self._clock.now() + HOLDINGS_TIMEOUT
         body = encode(self._is_stopping)
-        holdings: dict[NodeId, Holdings] = {}
+        holdings: dict[NodeId, ChunkInventory] = {}
 
         async def ask(node: NodeId) -> None:
             with suppress(MicroosError):
@@ -237,7 +237,7 @@ class ChunkReplication:
         return holdings
 
     async def _fetch_all(
-        self, missing: Sequence[ClosedChunk], holdings: dict[NodeId, Holdings]
+        self, missing: Sequence[ClosedChunk], holdings: dict[NodeId, ChunkInventory]
     ) -> bool:
         """Fetch chunks from the nodes that hold them; return whether any was stored."""
         queue, sources, has_stored = iter(missing), dict(holdings), False
@@ -340,7 +340,7 @@ class ChunkReplication:
 
     def _unclaimed(self, held: Sequence[ClosedChunk]) -> Backlog | None:
         """Return the application's events if they disappear with the last nodes."""
-        chunks: list[Chunk | ClosedChunk] = [*held, self._machine.open]
+        chunks: list[EventChunk | ClosedChunk] = [*held, self._machine.open]
         count = len({t for chunk in chunks for t in chunk.topics if not t.startswith("microos.")})
         if not count or self._kernel.log.is_durable():
             return None
@@ -385,7 +385,9 @@ class ChunkReplication:
         lacking = tuple(each.first for each in closed if not self._store.holds(each))
         declined = closed[-len(assigned) - 1].first if len(assigned) < len(closed) else 0
         progress = self._kernel.log.progress()
-        return encode(Holdings(self._machine.last, lacking, declined, self._is_stopping, progress))
+        return encode(
+            ChunkInventory(self._machine.last, lacking, declined, self._is_stopping, progress)
+        )
 
     async def _send_chunk(self, call: Incoming) -> bytes:
         file = _decode_name(call.body)

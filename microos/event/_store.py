@@ -15,33 +15,33 @@ from typing import Annotated, Protocol, TypeVar
 import msgspec
 
 from microos._base import limits
-from microos.event._chunk import Selection
-from microos.event._machine import Keep, Published, Retention
-from microos.event._record import Found
+from microos.event._chunk import EventFilter
+from microos.event._machine import PublishResult, Retention, SetRetention
+from microos.event._record import StoredEvent
 
 T = TypeVar("T")
 
 READ = "microos.event.read"
-"""Endpoint of members: answers `Request` with a `Page`."""
+"""Endpoint of members: answers `ReadEventsRequest` with a `EventPage`."""
 
 READ_WAIT = 30.0
 """Longest wait for events in one request [s]."""
 
 
-class Page(msgspec.Struct, frozen=True, array_like=True):
+class EventPage(msgspec.Struct, frozen=True, array_like=True):
     """Events that were read together."""
 
-    events: tuple[Found, ...]
+    events: tuple[StoredEvent, ...]
     position: int
     """All selected events up to here are in this page or an earlier one."""
     missing: int = 0
     """Chunks that no node could send. Their events are left out."""
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True):
+class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
     """`EventStore.read` or `EventStore.search` of a node without a log."""
 
-    selection: Selection
+    selection: EventFilter
     after: int | None = None
     """None: it is a search."""
     wait: Annotated[float, msgspec.Meta(ge=0, le=READ_WAIT)] = 0.0
@@ -54,20 +54,20 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
 class EventStore(Protocol):
     """Keeps events in one order."""
 
-    async def publish(self, records: Sequence[bytes], *, timeout: float) -> Published:
+    async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
         """Append encoded `Record`s, all or none.
 
         Raises:
             MicroosError: As `kernel.log.execute`; `LimitError`: a topic has reached its quota.
         """
 
-    async def keep(self, command: Keep, *, timeout: float) -> Retention:
+    async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
         """Change how long and how many events are kept; return the values that apply now."""
 
     async def end(self) -> int:
         """Return the position of the newest event."""
 
-    async def read(self, after: int, selection: Selection, *, until: float) -> Page:
+    async def read(self, after: int, selection: EventFilter, *, until: float) -> EventPage:
         """Return the next selected events after a position.
 
         Args:
@@ -75,8 +75,8 @@ class EventStore(Protocol):
         """
 
     async def search(
-        self, selection: Selection, *, limit: int, offset: int = 0, reverse: bool = False
-    ) -> Page:
+        self, selection: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
+    ) -> EventPage:
         """Return events in the order of the log, or in the reverse order.
 
         Args:
@@ -84,7 +84,7 @@ class EventStore(Protocol):
         """
 
 
-def in_parts(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -> Iterator[list[T]]:
+def in_batches(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -> Iterator[list[T]]:
     """Yield the items in groups whose records fit into one call of `EventStore.publish`."""
     part: list[T] = []
     count = size = 0

@@ -44,20 +44,20 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.event._chunk import Chunk, Selection
-from microos.event._consumer import Consumer, DeadLetter, Delivery
+from microos.event._chunk import EventChunk, EventFilter
+from microos.event._consumer import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._group_machine import (
     Command,
+    CommitOffsets,
     GroupChanged,
     GroupMachine,
-    Join,
-    Leave,
-    Report,
+    JoinGroup,
+    LeaveGroup,
 )
 from microos.event._record import (
     FAILED_GROUP,
-    Found,
-    Record,
+    EventRecord,
+    StoredEvent,
     decode_record,
     event_of,
     has_json,
@@ -65,12 +65,17 @@ from microos.event._record import (
     packed_value,
 )
 from microos.event._store import READ_WAIT, EventStore
-from microos.event._topic import DEAD_LETTERS, OWN, DurableSubscription, require_read
-from microos.event._transient import MessageFailed, Subscriber
+from microos.event._topic import (
+    DEAD_LETTER_SUFFIX,
+    PLATFORM_PREFIX,
+    DurableSubscription,
+    require_read,
+)
+from microos.event._transient import MessageFailed, MessageSubscriber
 from microos.raft.composite import Restored
 from microos.rpc.messages import JSON
 
-REPORT_INTERVAL = 0.1
+COMMIT_INTERVAL = 0.1
 """Shortest time between two reports of progress, unless one is urgent [s].
 
 After a crash, the events of this time are handled again."""
@@ -81,7 +86,7 @@ TIMEOUT = 5.0
 MISSING_WAIT = 60.0
 """Longest wait for older events that no node can send [s]. Then the group goes on without them."""
 
-PAUSE = 1.0
+RETRY_DELAY = 1.0
 """Before a failed step is repeated [s]."""
 
 PROBE_INTERVAL = 5.0
@@ -125,7 +130,7 @@ class GroupCreated(msgspec.Struct, frozen=True):
     """How many retained events the group handles before it gets to new ones."""
 
 
-class Groups:
+class ConsumerGroups:
     """The groups of the cluster, and the members that this node has in them.
 
     Args:
@@ -145,7 +150,7 @@ class Groups:
         self.name = name
         self.publish_dead_letter = publish_dead_letter
         self.machine = GroupMachine()
-        self.members: list[GroupMember] = []
+        self.members: list[GroupConsumer] = []
         self._expired = Counter(
             "microos_events_expired",
             "Events that were removed before a group has handled them.",
@@ -202,14 +207,14 @@ class Groups:
                     return ""
                 except MicroosError as error:
                     why = str(error)
-                await clock.sleep_until(clock.now() + PAUSE)
+                await clock.sleep_until(clock.now() + RETRY_DELAY)
         return (
             self.kernel.readiness.reason()
             or why
             or f"this node couldn't catch up within {PROBE_TIMEOUT:g} s; check its disk and network"
         )
 
-    async def expired(self, chunk: Chunk) -> None:
+    async def expired(self, chunk: EventChunk) -> None:
         """Report the events of a removed chunk that groups have not handled."""
         for name, group in list(self.machine.groups.items()):
             await trio.lowlevel.checkpoint()  # Counting takes up to 10 ms.
@@ -223,7 +228,7 @@ class Groups:
                 )
                 self.kernel.runtime.observe("event", EventsExpired(name, count, advice))
 
-    def add(self, declared: DurableSubscription, subscriber: Subscriber) -> None:
+    def add(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
         """Let a handler take part once the node starts.
 
         Raises:
@@ -238,7 +243,7 @@ class Groups:
                     "different topics; choose another group for one of them, or declare one "
                     "handler for all these topics"
                 )
-        member = GroupMember(self, declared, subscriber)
+        member = GroupConsumer(self, declared, subscriber)
         if not self.members:
             self.kernel.tasks.on_start(self._watch)
         self.members.append(member)
@@ -247,11 +252,11 @@ class Groups:
         self.kernel.shutdown.leases.stopping.callbacks.append(member.stop)
 
 
-class GroupMember:
+class GroupConsumer:
     """One handler of this node as a member of its group."""
 
     def __init__(
-        self, groups: Groups, declared: DurableSubscription, subscriber: Subscriber
+        self, groups: ConsumerGroups, declared: DurableSubscription, subscriber: MessageSubscriber
     ) -> None:
         self.declared = declared
         self._groups = groups
@@ -260,7 +265,7 @@ class GroupMember:
         self._store = groups.store
         self._subscriber = subscriber
         self._number = len(groups.members) + 1
-        self._selection = Selection(declared.patterns)
+        self._selection = EventFilter(declared.patterns)
         self._changed = trio.Event()
         self._is_assigned = False
         """Whether the partitions of the core are those of the replicated state."""
@@ -275,7 +280,7 @@ class GroupMember:
         self._queued: set[int] = set()
         """Positions of the deliveries that haven't reached the handler, for example because they
         wait for a thread. The application's thread removes them."""
-        self.core: Consumer | None = None
+        self.core: ConsumerCore | None = None
         """None unless it is in its group, or joining it."""
         self._can_read = True
         self._has_stalled = False
@@ -320,7 +325,7 @@ class GroupMember:
                     self._report_failure("", refusal)
                     self.has_joined.set()
                 with self._leases.stopping.cancels():
-                    await self._clock.sleep_until(self._clock.now() + PAUSE)
+                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         self._leases.settle(self)
 
     def stop(self) -> None:
@@ -343,7 +348,7 @@ class GroupMember:
         if not self._can_read:
             raise UnavailableError("this node can't read new events")
         self._has_stalled, self._queued = False, set()
-        core = self.core = Consumer(
+        core = self.core = ConsumerCore(
             attempts=declared.attempts, ordered=declared.ordered, may_isolate=self._may_isolate
         )
         with trio.CancelScope() as scope:
@@ -356,7 +361,7 @@ class GroupMember:
                     nursery.start_soon(self._report, core, session)
                     await self._work(core, session, nursery)
                     nursery.cancel_scope.cancel()
-                await self._submit(session, Leave(declared.group, self._number))
+                await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
                 self.core = None
                 for each in self._groups.members:
@@ -369,12 +374,12 @@ class GroupMember:
     async def _join(self, session: Session) -> None:
         """Join the group, and create it if it doesn't exist."""
         name, patterns, start = self.declared.group, self.declared.patterns, self.declared.start
-        if start is None and all(pattern.startswith(OWN) for pattern in patterns):
+        if start is None and all(pattern.startswith(PLATFORM_PREFIX) for pattern in patterns):
             start = "latest"
         is_new = name not in self._groups.machine.groups
         end = await self._store.end()
         after, platform_after = end if start == "latest" else 0, 0 if start else end
-        join = Join(name, self._number, after, self._groups.name, patterns, platform_after)
+        join = JoinGroup(name, self._number, after, self._groups.name, patterns, platform_after)
         await self._submit(session, join)
         group = self._groups.machine.groups.get(name)
         member = session.id, self._number
@@ -391,7 +396,7 @@ class GroupMember:
             try:
                 page = await self._store.read(after, self._selection, until=self._clock.now())
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + PAUSE)
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 continue
             backlog += sum(found.position <= end for found in page.events)
             if page.position <= after:
@@ -399,7 +404,7 @@ class GroupMember:
             after = page.position
         self._kernel.runtime.observe("event", GroupCreated(self.declared.group, backlog))
 
-    async def _work(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
+    async def _work(self, core: ConsumerCore, session: Session, nursery: trio.Nursery) -> None:
         """Take part until the node leaves and all partitions are given back."""
         while not (self._must_leave and not core.partitions):
             self._changed = trio.Event()
@@ -410,7 +415,7 @@ class GroupMember:
             with self._clock.timeout_at(core.deadline):
                 await self._changed.wait()
 
-    def _begin(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
+    def _begin(self, core: ConsumerCore, session: Session, nursery: trio.Nursery) -> None:
         """Start the handlers of all events that may begin now."""
         if self._leases.stopping.is_reached or self._has_stalled:
             core.leave()
@@ -447,10 +452,10 @@ class GroupMember:
                 )
                 break
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + PAUSE)
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         GroupMachine.unwrap(data)
 
-    async def _assign(self, core: Consumer, session: Session) -> None:
+    async def _assign(self, core: ConsumerCore, session: Session) -> None:
         """Compare the partitions of the core with those in the replicated state."""
         owned = self._groups.machine.owned(self.declared.group, (session.id, self._number))
         must_leave = self._must_leave
@@ -462,14 +467,14 @@ class GroupMember:
             end = await self._store.end() if in_doubt else 0
         if end is None:
             new, end = [], 0
-            self._clock.call_at(self._clock.now() + PAUSE, self.notify)  # Try again.
+            self._clock.call_at(self._clock.now() + RETRY_DELAY, self.notify)  # Try again.
         for number in [] if core.is_leaving else new:
             core.assign(owned[number].progress, end)
         for number in core.partitions:
             if must_leave or (number in owned and owned[number].next is not None):
                 core.revoke(number)
 
-    async def _read(self, core: Consumer, session: Session, nursery: trio.Nursery) -> None:
+    async def _read(self, core: ConsumerCore, session: Session, nursery: trio.Nursery) -> None:
         give_up_at = inf
         while True:
             self._has_room = trio.Event()
@@ -485,13 +490,13 @@ class GroupMember:
                 try:
                     page = await self._store.read(after, selection, until=until)
                 except MicroosError:
-                    await self._clock.sleep_until(self._clock.now() + PAUSE)
+                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if page is None:
                 continue
             now = self._clock.now()
             give_up_at = min(give_up_at, now + MISSING_WAIT) if page.missing else inf
             if now < give_up_at < inf:
-                await self._clock.sleep_until(now + PAUSE)
+                await self._clock.sleep_until(now + RETRY_DELAY)
             else:
                 if page.missing:
                     why = "no node can send some older events, so the group goes on without them"
@@ -502,19 +507,19 @@ class GroupMember:
                 self._begin(core, session, nursery)
                 await trio.lowlevel.checkpoint()  # Let the handlers begin before the next read.
 
-    async def _report(self, core: Consumer, session: Session) -> None:
+    async def _report(self, core: ConsumerCore, session: Session) -> None:
         """Report the progress, at once if others wait for it."""
         number = 0
         while True:
             while not core.has_progress:
                 await self._progressed.park()
-            with self._clock.timeout_at(self._clock.now() + REPORT_INTERVAL):
+            with self._clock.timeout_at(self._clock.now() + COMMIT_INTERVAL):
                 while not core.is_urgent:
                     await self._is_urgent.park()
             number += 1
             progress = core.report(self._queued.copy())
             keeps = tuple(sorted(core.partitions)) if core.is_leaving else None
-            report = Report(self.declared.group, self._number, number, progress, keeps)
+            report = CommitOffsets(self.declared.group, self._number, number, progress, keeps)
             try:
                 await self._submit(session, report)
             except MicroosError:
@@ -528,10 +533,10 @@ class GroupMember:
 
     async def _process(
         self,
-        core: Consumer,
+        core: ConsumerCore,
         session: Session,
         nursery: trio.Nursery,
-        item: Delivery | DeadLetter,
+        item: EventDelivery | DeadLetter,
     ) -> None:
         if isinstance(item, DeadLetter):
             if await self._store_dead_letter(item):
@@ -558,7 +563,7 @@ class GroupMember:
                 self._changed.set()  # There may be a new deadline.
         self._begin(core, session, nursery)
 
-    async def _attempt(self, delivery: Delivery, session: Session) -> MicroosError | None:
+    async def _attempt(self, delivery: EventDelivery, session: Session) -> MicroosError | None:
         """Like `_handle`, but after a failure also wait until the handler has really ended."""
         position, activity = delivery.found.position, Activity()
         self._leases.hold(activity, f"partitions of group {self.declared.group!r}", session)
@@ -581,11 +586,11 @@ class GroupMember:
             self._leases.drop(activity)
             del self._attempts[position]
 
-    async def _handle(self, delivery: Delivery) -> MicroosError | None:
+    async def _handle(self, delivery: EventDelivery) -> MicroosError | None:
         """Run the handler; return the reason if it has not handled the event."""
         found, name, subscriber = delivery.found, self.declared.name, self._subscriber
         record = decode_record(found.record)
-        if not record.topic.endswith(DEAD_LETTERS) and (
+        if not record.topic.endswith(DEAD_LETTER_SUFFIX) and (
             record.metadata.get(FAILED_GROUP) not in (None, "", self.declared.group)
         ):
             return None  # It was published again for another group.
@@ -634,7 +639,7 @@ class GroupMember:
             record.topic,
             f"event {id} becomes a dead letter after {letter.attempts} attempts: {letter.why}",
         )
-        if record.topic.endswith(DEAD_LETTERS):
+        if record.topic.endswith(DEAD_LETTER_SUFFIX):
             return True  # It is kept already.
         is_refused = False
         while True:
@@ -645,7 +650,7 @@ class GroupMember:
                 if isinstance(error, RejectedError) and not is_refused:
                     is_refused = True
                     self._report_failure(record.topic, str(error))
-            await self._clock.sleep_until(self._clock.now() + PAUSE)
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if self._must_leave:
                 return False
 
@@ -655,7 +660,11 @@ class GroupMember:
 
 
 def _arguments(
-    record: Record, found: Found, attempt: int, subscriber: Subscriber, endpoint: str
+    record: EventRecord,
+    found: StoredEvent,
+    attempt: int,
+    subscriber: MessageSubscriber,
+    endpoint: str,
 ) -> tuple[bytes, int]:
     """Return the encoded arguments of a handler, and the flags of its call.
 

@@ -19,10 +19,10 @@ from microos._base import limits
 from microos._base.arguments import require_text
 from microos._security.access import Access
 
-OWN = "microos."
+PLATFORM_PREFIX = "microos."
 """Topics of microos itself begin with it."""
 
-DEAD_LETTERS = ".dlq"
+DEAD_LETTER_SUFFIX = ".dlq"
 """Ends the topics of events that a group could not handle."""
 
 
@@ -58,16 +58,16 @@ def check_topic(topic: str) -> None:
         raise ValueError(f"{topic!r} is not a topic: only subscriptions may have wildcards")
 
 
-def check_own_topic(topic: str) -> None:
+def check_publishable(topic: str) -> None:
     """Check a topic to which a program publishes.
 
     Raises:
         TypeError, ValueError: As `check_topic`, or it belongs to microos.
     """
     check_topic(topic)
-    if topic.startswith(OWN):
+    if topic.startswith(PLATFORM_PREFIX):
         raise ValueError(
-            f"cannot publish to {topic!r}: topics that begin with {OWN!r} belong to microos; "
+            f"cannot publish to {topic!r}: topics that begin with {PLATFORM_PREFIX!r} belong to microos; "
             "choose another one"
         )
 
@@ -114,15 +114,15 @@ def _check(text: str, what: str) -> None:
         )
 
 
-def selects(pattern: str, topic: str) -> bool:
+def topic_matches(pattern: str, topic: str) -> bool:
     """Return whether a pattern selects a topic."""
     before, wildcard, _ = pattern.partition("*")
     if not wildcard:
         return pattern == topic
     return (
         topic.startswith(before.rstrip("."))  # Quickly excludes most topics.
-        and (not topic.startswith(OWN) or pattern.startswith(OWN))
-        and (not topic.endswith(DEAD_LETTERS) or pattern.endswith(DEAD_LETTERS))
+        and (not topic.startswith(PLATFORM_PREFIX) or pattern.startswith(PLATFORM_PREFIX))
+        and (not topic.endswith(DEAD_LETTER_SUFFIX) or pattern.endswith(DEAD_LETTER_SUFFIX))
         and _match(pattern.split("."), topic.split("."))
     )
 

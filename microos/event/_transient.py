@@ -47,19 +47,19 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.event._topic import (
-    DEAD_LETTERS,
-    OWN,
-    check_own_topic,
+    DEAD_LETTER_SUFFIX,
+    PLATFORM_PREFIX,
     check_patterns,
+    check_publishable,
     require_read,
-    selects,
+    topic_matches,
 )
 
 T = TypeVar("T")
 
 ENDPOINT = "microos.messages"
 SERVICE = "microos.subscriptions"
-"""Announces what `Messages.subscribe` has subscribed to."""
+"""Announces what `MessageBus.subscribe` has subscribed to."""
 
 TIMEOUT = 5.0
 """Longest wait for the confirmation of a message [s]."""
@@ -67,18 +67,18 @@ TIMEOUT = 5.0
 IN_FLIGHT_MAX = 512
 """A publisher waits while a subscriber has not confirmed this many messages."""
 
-TOGETHER = 128
-TOGETHER_BYTES = 64 * limits.KIB
+BATCH_SIZE = 128
+BATCH_BYTES = 64 * limits.KIB
 """With so many waiting messages, a call leaves before the last one is answered."""
 
-TURN = 64
+YIELD_EVERY = 64
 """After this number of messages, other tasks of the publisher's program run."""
 
 WAIT_MAX = 0.05
 """Longest such wait [s]. Until the subscriber answers again, nothing waits for it."""
 
 
-class Sent(msgspec.Struct, frozen=True, array_like=True):
+class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
     """A message on its way to one subscription."""
 
     topic: str
@@ -106,7 +106,7 @@ class MessageFailed(msgspec.Struct, frozen=True):
     error: str
 
 
-class Subscriber(NamedTuple):
+class MessageSubscriber(NamedTuple):
     """A handler of `Service.on`."""
 
     handler: Handler
@@ -119,7 +119,7 @@ class Subscriber(NamedTuple):
     """Of its first argument."""
 
 
-class _Target(NamedTuple):
+class _SubscriptionTarget(NamedTuple):
     """One subscription of one node."""
 
     node: NodeId
@@ -128,13 +128,13 @@ class _Target(NamedTuple):
     """Others are chosen only if no usable one is left."""
 
 
-_Waiting = tuple[Sent, Sequence[_Target]]
+_Waiting = tuple[MessageEnvelope, Sequence[_SubscriptionTarget]]
 """A message, and the other members of its group."""
 
-NOBODY: Sequence[_Target] = ()
+NO_TARGETS: Sequence[_SubscriptionTarget] = ()
 
 
-class _Outbox(msgspec.Struct, eq=False):
+class _MessageOutbox(msgspec.Struct, eq=False):
     """The messages to one node that it has not confirmed."""
 
     node: NodeId
@@ -150,15 +150,15 @@ class _Outbox(msgspec.Struct, eq=False):
     """Whether publishers have waited for it in vain. Until it answers, none waits again."""
 
 
-_decode: Decoder[list[Sent]] = Decoder(
-    Annotated[list[Sent], msgspec.Meta(max_length=IN_FLIGHT_MAX)]
+_decode: Decoder[list[MessageEnvelope]] = Decoder(
+    Annotated[list[MessageEnvelope], msgspec.Meta(max_length=IN_FLIGHT_MAX)]
 )
-_decode_refused: Decoder[list[int]] = Decoder(list[int])
+_decode_rejected: Decoder[list[int]] = Decoder(list[int])
 _array_1, _array_2 = b"\x91", b"\x92"
 """MessagePack: the head of an array with 1 or 2 elements."""
 
 
-class Messages:
+class MessageBus:
     """Publishes and receives messages.
 
     Args:
@@ -166,7 +166,7 @@ class Messages:
     """
 
     def __init__(
-        self, kernel: Kernel, discovery: Discovery, subscribers: Mapping[str, Subscriber]
+        self, kernel: Kernel, discovery: Discovery, subscribers: Mapping[str, MessageSubscriber]
     ) -> None:
         self._kernel = kernel
         self.access = kernel.access
@@ -174,16 +174,16 @@ class Messages:
         self._random = kernel.runtime.random("messages")
         self._discovery = discovery
         self._subscribers = subscribers
-        self._readers: dict[str, _Inbox] = {}
+        self._readers: dict[str, _MessageInbox] = {}
         """Of `subscribe`, by the name of their subscription."""
         self._numbers = count(1)
         self._running: Counter[str] = Counter()
         """By subscriber: messages that are being handled."""
         self._overloaded: dict[str, None] = {}
         """Subscribers that refuse messages. This is logged once, until they accept one again."""
-        self._targets: dict[str, tuple[tuple[_Target, ...], ...]] = {}
+        self._targets: dict[str, tuple[tuple[_SubscriptionTarget, ...], ...]] = {}
         """By topic: one tuple for each subscriber or group. Cache."""
-        self._outboxes: dict[NodeId, _Outbox] = {}
+        self._outboxes: dict[NodeId, _MessageOutbox] = {}
         self._published = 0
         self._confirmed = trio.lowlevel.ParkingLot()
         self._durations = Durations(
@@ -202,8 +202,8 @@ class Messages:
     async def publish(self, topic: str, data: bytes) -> int:
         """Send a message; return the number of subscribers and groups that it was sent to."""
         receivers = self._targets.get(topic)
-        if receivers is None or topic.startswith(OWN):
-            check_own_topic(topic)
+        if receivers is None or topic.startswith(PLATFORM_PREFIX):
+            check_publishable(topic)
         if self.access.guards_data:
             self.access.require("event.write", topic)
         packed = msgspec.Raw(data)
@@ -226,16 +226,20 @@ class Messages:
         return len(receivers)
 
     def _send_to_all(
-        self, topic: str, value: msgspec.Raw, receivers: Sequence[Sequence[_Target]], span: bytes
+        self,
+        topic: str,
+        value: msgspec.Raw,
+        receivers: Sequence[Sequence[_SubscriptionTarget]],
+        span: bytes,
     ) -> Awaitable[None]:
         """Send a message; return the wait for nodes that have too many to confirm."""
-        full: Sequence[_Outbox] = ()
+        full: Sequence[_MessageOutbox] = ()
         for targets in receivers:
             outbox = self._send(topic, value, targets, span)
             if outbox.count >= IN_FLIGHT_MAX:
                 full = (*full, outbox)
         self._published += 1
-        if full or self._published % TURN == 0:
+        if full or self._published % YIELD_EVERY == 0:
             return self._wait_for_room(full)
         return trio.lowlevel.checkpoint_if_cancelled()  # noqa: ASYNC105  # The caller waits.
 
@@ -253,19 +257,21 @@ class Messages:
         outbox = self._outboxes.get(node)
         return outbox is None or outbox.count < IN_FLIGHT_MAX
 
-    def _find_targets(self, topic: str) -> tuple[tuple[_Target, ...], ...]:
+    def _find_targets(self, topic: str) -> tuple[tuple[_SubscriptionTarget, ...], ...]:
         """Return the subscriptions for a topic, those of one group together."""
         found = self._targets.get(topic)
         if found is None:
-            alone: list[tuple[_Target, ...]] = []
-            groups: dict[str, list[_Target]] = {}
+            alone: list[tuple[_SubscriptionTarget, ...]] = []
+            groups: dict[str, list[_SubscriptionTarget]] = {}
             for instance in self._discovery.all_instances():
                 if not instance.reachable:
                     continue  # It would receive nothing, and slow down its publishers.
                 for subscription in instance.subscriptions:
-                    if any(selects(pattern, topic) for pattern in subscription.patterns):
+                    if any(topic_matches(pattern, topic) for pattern in subscription.patterns):
                         is_usable = instance.state == "alive" and instance.health != "critical"
-                        target = _Target(NodeId(instance.node), subscription.name, is_usable)
+                        target = _SubscriptionTarget(
+                            NodeId(instance.node), subscription.name, is_usable
+                        )
                         if subscription.group:
                             groups.setdefault(subscription.group, []).append(target)
                         else:
@@ -277,24 +283,24 @@ class Messages:
         return found
 
     def _send(
-        self, topic: str, value: msgspec.Raw, targets: Sequence[_Target], span: bytes
-    ) -> _Outbox:
+        self, topic: str, value: msgspec.Raw, targets: Sequence[_SubscriptionTarget], span: bytes
+    ) -> _MessageOutbox:
         """Send a message to one of these subscriptions; return the outbox of its node."""
-        target, others = targets[0], NOBODY
+        target, others = targets[0], NO_TARGETS
         if len(targets) > 1:
             target = self._random.choice([t for t in targets if t.is_usable] or targets)
             others = [t for t in targets if t is not target]
         outbox = self._outboxes.get(target.node)
         if outbox is None:
-            outbox = self._outboxes[target.node] = _Outbox(target.node)
-        outbox.waiting.append((Sent(topic, target.name, value, span), others))
+            outbox = self._outboxes[target.node] = _MessageOutbox(target.node)
+        outbox.waiting.append((MessageEnvelope(topic, target.name, value, span), others))
         outbox.count += 1
         outbox.size += len(value)
-        if not outbox.calls or len(outbox.waiting) >= TOGETHER or outbox.size >= TOGETHER_BYTES:
+        if not outbox.calls or len(outbox.waiting) >= BATCH_SIZE or outbox.size >= BATCH_BYTES:
             self._flush(outbox)
         return outbox
 
-    def _flush(self, outbox: _Outbox) -> None:
+    def _flush(self, outbox: _MessageOutbox) -> None:
         """Send the waiting messages of a node in one call."""
         batch, outbox.waiting, outbox.size = outbox.waiting, [], 0
         outbox.calls += 1
@@ -307,7 +313,9 @@ class Messages:
             gather=True,
         )
 
-    def _answered(self, outbox: _Outbox, batch: Sequence[_Waiting], outcome: Outcome) -> None:
+    def _answered(
+        self, outbox: _MessageOutbox, batch: Sequence[_Waiting], outcome: Outcome
+    ) -> None:
         """Process a confirmation. If a member of a group has refused a message, try another."""
         outbox.calls -= 1
         outbox.count -= len(batch)
@@ -315,7 +323,7 @@ class Messages:
         if not isinstance(outcome, MicroosError):
             outbox.is_slow = False
             try:
-                refused = {*_decode_refused(outcome.body)} if outcome.body else ()
+                refused = {*_decode_rejected(outcome.body)} if outcome.body else ()
                 failed = [waiting for n, waiting in enumerate(batch) if n in refused]
             except RemoteProtocolError:
                 self._kernel.runtime.counters["messages.lost"] += len(batch)
@@ -334,7 +342,7 @@ class Messages:
             self._outboxes.pop(outbox.node, None)
         self._confirmed.unpark_all()
 
-    async def _wait_for_room(self, full: Sequence[_Outbox]) -> None:
+    async def _wait_for_room(self, full: Sequence[_MessageOutbox]) -> None:
         """Let other tasks run. Wait while nodes have too much to confirm, but not long."""
         await trio.lowlevel.checkpoint()
         for outbox in full:
@@ -352,7 +360,7 @@ class Messages:
         refused = [n for n, sent in enumerate(_decode(body)) if not self._accept(sent, sender)]
         return encode(refused) if refused else b""
 
-    def _accept(self, sent: Sent, sender: NodeId) -> bool:
+    def _accept(self, sent: MessageEnvelope, sender: NodeId) -> bool:
         """Pass a message to its subscription; return False if that has ended or is overloaded."""
         name = sent.subscription
         reader, subscriber = self._readers.get(name), self._subscribers.get(name)
@@ -391,12 +399,12 @@ class Messages:
 
     def _may_send(self, topic: str, sender: NodeId) -> bool:
         """Return whether a node may publish to a topic. All members of groups may bury events."""
-        return topic.endswith(DEAD_LETTERS) or self.access.accepts(
+        return topic.endswith(DEAD_LETTER_SUFFIX) or self.access.accepts(
             "event.write", topic, self._kernel.calls.service_of(sender)
         )
 
     async def _handle(
-        self, subscriber: Subscriber, sent: Sent, sender: NodeId, _: Incoming
+        self, subscriber: MessageSubscriber, sent: MessageEnvelope, sender: NodeId, _: Incoming
     ) -> bytes:
         """Run a handler."""
         name, value = sent.subscription, bytes(sent.value)
@@ -424,7 +432,7 @@ class Messages:
             self.failed(sent, failure)
         return b""
 
-    def failed(self, sent: Sent, why: str) -> None:
+    def failed(self, sent: MessageEnvelope, why: str) -> None:
         """Report a message that was not handled."""
         note = MessageFailed(sent.subscription, sent.topic, why)
         self._kernel.runtime.observe("messages", note)
@@ -436,7 +444,7 @@ class Messages:
         subscription = Subscription(f"{SERVICE}.{next(self._numbers)}", patterns, group)
         return MessageReader(self, subscription, type)
 
-    def begin(self, reader: _Inbox) -> None:
+    def begin(self, reader: _MessageInbox) -> None:
         """Pass messages to a reader from now on.
 
         Raises:
@@ -455,7 +463,7 @@ class Messages:
         self._announce(readers)
         self._readers = readers
 
-    def end(self, reader: _Inbox) -> None:
+    def end(self, reader: _MessageInbox) -> None:
         """Withdraw the subscription of a reader."""
         del self._readers[reader.subscription.name]
         reader.has_ended = True
@@ -466,7 +474,7 @@ class Messages:
         for reader in self._readers.values():
             reader.changed.unpark_all()
 
-    def _announce(self, readers: Mapping[str, _Inbox]) -> None:
+    def _announce(self, readers: Mapping[str, _MessageInbox]) -> None:
         if readers:
             subscriptions = tuple(reader.subscription for reader in readers.values())
             self._discovery.announce(SERVICE, subscriptions=subscriptions)
@@ -474,21 +482,21 @@ class Messages:
             self._discovery.withdraw(SERVICE)
 
 
-class _Inbox:
+class _MessageInbox:
     """The bounded queue of a `MessageReader`, kept apart so that the reader can be collected."""
 
     def __init__(self, subscription: Subscription) -> None:
         self.subscription = subscription
-        self.waiting: deque[Sent] = deque()
+        self.waiting: deque[MessageEnvelope] = deque()
         self.waiting_bytes = 0
         self.changed = trio.lowlevel.ParkingLot()
         self.has_ended = False
 
     def wants(self, topic: str) -> bool:
         """Return whether the subscription covers a topic."""
-        return any(selects(pattern, topic) for pattern in self.subscription.patterns)
+        return any(topic_matches(pattern, topic) for pattern in self.subscription.patterns)
 
-    def put(self, sent: Sent) -> bool:
+    def put(self, sent: MessageEnvelope) -> bool:
         """Add a message; return False if the queue is full."""
         size = len(sent.value)
         if (
@@ -509,8 +517,8 @@ class MessageReader(ClosableIterator[Message[T]]):
     Messages that arrived before it was closed can still be read afterwards.
     """
 
-    def __init__(self, messages: Messages, subscription: Subscription, type: Any) -> None:
-        self._inbox = _Inbox(subscription)
+    def __init__(self, messages: MessageBus, subscription: Subscription, type: Any) -> None:
+        self._inbox = _MessageInbox(subscription)
         self._messages = messages
         self._access = messages.access
         self._codec = codec_of(type, f"subscription to {subscription.patterns[0]!r}")
@@ -534,7 +542,7 @@ class MessageReader(ClosableIterator[Message[T]]):
         # These messages were acknowledged to their publishers, so closing must not drop them.
         return await (self._receive() if self._inbox.waiting else super()._next())
 
-    async def _receive(self) -> Sent:
+    async def _receive(self) -> MessageEnvelope:
         inbox = self._inbox
         while True:
             while not inbox.waiting:

@@ -41,7 +41,7 @@ from microos._admin.output import plain
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order
 from microos._telemetry.trace_context import header_of
 from microos.event._record import Event, media_type
-from microos.event._topic import check_own_topic
+from microos.event._topic import check_publishable
 
 EVENT = JSONFormat.CONTENT_TYPE
 BATCH = "application/cloudevents-batch+json"
@@ -141,7 +141,7 @@ def _received(event: BaseCloudEvent) -> NewEvent:
     _, id, topic = (metadata.pop(name) for name in ("specversion", "id", "type"))
     content_type = metadata.pop("datacontenttype", "")
     try:
-        check_own_topic(topic)
+        check_publishable(topic)
     except ValueError as error:
         raise ValueError(f"type: {error}") from error
     return NewEvent(

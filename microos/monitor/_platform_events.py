@@ -44,7 +44,7 @@ from microos.monitor._monitor import services_of
 from microos.raft.notes import BecameLeader
 from microos.ring.notes import EpochProposed
 from microos.router._breaker import BreakerMoved
-from microos.sync._messages import Lost
+from microos.sync._messages import LockLost
 
 START_PAUSE = 1.0
 """After a node has joined, it has more important work for this time [s]."""
@@ -101,7 +101,7 @@ class PlatformEvents:
         kernel.telemetry.follow(BreakerMoved, self._breaker_moved)
         kernel.telemetry.follow(Changed, self._config_changed)
         kernel.telemetry.follow(EpochProposed, self._ring_changed)
-        kernel.telemetry.follow(Lost, self._lock_lost)
+        kernel.telemetry.follow(LockLost, self._lock_lost)
         kernel.tasks.on_start(self._run)
 
     # Publishing.
@@ -234,7 +234,7 @@ class PlatformEvents:
         value = {"number": event.number, "nodes": nodes}
         self._add_from_log("ring.changed", "", value, event.revision)
 
-    def _lock_lost(self, event: Lost) -> None:
+    def _lock_lost(self, event: LockLost) -> None:
         if event.token:  # Else it was only waited for.
             value = {
                 "name": event.name,

@@ -53,15 +53,15 @@ from microos.raft.composite import Restored
 from microos.settings import SyncSettings
 from microos.sync._machine import LockMachine
 from microos.sync._messages import (
-    Acquire,
-    Cancel,
-    Freed,
-    Grant,
-    Granted,
+    AcquireLock,
+    CancelAcquire,
+    LockAcquired,
+    LockBusy,
+    LockFreed,
+    LockGranted,
+    LockLost,
     LockOwner,
-    Lost,
-    Release,
-    Taken,
+    ReleaseLock,
 )
 
 LEADERS = "microos.leader"
@@ -261,12 +261,16 @@ class Sync(Handle):
     # For Lock.
 
     def _on_event(self, event: object) -> None:
-        if isinstance(event, Grant | Freed | Lost) and event.token and event.namespace == LEADERS:
+        if (
+            isinstance(event, LockGranted | LockFreed | LockLost)
+            and event.token
+            and event.namespace == LEADERS
+        ):
             self._watches.notify(event.name)
         match event:
-            case Grant() if lock := self._locks.get((event.session, event.owner)):
+            case LockGranted() if lock := self._locks.get((event.session, event.owner)):
                 lock._on_granted(event.token)
-            case Lost() if lock := self._locks.get((event.session, event.owner)):
+            case LockLost() if lock := self._locks.get((event.session, event.owner)):
                 lock._on_revoked()
             case Restored():
                 for lock in list(self._locks.values()):
@@ -438,7 +442,9 @@ class Lock(Handle):
             self._forget(session)
             if self._asked:
                 # Leave the queue, or release the lock if it was granted in the meantime.
-                self._start_release(session, Cancel(self._namespace, self._name, self._owner))
+                self._start_release(
+                    session, CancelAcquire(self._namespace, self._name, self._owner)
+                )
             raise
         finally:
             stop_watching()
@@ -448,21 +454,23 @@ class Lock(Handle):
         """Request the lock; return once it is granted or this owner is in the queue."""
         time = int(self._clock.wall() * 1e6)
         waits, node = self._wait > 0, self._sync._node
-        command = Acquire(self._namespace, self._name, self._owner, waits, self._limit, node, time)
+        command = AcquireLock(
+            self._namespace, self._name, self._owner, waits, self._limit, node, time
+        )
         self._asked = True
         try:
             answer = await self._kernel.log.execute(
                 LockMachine, command, timeout=deadline - self._clock.now(), session=session
             )
         except UncertainError as error:
-            # Not uncertain for the caller: `Cancel` undoes the request if it was committed.
+            # Not uncertain for the caller: `CancelAcquire` undoes the request if it was committed.
             raise NoQuorumError(f"{self._title} was not acquired: {error}") from error
         except Exception:  # It was rejected or never sent, so there is nothing to cancel.
             self._asked = False
             raise
-        if isinstance(answer, Granted):
+        if isinstance(answer, LockAcquired):
             self._token = answer.token
-        elif isinstance(answer, Taken):
+        elif isinstance(answer, LockBusy):
             self._asked = False
             raise UnavailableError(
                 f"{self._title} is taken; pass wait=SECONDS to wait for it", reason="taken"
@@ -512,10 +520,10 @@ class Lock(Handle):
     def _release(self, lease: Lease) -> trio.Event:
         """Start to release the lock; return an event that is set once this is committed."""
         lease._released = True
-        command = Release(self._namespace, self._name, self._owner, lease.token)
+        command = ReleaseLock(self._namespace, self._name, self._owner, lease.token)
         return self._start_release(lease._session, command)
 
-    def _start_release(self, session: Session, command: Release | Cancel) -> trio.Event:
+    def _start_release(self, session: Session, command: ReleaseLock | CancelAcquire) -> trio.Event:
         done = trio.Event()
         self._kernel.shutdown.leases.expect_release(done)
 
@@ -529,7 +537,7 @@ class Lock(Handle):
         self._kernel.tasks.spawn(release)
         return done
 
-    async def _submit_release(self, session: Session, command: Release | Cancel) -> None:
+    async def _submit_release(self, session: Session, command: ReleaseLock | CancelAcquire) -> None:
         """Submit a command until it is committed or the session has ended, which frees its locks.
 
         A node whose disk is full or hangs does not see that an entry is committed. So the leader

@@ -39,20 +39,20 @@ from microos.errors import LimitError, OverloadedError, RejectedError
 from microos.raft.entry import Stamp
 from microos.raft.machine import TypedMachine
 from microos.sync._messages import (
-    Acquire,
-    Cancel,
-    Cancelled,
+    AcquireCancelled,
+    AcquireLock,
+    CancelAcquire,
     Command,
-    Freed,
-    Grant,
-    Granted,
+    LockAcquired,
+    LockBusy,
+    LockFreed,
+    LockGranted,
+    LockLost,
     LockOwner,
-    Lost,
-    Queued,
-    Release,
-    Released,
+    LockQueued,
+    LockReleased,
+    ReleaseLock,
     Result,
-    Taken,
 )
 
 NUMBER = 1
@@ -64,7 +64,7 @@ _Owner = tuple[SessionId, int]
 """(session, owner number)."""
 
 
-class _Claim(msgspec.Struct, frozen=True, array_like=True):
+class _LockClaim(msgspec.Struct, frozen=True, array_like=True):
     """An owner of a lock, or a waiter."""
 
     session: SessionId
@@ -81,34 +81,34 @@ class _Claim(msgspec.Struct, frozen=True, array_like=True):
     """Log time of the grant [µs]."""
 
 
-class _Lock(msgspec.Struct):
-    owners: dict[_Owner, _Claim] = msgspec.field(default_factory=dict)
-    waiters: OrderedDict[_Owner, _Claim] = msgspec.field(default_factory=OrderedDict)
+class _LockState(msgspec.Struct):
+    owners: dict[_Owner, _LockClaim] = msgspec.field(default_factory=dict)
+    waiters: OrderedDict[_Owner, _LockClaim] = msgspec.field(default_factory=OrderedDict)
     """In order of arrival."""
 
 
-class _FrozenLock(msgspec.Struct, frozen=True, array_like=True):
+class _LockSnapshot(msgspec.Struct, frozen=True, array_like=True):
     namespace: str
     name: str
-    owners: tuple[_Claim, ...]
-    waiters: tuple[_Claim, ...]
+    owners: tuple[_LockClaim, ...]
+    waiters: tuple[_LockClaim, ...]
 
 
-class _Frozen(msgspec.Struct, frozen=True, array_like=True):
+class _LockTableSnapshot(msgspec.Struct, frozen=True, array_like=True):
     """The state of the machine in a snapshot."""
 
     last_token: FencingToken = FencingToken(0)
-    locks: tuple[_FrozenLock, ...] = ()
+    locks: tuple[_LockSnapshot, ...] = ()
 
 
-class LockMachine(TypedMachine[Command, Result, _Frozen]):
+class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
     """All locks of the cluster."""
 
     number = NUMBER
     name = "locks"
 
     def __init__(self) -> None:
-        self._locks: dict[_Key, _Lock] = {}
+        self._locks: dict[_Key, _LockState] = {}
         self._of_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
         self._last_token = FencingToken(0)
         """Token of the latest grant of any lock."""
@@ -116,7 +116,7 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
     def execute(
         self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
     ) -> Result:
-        """Apply one command. Cost: O(owners of the lock), or O(waiters) to repeat `Acquire`."""
+        """Apply one command. Cost: O(owners of the lock), or O(waiters) to repeat `AcquireLock`."""
         for text in (command.namespace, command.name):
             if len(text) > limits.LOCK_NAME_TEXT:
                 raise LimitError(
@@ -126,22 +126,22 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
         if not command.name:
             raise RejectedError("a lock name must not be empty")
         match command:
-            case Acquire():
+            case AcquireLock():
                 return self._acquire(session, command, stamp, events)
-            case Release():
+            case ReleaseLock():
                 return self._release(session, command, stamp, events)
-            case Cancel():
+            case CancelAcquire():
                 return self._cancel(session, command, stamp, events)
 
     def _acquire(
-        self, session: SessionId, body: Acquire, stamp: Stamp, events: list[object]
+        self, session: SessionId, body: AcquireLock, stamp: Stamp, events: list[object]
     ) -> Result:
         key, me = (body.namespace, body.name), (session, body.owner)
-        lock = self._locks.get(key) or _Lock()
+        lock = self._locks.get(key) or _LockState()
         if me in lock.owners:
-            return Granted(FencingToken(lock.owners[me].number))
+            return LockAcquired(FencingToken(lock.owners[me].number))
         if me in lock.waiters:
-            return Queued(1 + list(lock.waiters).index(me))
+            return LockQueued(1 + list(lock.waiters).index(me))
         if not lock.owners and len(self._locks) >= limits.LOCKS_MAX:
             raise LimitError(
                 f"lock {body.name!r} cannot be acquired: {limits.LOCKS_MAX} locks are in use; "
@@ -151,45 +151,45 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
         limit = min(body.limit, limits.LOCK_OWNERS_MAX)
         has_room = not lock.waiters and len(lock.owners) < min(limit, _limit(lock))
         if not has_room and not body.wait:
-            return Taken(*next(iter(lock.owners)))
+            return LockBusy(*next(iter(lock.owners)))
         if len(lock.waiters) >= limits.LOCK_WAITERS_MAX:
             raise OverloadedError(
                 f"lock {body.name!r} already has {limits.LOCK_WAITERS_MAX} waiters; try again later"
             )
         clock = body.time - stamp.time
-        lock.waiters[me] = _Claim(*me, stamp.index, limit, body.node, clock)
+        lock.waiters[me] = _LockClaim(*me, stamp.index, limit, body.node, clock)
         self._locks[key] = lock
         self._remember(key, me)
         if not has_room:
-            return Queued(len(lock.waiters))
+            return LockQueued(len(lock.waiters))
         self._grant(key, stamp, events)
-        return Granted(self._last_token)
+        return LockAcquired(self._last_token)
 
     def _release(
-        self, session: SessionId, body: Release, stamp: Stamp, events: list[object]
+        self, session: SessionId, body: ReleaseLock, stamp: Stamp, events: list[object]
     ) -> Result:
         key, me = (body.namespace, body.name), (session, body.owner)
         lock = self._locks.get(key)
         if lock is None or me not in lock.owners or lock.owners[me].number != body.token:
-            return Released(False)
+            return LockReleased(False)
         self._free(key, me, stamp, events)
-        return Released(True)
+        return LockReleased(True)
 
     def _cancel(
-        self, session: SessionId, body: Cancel, stamp: Stamp, events: list[object]
+        self, session: SessionId, body: CancelAcquire, stamp: Stamp, events: list[object]
     ) -> Result:
         key, me = (body.namespace, body.name), (session, body.owner)
         lock = self._locks.get(key)
         if lock is None:
-            return Cancelled(False)
+            return AcquireCancelled(False)
         if me in lock.owners:
             self._free(key, me, stamp, events)
-            return Cancelled(True)
+            return AcquireCancelled(True)
         if me in lock.waiters:
             del lock.waiters[me]
             self._forget(key, me)
             self._grant(key, stamp, events)  # The next waiters may share the lock.
-        return Cancelled(False)
+        return AcquireCancelled(False)
 
     def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
         """Remove these sessions from all locks, then grant the locks to the next waiters.
@@ -204,9 +204,9 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
                 owner = lock.owners.pop(me, None)
                 if owner is None:
                     del lock.waiters[me]
-                    lost = Lost(*key, session, number, FencingToken(0))
+                    lost = LockLost(*key, session, number, FencingToken(0))
                 else:
-                    lost = Lost(*key, session, number, FencingToken(owner.number), owner.node)
+                    lost = LockLost(*key, session, number, FencingToken(owner.number), owner.node)
                 events.append(lost)
                 changed[key] = None
         for key in changed:
@@ -217,7 +217,7 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
 
     def _free(self, key: _Key, me: _Owner, stamp: Stamp, events: list[object]) -> None:
         owner = self._locks[key].owners.pop(me)
-        events.append(Freed(*key, *me, FencingToken(owner.number)))
+        events.append(LockFreed(*key, *me, FencingToken(owner.number)))
         self._forget(key, me)
         self._grant(key, stamp, events)
 
@@ -236,7 +236,7 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
             del lock.waiters[me]
             token = self._next_token(stamp)
             lock.owners[me] = msgspec.structs.replace(waiter, number=token, granted=stamp.time)
-            events.append(Grant(*key, *me, token, waiter.limit))
+            events.append(LockGranted(*key, *me, token, waiter.limit))
         if not lock.owners:
             del self._locks[key]
 
@@ -264,7 +264,7 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
         if lock is None:
             return None
         owners = tuple(lock.owners.values())  # A copy, because other threads read it, too.
-        return _shown((namespace, name), lock, owners[0]) if owners else None
+        return _owner_info((namespace, name), lock, owners[0]) if owners else None
 
     def token_of(
         self, namespace: str, name: str, session: SessionId, owner: int
@@ -277,26 +277,26 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
     def owners(self) -> tuple[LockOwner, ...]:
         """Return the owners of all locks, sorted by namespace and name. Cost: O(n log n)."""
         return tuple(
-            _shown(key, lock, owner)
+            _owner_info(key, lock, owner)
             for key, lock in sorted(self._locks.items(), key=lambda item: item[0])
             for owner in lock.owners.values()
         )
 
     # Snapshots and invariants.
 
-    def dump(self) -> _Frozen:
+    def dump(self) -> _LockTableSnapshot:
         locks = (
-            _FrozenLock(*key, tuple(lock.owners.values()), tuple(lock.waiters.values()))
+            _LockSnapshot(*key, tuple(lock.owners.values()), tuple(lock.waiters.values()))
             for key, lock in self._locks.items()
         )
-        return _Frozen(self._last_token, tuple(locks))
+        return _LockTableSnapshot(self._last_token, tuple(locks))
 
-    def load(self, state: _Frozen) -> None:
+    def load(self, state: _LockTableSnapshot) -> None:
         self._locks, self._of_session = {}, {}
         self._last_token = state.last_token
         for frozen in state.locks:
             key = (frozen.namespace, frozen.name)
-            lock = self._locks[key] = _Lock()
+            lock = self._locks[key] = _LockState()
             for owner in frozen.owners:
                 lock.owners[owner.session, owner.owner] = owner
             for waiter in frozen.waiters:
@@ -328,12 +328,12 @@ class LockMachine(TypedMachine[Command, Result, _Frozen]):
         assert all(self._of_session.values())
 
 
-def _limit(lock: _Lock) -> int:
+def _limit(lock: _LockState) -> int:
     """Return the most owners that a lock may have now. Cost: O(owners)."""
     return min((owner.limit for owner in lock.owners.values()), default=limits.LOCK_OWNERS_MAX)
 
 
-def _shown(key: _Key, lock: _Lock, owner: _Claim) -> LockOwner:
+def _owner_info(key: _Key, lock: _LockState, owner: _LockClaim) -> LockOwner:
     since = (owner.clock + owner.granted) / 1e6
     token = FencingToken(owner.number)
     return LockOwner(*key, owner.node, token, since, len(lock.waiters), owner.session, owner.owner)

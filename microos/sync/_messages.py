@@ -16,7 +16,7 @@ from microos._base.types import FencingToken, SessionId
 # Commands.
 
 
-class Acquire(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Acquire a lock or join its queue. Repeating it with the same owner changes nothing."""
 
     namespace: str
@@ -32,7 +32,7 @@ class Acquire(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The wall clock of that node [µs since 1970]."""
 
 
-class Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Release a lock. It has no effect if the owner no longer holds the lock with this token."""
 
     namespace: str
@@ -41,7 +41,7 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
     token: FencingToken
 
 
-class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class CancelAcquire(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Leave the queue, or release the lock if it was granted in the meantime."""
 
     namespace: str
@@ -49,40 +49,40 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=3):
     owner: int
 
 
-Command = Acquire | Release | Cancel
+Command = AcquireLock | ReleaseLock | CancelAcquire
 
 # Results.
 
 
-class Granted(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class LockAcquired(msgspec.Struct, frozen=True, array_like=True, tag=1):
     token: FencingToken
 
 
-class Queued(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The owner is in the queue. A `Grant` event follows."""
+class LockQueued(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The owner is in the queue. A `LockGranted` event follows."""
 
     position: int
     """1 for the next owner."""
 
 
-class Taken(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class LockBusy(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Another owner holds the lock, and the command did not ask to wait."""
 
     session: SessionId
     owner: int
 
 
-class Released(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class LockReleased(msgspec.Struct, frozen=True, array_like=True, tag=4):
     freed: bool
     """False: the caller did not hold the lock with this token."""
 
 
-class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class AcquireCancelled(msgspec.Struct, frozen=True, array_like=True, tag=5):
     freed: bool
     """True: the lock had been granted already and was released."""
 
 
-Result = Granted | Queued | Taken | Released | Cancelled
+Result = LockAcquired | LockQueued | LockBusy | LockReleased | AcquireCancelled
 
 # Events.
 
@@ -95,18 +95,18 @@ class _LockEvent(msgspec.Struct, frozen=True):
     token: FencingToken
 
 
-class Grant(_LockEvent, frozen=True):
+class LockGranted(_LockEvent, frozen=True):
     """The lock was granted to an owner."""
 
     limit: int = 1
-    """That of its `Acquire`."""
+    """That of its `AcquireLock`."""
 
 
-class Freed(_LockEvent, frozen=True):
+class LockFreed(_LockEvent, frozen=True):
     """The owner released the lock."""
 
 
-class Lost(_LockEvent, frozen=True):
+class LockLost(_LockEvent, frozen=True):
     """The session ended. Its owner lost the lock, or with token 0 its place in the queue."""
 
     node: str = ""

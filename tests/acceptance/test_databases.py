@@ -43,7 +43,7 @@ class Order:
 @pytest.fixture(autouse=True)
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     """A database server that all nodes can use: `shared://NODE@bar`."""
-    monkeypatch.setitem(backend.OWN, "shared", "tests.db.shared:Connection")
+    monkeypatch.setitem(backend.BUILTIN_BACKENDS, "shared", "tests.db.shared:Connection")
     server = SERVERS["bar"] = Server()
     yield server
     SERVERS.clear()

@@ -29,9 +29,9 @@ from microos._storage.snapshot import encode_snapshot
 from microos._telemetry.span import Span
 from microos.config._machine import ConfigMachine
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
-from microos.event._store import Request as EventRequest
+from microos.event._store import ReadEventsRequest as EventRequest
 from microos.event._transient import ENDPOINT as MESSAGES
-from microos.event._transient import Sent
+from microos.event._transient import MessageEnvelope
 from microos.gossip.messages import Alive, LinkMessage, Sender
 from microos.metrics._history import Query as LogQuery
 from microos.raft import bootstrap
@@ -62,7 +62,7 @@ BODIES: list[Any] = [
     EventRequest,
     LogQuery,
     TraceQuery,
-    list[Sent],
+    list[MessageEnvelope],
     list[str],
     dict[str, list[int]],
     str,

@@ -15,9 +15,9 @@ from microos._security.keyring import key_text
 from microos.db import _cassandra as cassandra_module
 from microos.db import _service as service
 from microos.db._backend import DatabaseBackend, open_backend
-from microos.db._cassandra import Cassandra
+from microos.db._cassandra import CassandraBackend
 from microos.db._database import Database
-from microos.db._messages import Schema, Search
+from microos.db._messages import SearchRequest, TableSchema
 from microos.errors import RejectedError, UnavailableError
 from microos.settings import Settings
 from tests.acceptance.test_databases import known
@@ -67,7 +67,7 @@ def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
     def administer(*statements: str) -> None:
         """Execute statements in Cassandra. OpenSearch accepts any password."""
         if kind == "cassandra":
-            administrator = Cassandra(server, 1)
+            administrator = CassandraBackend(server, 1)
             for statement in statements:
                 administrator._execute(statement)
             administrator.close()
@@ -131,22 +131,22 @@ def test_cassandra_refuses_searches_that_read_too_many_rows(
     monkeypatch.setattr(cassandra_module, "READ_MAX", 11)
     backend = open_backend(cassandra, 1)
     database = Database("shop", backend, time.time)
-    schema = Schema("many", {"customer": "text", "total": "integer"})
+    schema = TableSchema("many", {"customer": "text", "total": "integer"})
     for total in range(12):
         customer = "ann" if total < 5 else "bob"
         data = f'{{"customer":"{customer}","total":{total}}}'
         database.write(schema, f"{total}", data, "create", None, None)
 
     for search in (
-        Search(order_by="total"),
-        Search({"customer__prefix": "x"}),
-        Search({"total": None}),
+        SearchRequest(order_by="total"),
+        SearchRequest({"customer__prefix": "x"}),
+        SearchRequest({"total": None}),
     ):
         with pytest.raises(RejectedError, match="add a condition with an exact value"):
             database.search(schema, search)
-    found = database.search(schema, Search({"customer": "ann"}, "total", reverse=True))
+    found = database.search(schema, SearchRequest({"customer": "ann"}, "total", reverse=True))
     assert [row.id for row in found.rows] == ["4", "3", "2", "1", "0"]
-    assert len(database.search(schema, Search({"customer__in": ["ann", "bob"]})).rows) == 10
+    assert len(database.search(schema, SearchRequest({"customer__in": ["ann", "bob"]})).rows) == 10
     assert database.count(schema, {"total__gte": 1}) == 11
     backend.close()
 

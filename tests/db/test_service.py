@@ -11,7 +11,7 @@ import trio
 import microos
 from microos.db import _service as service
 from microos.db._database import Database
-from microos.db._messages import Schema
+from microos.db._messages import TableSchema
 from microos.errors import RejectedError, UnavailableError
 
 
@@ -37,7 +37,9 @@ async def test_another_file_is_refused_until_the_name_was_freed(
         async with microos.open() as node:
             await node.wait_ready()
             orders = node.db.table("orders", dict[str, int], database="shop")
-            known = {"shop": service.Assignment("lost while the node was stopped", node.name)}
+            known = {
+                "shop": service.DatabaseAssignment("lost while the node was stopped", node.name)
+            }
             await service.assignments(node.config).update(lambda _: known)
             await node.db.serve("shop", f"sqlite:///{file}")
             await replace()
@@ -55,7 +57,7 @@ async def test_a_check_does_not_wait_for_slow_requests(
     monkeypatch.setattr(service, "CHECK_INTERVAL", 0.01)
     begun, end, checks = threading.Event(), threading.Event(), list[None]()
 
-    def read(self: Database, schema: Schema, id: str) -> None:
+    def read(self: Database, schema: TableSchema, id: str) -> None:
         begun.set()
         assert end.wait(30.0)
 

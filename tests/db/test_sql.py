@@ -23,9 +23,9 @@ from microos._security.keyring import key_text
 from microos.db import _service as service
 from microos.db._backend import NEVER, DatabaseBackend, RowWrite, StoredRow, open_backend
 from microos.db._database import Database
-from microos.db._messages import Schema, Search
-from microos.db._mysql import MySQL
-from microos.db._postgresql import PostgreSQL
+from microos.db._messages import SearchRequest, TableSchema
+from microos.db._mysql import MySQLBackend
+from microos.db._postgresql import PostgreSQLBackend
 from microos.db._sql import IDLE_TIMEOUT, STATEMENT_TIMEOUT
 from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.settings import Settings
@@ -33,7 +33,7 @@ from tests.acceptance.test_databases import known
 from tests.servers.databases import Server, running
 from tests.sim.scenario import Cluster, run_cluster
 
-SCHEMA = Schema("orders", {"customer": "text", "total": "integer"})
+SCHEMA = TableSchema("orders", {"customer": "text", "total": "integer"})
 RECORDS = 20_000
 CUSTOMERS = 1000
 THREADS = 4
@@ -51,14 +51,14 @@ def server(request: pytest.FixtureRequest) -> Iterator[Server]:
 
 
 @pytest.fixture
-def backend(server: Server) -> Iterator[PostgreSQL | MySQL]:
-    backend = cast(PostgreSQL | MySQL, open_backend(server.url, THREADS))
+def backend(server: Server) -> Iterator[PostgreSQLBackend | MySQLBackend]:
+    backend = cast(PostgreSQLBackend | MySQLBackend, open_backend(server.url, THREADS))
     yield backend
     backend.close()
 
 
 def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
-    backend: PostgreSQL | MySQL, monkeypatch: pytest.MonkeyPatch
+    backend: PostgreSQLBackend | MySQLBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connections, creations = list[object](), list[str]()
     connect, create = backend._connect, backend._creation
@@ -77,7 +77,7 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
 
     def read() -> None:
         for number in range(50):
-            assert database.read(Schema("things", {"n": "integer"}), f"{number}") is None
+            assert database.read(TableSchema("things", {"n": "integer"}), f"{number}") is None
 
     threads = [threading.Thread(target=read) for _ in range(20)]
     for thread in threads:
@@ -95,7 +95,7 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
     assert [backend._socket(each) for each in {used, *connections}] == [None] * len(connections)
 
 
-def test_searches_use_the_indexes(backend: PostgreSQL | MySQL) -> None:
+def test_searches_use_the_indexes(backend: PostgreSQLBackend | MySQLBackend) -> None:
     database = Database("shop", backend, time.time)
     database.count(SCHEMA, {})  # Creates the table.
     rows = [
@@ -104,9 +104,11 @@ def test_searches_use_the_indexes(backend: PostgreSQL | MySQL) -> None:
     ]
     with backend._cursor() as cursor:
         cursor.executemany("INSERT INTO orders VALUES (%s, %s, %s, %s, %s, %s, %s)", rows)
-        cursor.execute("ANALYZE TABLE orders" if isinstance(backend, MySQL) else "ANALYZE orders")
+        cursor.execute(
+            "ANALYZE TABLE orders" if isinstance(backend, MySQLBackend) else "ANALYZE orders"
+        )
 
-    def plan(search: Search) -> str:
+    def plan(search: SearchRequest) -> str:
         """Return the plan of PostgreSQL, or the name of the index that MySQL uses."""
         recorder = MagicMock()
         with pytest.MonkeyPatch.context() as patch:
@@ -119,18 +121,18 @@ def test_searches_use_the_indexes(backend: PostgreSQL | MySQL) -> None:
             column = names.index("key") if "key" in names else 0
             return "\n".join(str(row[column]) for row in cursor.fetchall())
 
-    page = database.search(SCHEMA, Search(order_by="total", limit=100))
+    page = database.search(SCHEMA, SearchRequest(order_by="total", limit=100))
     for search, field in (
-        (Search({"customer": "c-7"}), "customer"),
-        (Search({"customer__prefix": "c-77"}), "customer"),
-        (Search({"customer__in": ["c-7", "c-8"]}), "customer"),
-        (Search({"customer": None}), "customer"),
-        (Search({"total__gte": RECORDS - 20}), "total"),
-        (Search(order_by="total", reverse=True), "total"),
-        (Search(order_by="total", after=page.next), "total"),
-        (Search(), ""),
+        (SearchRequest({"customer": "c-7"}), "customer"),
+        (SearchRequest({"customer__prefix": "c-77"}), "customer"),
+        (SearchRequest({"customer__in": ["c-7", "c-8"]}), "customer"),
+        (SearchRequest({"customer": None}), "customer"),
+        (SearchRequest({"total__gte": RECORDS - 20}), "total"),
+        (SearchRequest(order_by="total", reverse=True), "total"),
+        (SearchRequest(order_by="total", after=page.next), "total"),
+        (SearchRequest(), ""),
     ):
-        if isinstance(backend, MySQL):
+        if isinstance(backend, MySQLBackend):
             assert plan(search) == (field or "PRIMARY")
         else:
             assert f" orders_{field}__id_idx" if field else " orders_pkey" in plan(search)
@@ -142,7 +144,7 @@ def test_reads_are_prepared_unless_a_pooler_may_change_the_connection(
 ) -> None:
     if has_pooler:  # It reports an id of its own.
         monkeypatch.setattr(psycopg.ConnectionInfo, "backend_pid", -1)
-    backend = cast(PostgreSQL, open_backend(postgresql, 1))
+    backend = cast(PostgreSQLBackend, open_backend(postgresql, 1))
     backend.prepare("prepared", {})
 
     for id in ("a", "b"):
@@ -155,7 +157,7 @@ def test_reads_are_prepared_unless_a_pooler_may_change_the_connection(
 
 
 def test_a_restarted_server_is_used_without_an_error(
-    server: Server, backend: PostgreSQL | MySQL
+    server: Server, backend: PostgreSQLBackend | MySQLBackend
 ) -> None:
     def write(id: str) -> bool:
         return backend.write([RowWrite("restarts", StoredRow(id, 1, 1, NEVER, "{}"), {}, 0)])
@@ -208,8 +210,8 @@ def test_nodes_can_add_fields_to_one_table_at_the_same_time(server: Server) -> N
         backend.close()
 
 
-def test_statements_have_a_time_limit(backend: PostgreSQL | MySQL) -> None:
-    is_mysql = isinstance(backend, MySQL)
+def test_statements_have_a_time_limit(backend: PostgreSQLBackend | MySQLBackend) -> None:
+    is_mysql = isinstance(backend, MySQLBackend)
     with backend._cursor(), backend._cursor() as cursor:
         cursor.execute("SELECT @@max_statement_time" if is_mysql else "SHOW statement_timeout")
         assert cursor.fetchone() == (STATEMENT_TIMEOUT if is_mysql else f"{STATEMENT_TIMEOUT}s",)
@@ -233,7 +235,7 @@ class Order:
 
 @pytest.mark.sim
 def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
-    server: Server, backend: PostgreSQL | MySQL, monkeypatch: pytest.MonkeyPatch
+    server: Server, backend: PostgreSQLBackend | MySQLBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stack = ExitStack()
 
@@ -244,7 +246,7 @@ def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
         return found
 
     monkeypatch.setattr(service, "open_backend", opened)
-    is_mysql = isinstance(backend, MySQL)
+    is_mysql = isinstance(backend, MySQLBackend)
 
     def administer(*statements: str) -> None:
         with backend._cursor() as cursor:
@@ -332,7 +334,7 @@ def test_the_certificate_of_mysql_is_checked(
     context = ssl.create_default_context()
     monkeypatch.setattr(ssl, "create_default_context", lambda **_: context)
     backend = open_backend(f"mysql://shop:secret@db/shop?ssl_ca=ca.pem{option}", 1)
-    pymysql.Connection(defer_connect=True, **cast(MySQL, backend)._options)
+    pymysql.Connection(defer_connect=True, **cast(MySQLBackend, backend)._options)
 
     assert context.verify_mode is ssl.CERT_REQUIRED
     assert context.check_hostname is checks_name

@@ -14,19 +14,19 @@ import pytest
 
 from microos.db._backend import NEVER, RowWrite, StoredRow
 from microos.db._database import Database
-from microos.db._messages import Schema, Search
-from microos.db._sqlite import Sqlite
+from microos.db._messages import SearchRequest, TableSchema
+from microos.db._sqlite import SQLiteBackend
 from microos.errors import RejectedError, UnavailableError
 
-SCHEMA = Schema("orders", {"customer": "text", "total": "integer"})
+SCHEMA = TableSchema("orders", {"customer": "text", "total": "integer"})
 RECORDS = 100_000
 CUSTOMERS = 1000
 
 
 @pytest.fixture(scope="module")
-def backend() -> Iterator[Sqlite]:
+def backend() -> Iterator[SQLiteBackend]:
     """100,000 orders. Each customer has 0.1 % of them."""
-    backend = Sqlite("sqlite://", 1)
+    backend = SQLiteBackend("sqlite://", 1)
     Database("shop", backend, time.time).count(SCHEMA, {})  # Creates the table.
     with backend._cursor() as cursor:
         cursor.execute(
@@ -42,18 +42,18 @@ def backend() -> Iterator[Sqlite]:
 @pytest.mark.parametrize(
     ("search", "index"),
     [
-        (Search({"customer": "c-7"}, limit=100), "orders.customer"),
-        (Search({"customer__prefix": "c-77"}, limit=100), "orders.customer"),
-        (Search({"customer__in": ["c-7", "c-8"]}, limit=100), "orders.customer"),
-        (Search({"total__gte": 99_900}, "total", limit=100), "orders.total"),
-        (Search(order_by="total", reverse=True), "orders.total"),
-        (Search({"customer": None}), "orders.customer"),
-        (Search(), "sqlite_autoindex_orders_1"),
+        (SearchRequest({"customer": "c-7"}, limit=100), "orders.customer"),
+        (SearchRequest({"customer__prefix": "c-77"}, limit=100), "orders.customer"),
+        (SearchRequest({"customer__in": ["c-7", "c-8"]}, limit=100), "orders.customer"),
+        (SearchRequest({"total__gte": 99_900}, "total", limit=100), "orders.total"),
+        (SearchRequest(order_by="total", reverse=True), "orders.total"),
+        (SearchRequest({"customer": None}), "orders.customer"),
+        (SearchRequest(), "sqlite_autoindex_orders_1"),
     ],
     ids=str,
 )
 def test_a_search_reads_only_the_rows_that_it_needs(
-    backend: Sqlite, search: Search, index: str
+    backend: SQLiteBackend, search: SearchRequest, index: str
 ) -> None:
     statements: list[str] = []
     steps = 0
@@ -91,7 +91,7 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
         return connection
 
     monkeypatch.setattr(sqlite3, "connect", counting)
-    backend = Sqlite(f"sqlite:///{tmp_path}/shop.db", 4)
+    backend = SQLiteBackend(f"sqlite:///{tmp_path}/shop.db", 4)
     database = Database("shop", backend, time.time)
 
     def read() -> None:
@@ -110,7 +110,7 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
 
 
 def test_a_table_is_created_again_after_an_old_copy_was_restored() -> None:
-    backend = Sqlite("sqlite://", 1)
+    backend = SQLiteBackend("sqlite://", 1)
     database = Database("shop", backend, time.time)
     assert database.read(SCHEMA, "o-1") is None
     with backend._cursor() as cursor:
@@ -120,9 +120,9 @@ def test_a_table_is_created_again_after_an_old_copy_was_restored() -> None:
     assert database.read(SCHEMA, "o-1") is None
 
 
-def test_all_expired_records_are_removed_together(backend: Sqlite) -> None:
+def test_all_expired_records_are_removed_together(backend: SQLiteBackend) -> None:
     database = Database("shop", backend, time.time)
-    database.count(Schema("sessions", {}), {})
+    database.count(TableSchema("sessions", {}), {})
     with backend._cursor() as cursor:
         cursor.execute(
             "INSERT INTO sessions SELECT _id, 1, 1, 1, '' FROM orders ORDER BY _id LIMIT 2500"
@@ -135,13 +135,13 @@ def test_all_expired_records_are_removed_together(backend: Sqlite) -> None:
 
 
 def test_errors_of_a_program_do_not_count_as_outages(tmp_path: Path) -> None:
-    missing = Sqlite(f"sqlite:///{tmp_path}/missing/shop.db", 1)
+    missing = SQLiteBackend(f"sqlite:///{tmp_path}/missing/shop.db", 1)
     with pytest.raises(sqlite3.OperationalError, match=r"cannot open .*missing/shop.db") as raised:
         missing.identify("")
     assert missing.meaning_of(raised.value) is UnavailableError
 
     with pytest.raises(sqlite3.OperationalError, match="reserved") as raised:
-        Sqlite("sqlite://", 1).prepare("sqlite_orders", {})
+        SQLiteBackend("sqlite://", 1).prepare("sqlite_orders", {})
     assert missing.meaning_of(raised.value) is RejectedError
 
 
@@ -149,7 +149,7 @@ def test_writes_of_one_node_never_wait_for_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("microos.db._sqlite.BUSY_TIMEOUT", 0.0)
-    backend = Sqlite(f"sqlite:///{tmp_path}/shop.db", 8)
+    backend = SQLiteBackend(f"sqlite:///{tmp_path}/shop.db", 8)
     backend.prepare("orders", {})
 
     def write(number: int) -> bool:

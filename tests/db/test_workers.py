@@ -7,7 +7,7 @@ import threading
 import pytest
 import trio
 
-from microos.db._workers import Workers
+from microos.db._workers import DatabaseThreadPool
 from microos.errors import OverloadedError
 
 
@@ -25,14 +25,14 @@ async def test_functions_share_the_threads_and_return_their_own_results() -> Non
 
     found: dict[int, object] = {}
 
-    async def run(workers: Workers, number: int) -> None:
+    async def run(workers: DatabaseThreadPool, number: int) -> None:
         try:
             found[number] = await workers.run(lambda: divide(number))
         except ZeroDivisionError as error:
             found[number] = error
 
     async with trio.open_nursery() as nursery:
-        workers = Workers(3)
+        workers = DatabaseThreadPool(3)
         for number in range(100):
             nursery.start_soon(run, workers, number)
 
@@ -50,7 +50,7 @@ async def test_a_cancelled_function_does_not_begin_later() -> None:
         ran.append("first")
 
     async with trio.open_nursery() as nursery:
-        workers = Workers(1)
+        workers = DatabaseThreadPool(1)
         nursery.start_soon(workers.run, block)
         await trio.to_thread.run_sync(begun.wait)
         with trio.move_on_after(0) as scope:
@@ -71,7 +71,7 @@ async def test_a_function_that_has_begun_runs_to_its_end_after_a_cancellation() 
         end.wait()
         ended.set()
 
-    workers = Workers(1)
+    workers = DatabaseThreadPool(1)
     async with trio.open_nursery() as callers:
         callers.start_soon(workers.run, work)
         await trio.to_thread.run_sync(begun.wait)
@@ -88,7 +88,7 @@ async def test_a_function_runs_after_the_process_had_too_many_threads(
     def fail(*_: object) -> None:
         raise RuntimeError("can't start new thread")
 
-    workers = Workers(1)
+    workers = DatabaseThreadPool(1)
     with monkeypatch.context() as patched, pytest.raises(OverloadedError):
         patched.setattr(trio.lowlevel, "start_thread_soon", fail)
         await workers.run(lambda: 1)

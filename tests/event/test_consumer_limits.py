@@ -2,34 +2,34 @@
 
 from __future__ import annotations
 
-from microos.event._consumer import IDLE_REPORTS, Consumer, Delivery
-from microos.event._group_machine import OpenEvent, Progress
-from microos.event._record import Found
+from microos.event._consumer import IDLE_COMMIT_PERIOD, ConsumerCore, EventDelivery
+from microos.event._group_machine import PartitionProgress, UnackedEvent
+from microos.event._record import StoredEvent
 
 
 def test_event_can_fail_for_days() -> None:
-    core = Consumer(attempts=10_000)
-    core.assign(Progress(0, 1, (OpenEvent(1, 2000),)), 1)
+    core = ConsumerCore(attempts=10_000)
+    core.assign(PartitionProgress(0, 1, (UnackedEvent(1, 2000),)), 1)
     assert core.next_read() is not None
-    core.offer(Found(1, 0, b""))
+    core.offer(StoredEvent(1, 0, b""))
     (delivery,) = core.take(0.0)
-    assert isinstance(delivery, Delivery)
+    assert isinstance(delivery, EventDelivery)
     core.failed(delivery.found, "raised", 0.0)
     assert core.deadline == 60.0
 
 
 def test_next_owner_of_an_idle_partition_does_not_begin_with_old_events() -> None:
-    core = Consumer(attempts=1)
-    core.assign(Progress(0, 0), 0)
-    core.assign(Progress(1, 0), 0)
+    core = ConsumerCore(attempts=1)
+    core.assign(PartitionProgress(0, 0), 0)
+    core.assign(PartitionProgress(1, 0), 0)
     reported = {}
-    for position in range(1, IDLE_REPORTS + 1):
+    for position in range(1, IDLE_COMMIT_PERIOD + 1):
         assert core.next_read() is not None
-        core.offer(Found(position, 0, b""))
+        core.offer(StoredEvent(position, 0, b""))
         core.read_until(position)
         (delivery,) = core.take(0.0)
-        assert isinstance(delivery, Delivery)
+        assert isinstance(delivery, EventDelivery)
         core.handled(delivery.found)
         reported.update({progress.partition: progress.position for progress in core.report()})
         core.reported()
-    assert reported == {0: IDLE_REPORTS, 1: IDLE_REPORTS}
+    assert reported == {0: IDLE_COMMIT_PERIOD, 1: IDLE_COMMIT_PERIOD}

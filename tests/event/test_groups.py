@@ -15,17 +15,17 @@ import pytest
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
-from microos.event._consumer import Consumer, DeadLetter, Delivery
+from microos.event._consumer import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._group_machine import (
     Command,
-    Done,
+    CommitOffsets,
+    GroupCommandApplied,
     GroupMachine,
-    Join,
-    Leave,
-    Progress,
-    Report,
+    JoinGroup,
+    LeaveGroup,
+    PartitionProgress,
 )
-from microos.event._record import PARTITIONS, Found, key_hash
+from microos.event._record import PARTITIONS, StoredEvent, key_hash
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
 
@@ -51,12 +51,12 @@ class Member:
     def __init__(self, world: World, session: int) -> None:
         self.world = world
         self.session = SessionId(session)
-        self.core = Consumer(attempts=world.attempts, ordered=world.ordered, parallel=8)
+        self.core = ConsumerCore(attempts=world.attempts, ordered=world.ordered, parallel=8)
         self.is_alive = True
         self.is_leaving = False
         self.reports = 0
         self.is_reporting = False
-        world.commit(self, Join(GROUP, 1, 0))
+        world.commit(self, JoinGroup(GROUP, 1, 0))
 
     def step(self) -> None:
         """Do everything that is due, as `event/_subscriber.py` does it."""
@@ -83,17 +83,17 @@ class Member:
             delay = 0.001 if core.is_urgent else 0.1
             world.after(delay, self.report)
         if self.is_leaving and not core.partitions:
-            world.commit(self, Leave(GROUP, 1))
+            world.commit(self, LeaveGroup(GROUP, 1))
             self.is_alive = False
 
     def report(self) -> None:
         if self.is_alive:
             self.reports += 1
-            self.world.commit(self, Report(GROUP, 1, self.reports, self.core.report()))
+            self.world.commit(self, CommitOffsets(GROUP, 1, self.reports, self.core.report()))
             self.core.reported()
             self.is_reporting = False
 
-    def start(self, item: Delivery | DeadLetter) -> None:
+    def start(self, item: EventDelivery | DeadLetter) -> None:
         world, found = self.world, item.found
         if isinstance(item, DeadLetter):
             world.dead[found.position] = item.attempts
@@ -136,7 +136,7 @@ class World:
         self.ordered = ordered
         self.now = 0.0
         self.machine = GroupMachine()
-        self.events: list[Found] = []
+        self.events: list[StoredEvent] = []
         self.handlers: dict[int, Handler] = {}
         self.handled: Counter[int] = Counter()
         self.dead: dict[int, int] = {}
@@ -169,9 +169,9 @@ class World:
             ends_process=dice > 0.995,
         )
         key = key_hash(f"k{self.random.randrange(KEYS)}", position)
-        self.events.append(Found(position, key, b"x"))
+        self.events.append(StoredEvent(position, key, b"x"))
 
-    def begins(self, member: Member, item: Delivery) -> None:
+    def begins(self, member: Member, item: EventDelivery) -> None:
         found = item.found
         if self.ordered:
             assert found.key not in self.running.values(), "two events of one key at once"
@@ -249,10 +249,10 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
     random = Random(seed)
     keys = range(0, 12 * PARTITIONS, PARTITIONS)  # All in partition 0.
     failing = random.sample(keys, 6)
-    log = [Found(n + 1, random.choice([*keys, *failing * 3]), b"x") for n in range(300)]
+    log = [StoredEvent(n + 1, random.choice([*keys, *failing * 3]), b"x") for n in range(300)]
     ended: dict[int, list[int]] = {key: [] for key in keys}
-    core, running = Consumer(attempts=3), list[Delivery | DeadLetter]()
-    core.assign(Progress(0, 0), 0)
+    core, running = ConsumerCore(attempts=3), list[EventDelivery | DeadLetter]()
+    core.assign(PartitionProgress(0, 0), 0)
     wanted, stored = None, 0
     now = healthy_until = 0.0
     while sum(map(len, ended.values())) < len(log):
@@ -273,7 +273,7 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
         for _ in range(random.randrange(len(running) + 1)):
             item = running.pop()
             key = item.found.key
-            if key in failing and isinstance(item, Delivery):
+            if key in failing and isinstance(item, EventDelivery):
                 core.failed(item.found, "raised", now)
                 continue
             core.handled(item.found)
@@ -285,7 +285,7 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
             if now < 20 and random.random() < 0.05:  # Another member takes over.
                 core.revoke(0)
                 (progress,) = core.report()
-                core, wanted = Consumer(attempts=3), None
+                core, wanted = ConsumerCore(attempts=3), None
                 core.assign(msgspec.structs.replace(progress, gives=False), stored)
     for key, positions in ended.items():
         assert positions == [found.position for found in log if found.key == key]
@@ -293,9 +293,9 @@ def test_keys_whose_events_all_fail_do_not_hold_up_the_others(
 
 
 def test_partition_without_room_misses_no_events_while_others_are_read() -> None:
-    core, events = Consumer(attempts=1), list[Found]()
+    core, events = ConsumerCore(attempts=1), list[StoredEvent]()
     for partition in (0, 1):
-        core.assign(Progress(partition, 0), 0)
+        core.assign(PartitionProgress(partition, 0), 0)
     running = []
 
     def read() -> None:
@@ -309,7 +309,7 @@ def test_partition_without_room_misses_no_events_while_others_are_read() -> None
         running.extend(core.take(0.0))
 
     for key in (*[0] * (limits.EVENTS_OPEN + 40), 1):
-        events.append(Found(len(events) + 1, key, b""))
+        events.append(StoredEvent(len(events) + 1, key, b""))
         read()
     handled = []
     while running:
@@ -324,14 +324,14 @@ def test_partition_without_room_misses_no_events_while_others_are_read() -> None
 def test_member_with_other_topics_joins_only_an_empty_group() -> None:
     machine = GroupMachine()
 
-    def join(session: int, *patterns: str) -> Done | Refused:
-        command = encode(Join(GROUP, 1, 0, patterns=patterns))
+    def join(session: int, *patterns: str) -> GroupCommandApplied | Refused:
+        command = encode(JoinGroup(GROUP, 1, 0, patterns=patterns))
         return GroupMachine.decode_result(machine.apply(SessionId(session), command, STAMP).result)
 
-    assert join(1, "order.placed", "order.paid") == Done()
-    assert join(2, "order.paid", "order.placed") == Done()
+    assert join(1, "order.placed", "order.paid") == GroupCommandApplied()
+    assert join(2, "order.paid", "order.placed") == GroupCommandApplied()
     refused = join(3, "order.placed")
     assert isinstance(refused, Refused)
     assert "'g' has members with other topics: order.paid, order.placed" in refused.message
     machine.ended((SessionId(1), SessionId(2)), STAMP)
-    assert join(3, "order.placed") == Done()
+    assert join(3, "order.placed") == GroupCommandApplied()

@@ -10,13 +10,13 @@ import pytest
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index, SessionId, Term, packed
-from microos.event._ids import BLOCK_TIME, WINDOW, Ids, IdWindow
-from microos.event._machine import EventMachine, Keep, Publish, Published, Result
-from microos.event._record import Record
+from microos.event._ids import BLOCK_DURATION, WINDOW, IdWindow, IdWindowSnapshot
+from microos.event._machine import EventMachine, PublishEvents, PublishResult, Result, SetRetention
+from microos.event._record import EventRecord
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
 
-RECORD = Record("order.placed", "", "", 0, "shop", b"\xc0")
+RECORD = EventRecord("order.placed", "", "", 0, "shop", b"\xc0")
 
 FIRST = packed(1, 1)
 """Position of the first event."""
@@ -31,7 +31,7 @@ class Log:
         """Log time [µs]."""
         self._index = 0
 
-    def apply(self, command: Publish | Keep) -> Result | Refused:
+    def apply(self, command: PublishEvents | SetRetention) -> Result | Refused:
         self._index += 1
         stamp = Stamp(1, Index(self._index), Term(1), self.time)
         outcome = self.machine.apply(SessionId(1), encode(command), stamp)
@@ -39,22 +39,22 @@ class Log:
         return EventMachine.decode_result(outcome.result)
 
     def publish(self, **fields: object) -> Result | Refused:
-        return self.apply(Publish((encode(msgspec.structs.replace(RECORD, **fields)),)))
+        return self.apply(PublishEvents((encode(msgspec.structs.replace(RECORD, **fields)),)))
 
 
 def test_id_can_be_used_again_after_ten_quiet_minutes() -> None:
     log = Log()
-    assert log.publish(id="a") == Published((FIRST,))
+    assert log.publish(id="a") == PublishResult((FIRST,))
     log.time += WINDOW
-    assert log.publish(id="a") == Published((FIRST,), (0,))
+    assert log.publish(id="a") == PublishResult((FIRST,), (0,))
     log.time += 1
-    assert log.publish(id="a") == Published((FIRST + 2,))
+    assert log.publish(id="a") == PublishResult((FIRST + 2,))
 
 
 def test_ids_are_found_for_ten_minutes_also_after_a_snapshot() -> None:
     random = Random(0)
-    decode: Decoder[Ids] = Decoder(Ids)
-    window, known, time = IdWindow(Ids()), dict[str, tuple[int, int]](), 0
+    decode: Decoder[IdWindowSnapshot] = Decoder(IdWindowSnapshot)
+    window, known, time = IdWindow(IdWindowSnapshot()), dict[str, tuple[int, int]](), 0
     for position in range(1, 20_000):
         time += random.choice((0, 1000, WINDOW // 1000))
         window.forget(time)
@@ -71,15 +71,15 @@ def test_ids_are_found_for_ten_minutes_also_after_a_snapshot() -> None:
             known[id] = position, time
         else:  # Ids are forgotten in blocks.
             assert found == before[0]
-            assert time - before[1] <= WINDOW + BLOCK_TIME
+            assert time - before[1] <= WINDOW + BLOCK_DURATION
 
 
 def test_full_topic_accepts_the_repetition_of_an_event() -> None:
     log = Log()
     size = len(encode(msgspec.structs.replace(RECORD, id="a")))
-    log.apply(Keep(quotas={RECORD.topic: size}))
-    assert log.publish(id="a") == Published((FIRST + 1,))
-    assert log.publish(id="a") == Published((FIRST + 1,), (0,))
+    log.apply(SetRetention(quotas={RECORD.topic: size}))
+    assert log.publish(id="a") == PublishResult((FIRST + 1,))
+    assert log.publish(id="a") == PublishResult((FIRST + 1,), (0,))
     assert isinstance(log.publish(id="b"), Refused)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos.event._chunk import Chunk
+from microos.event._chunk import EventChunk
 from microos.event._log import EventLog
 from microos.event._machine import ClosedChunk
 from microos.event._transient import MessageFailed
@@ -29,7 +29,7 @@ def test_a_group_waits_for_events_that_no_node_can_send_now(
 
     load = EventLog.load
 
-    async def load_open_chunk(log: EventLog, chunk: ClosedChunk | Chunk) -> Chunk | None:
+    async def load_open_chunk(log: EventLog, chunk: ClosedChunk | EventChunk) -> EventChunk | None:
         return None if isinstance(chunk, ClosedChunk) else await load(log, chunk)
 
     async def scenario(cluster: Cluster) -> None:

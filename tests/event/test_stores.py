@@ -28,7 +28,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.event._chunk import Selection
+from microos.event._chunk import EventFilter
 from microos.event._record import PARTITIONS
 from microos.event._redis import READ_COUNT
 from tests.acceptance.test_client import start_client
@@ -118,7 +118,7 @@ async def subscribe(node: Node, events: Sequence[Event[Any]]) -> None:
     store, clock = node.event._store, node._kernel.runtime.clock
     await node._kernel.log.barrier(timeout=5.0)  # Another node has just published.
     end = await store.end()
-    page = await store.read(end, Selection(), until=clock.now() + 0.01)
+    page = await store.read(end, EventFilter(), until=clock.now() + 0.01)
     assert (page.events, page.position) == ((), end)
 
     values: list[int] = []
@@ -152,10 +152,10 @@ async def read_many(nodes: Sequence[Node]) -> None:
 
         store = node.event._store
         assert [event.value for event in await node.event.search("rare", after=0)] == [1]
-        every = await store.search(Selection(("many",)), limit=MANY)
+        every = await store.search(EventFilter(("many",)), limit=MANY)
         assert len({event.key % PARTITIONS for event in every.events[:20]}) > 8
         low = (1 << PARTITIONS // 2) - 1
-        some = await store.search(Selection(("many",), low), limit=MANY)
+        some = await store.search(EventFilter(("many",), low), limit=MANY)
         assert some.events == tuple(
             event for event in every.events if event.key % PARTITIONS < PARTITIONS // 2
         )

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.event._topic import check_patterns, check_topic, selects
+from microos.event._topic import check_patterns, check_topic, topic_matches
 
 words = st.lists(st.sampled_from("ab"), min_size=1, max_size=5)
 patterns = st.lists(st.sampled_from(["a", "b", "*", "**"]), min_size=1, max_size=5)
@@ -18,16 +18,16 @@ def test_patterns_agree_with_regular_expressions(pattern: list[str], topic: list
     parts = {"*": r"\.[^.]+", "**": r"(\.[^.]+)*"}
     expression = "".join(parts.get(word, rf"\.{word}") for word in pattern)
 
-    found = selects(".".join(pattern), ".".join(topic))
+    found = topic_matches(".".join(pattern), ".".join(topic))
 
     assert found == bool(re.fullmatch(expression, "." + ".".join(topic)))
 
 
 def test_events_of_microos_and_dead_letters_are_selected_only_by_name() -> None:
-    assert not selects("**", "microos.member.dead")
-    assert selects("microos.**", "microos.member.dead")
-    assert not selects("order.**", "order.placed.dlq")
-    assert selects("order.*.dlq", "order.placed.dlq")
+    assert not topic_matches("**", "microos.member.dead")
+    assert topic_matches("microos.**", "microos.member.dead")
+    assert not topic_matches("order.**", "order.placed.dlq")
+    assert topic_matches("order.*.dlq", "order.placed.dlq")
 
 
 @pytest.mark.parametrize("topic", ["", "a..b", ".a", "a.", "a.*", "x" * 257])

@@ -24,7 +24,7 @@ from microos._cluster.consensus.session_expiry import KeepAlive, KeepAliveAnswer
 from microos._cluster.consensus.snapshots import Got, Offer, Piece
 from microos._cluster.membership.driver import Membership
 from microos._net.wire import Channel
-from microos.event._transient import Sent
+from microos.event._transient import MessageEnvelope
 from microos.gossip.members import Member
 from microos.gossip.messages import DatagramMessage, LinkMessage
 from microos.kv._driver import ENDPOINT as STORE
@@ -51,7 +51,15 @@ CHANNELS: dict[Channel, Any] = {
     Channel.SNAPSHOT: Offer | Piece | Got,
     Channel.RPC: Frame,
 }
-BODIES: Sequence[Any] = (AnyRequest, Many, Report, ItemsWanted, list[Sent], list[str], int)
+BODIES: Sequence[Any] = (
+    AnyRequest,
+    Many,
+    Report,
+    ItemsWanted,
+    list[MessageEnvelope],
+    list[str],
+    int,
+)
 
 NO_PROMISES: dict[str, Callable[[], Any]] = {
     "commit": lambda: Index(0),

@@ -21,7 +21,7 @@ from microos.event import _group_machine as groups
 from microos.event import _machine as events
 from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
-from microos.event._record import Record
+from microos.event._record import EventRecord
 from microos.kv import _durable_machine as durable
 from microos.kv import _losses as losses
 from microos.raft.composite import Machines
@@ -96,7 +96,9 @@ def generator(rng: random.Random, machines: Machines) -> Nonsense:
             "document": one_of(encode({"a": {"b": 1}}), encode(1), b"\xc1"),
             "value": one_of(encode(1), encode({}), b"", b"\xc1"),
             "if_version": one_of(None, 0, 1),
-            "records": lambda: tuple(encode(nonsense.of(Record)) for _ in range(rng.randrange(3))),
+            "records": lambda: tuple(
+                encode(nonsense.of(EventRecord)) for _ in range(rng.randrange(3))
+            ),
             "topic": one_of("t", "u"),
             "member": one_of(0, 1),
             "Propose.members": one_of(members, members[:2], ()),

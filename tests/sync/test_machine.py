@@ -14,18 +14,18 @@ from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
 from microos.sync._machine import LockMachine
 from microos.sync._messages import (
-    Acquire,
-    Cancel,
-    Cancelled,
+    AcquireCancelled,
+    AcquireLock,
+    CancelAcquire,
     Command,
-    Grant,
-    Granted,
-    Lost,
-    Queued,
-    Release,
-    Released,
+    LockAcquired,
+    LockBusy,
+    LockGranted,
+    LockLost,
+    LockQueued,
+    LockReleased,
+    ReleaseLock,
     Result,
-    Taken,
 )
 
 A, B, C, D = (SessionId(n) for n in (101, 102, 103, 104))
@@ -53,7 +53,7 @@ class Log:
     def acquire(
         self, session: SessionId, *, owner: int = 1, wait: bool = True, limit: int = 1
     ) -> Result | Refused:
-        return self.do(session, Acquire("", "x", owner, wait, limit))
+        return self.do(session, AcquireLock("", "x", owner, wait, limit))
 
     def token(self, session: SessionId) -> FencingToken:
         token = self.machine.token_of("", "x", session, 1)
@@ -68,8 +68,8 @@ class Log:
 def test_a_free_lock_is_granted_by_the_entry_that_requests_it() -> None:
     log = Log()
 
-    assert log.acquire(A) == Granted(FencingToken(packed(1, 1)))
-    assert log.events == [Grant("", "x", A, 1, FencingToken(packed(1, 1)))]
+    assert log.acquire(A) == LockAcquired(FencingToken(packed(1, 1)))
+    assert log.events == [LockGranted("", "x", A, 1, FencingToken(packed(1, 1)))]
     assert log.token(A) == packed(1, 1)
 
 
@@ -77,20 +77,24 @@ def test_a_request_without_waiting_is_answered_with_the_owner() -> None:
     log = Log()
     log.acquire(A, owner=4)
 
-    assert log.acquire(B, wait=False) == Taken(A, 4)
+    assert log.acquire(B, wait=False) == LockBusy(A, 4)
     assert [owner.waiters for owner in log.machine.owners()] == [0]
 
 
 def test_waiters_are_granted_the_lock_in_order_of_arrival() -> None:
     log = Log()
     log.acquire(A)
-    assert [log.acquire(B), log.acquire(C), log.acquire(D)] == [Queued(1), Queued(2), Queued(3)]
+    assert [log.acquire(B), log.acquire(C), log.acquire(D)] == [
+        LockQueued(1),
+        LockQueued(2),
+        LockQueued(3),
+    ]
 
     for before, after in ((A, B), (B, C), (C, D)):
-        freed = Release("", "x", 1, log.token(before))
-        assert log.do(before, freed) == Released(True)
+        freed = ReleaseLock("", "x", 1, log.token(before))
+        assert log.do(before, freed) == LockReleased(True)
         assert log.token(after) == packed(1, log.index)
-    log.do(D, Release("", "x", 1, log.token(D)))
+    log.do(D, ReleaseLock("", "x", 1, log.token(D)))
 
     assert log.machine.owners() == ()
 
@@ -103,7 +107,7 @@ def test_a_repeated_request_changes_nothing() -> None:
     before = log.machine.freeze()
 
     assert log.acquire(A) == first
-    assert log.acquire(C) == Queued(2)
+    assert log.acquire(C) == LockQueued(2)
     assert log.machine.freeze() == before
 
 
@@ -111,7 +115,7 @@ def test_two_owners_of_one_session_exclude_each_other() -> None:
     log = Log()
     log.acquire(A, owner=1)
 
-    assert log.acquire(A, owner=2) == Queued(1)
+    assert log.acquire(A, owner=2) == LockQueued(1)
 
 
 def test_a_late_repeated_or_foreign_release_has_no_effect() -> None:
@@ -119,11 +123,11 @@ def test_a_late_repeated_or_foreign_release_has_no_effect() -> None:
     log.acquire(A)
     old = log.token(A)
     log.acquire(B)
-    log.do(A, Release("", "x", 1, old))
+    log.do(A, ReleaseLock("", "x", 1, old))
     mine = log.token(B)
 
     for session, owner, token in ((A, 1, old), (A, 1, mine), (B, 1, old), (B, 2, mine)):
-        assert log.do(session, Release("", "x", owner, token)) == Released(False)
+        assert log.do(session, ReleaseLock("", "x", owner, token)) == LockReleased(False)
 
     assert log.token(B) == mine
 
@@ -131,9 +135,9 @@ def test_a_late_repeated_or_foreign_release_has_no_effect() -> None:
 def test_namespaces_are_independent() -> None:
     log = Log()
 
-    log.do(A, Acquire("one", "x", 1, False))
+    log.do(A, AcquireLock("one", "x", 1, False))
 
-    assert isinstance(log.do(B, Acquire("two", "x", 1, False)), Granted)
+    assert isinstance(log.do(B, AcquireLock("two", "x", 1, False)), LockAcquired)
 
 
 def test_cancel_leaves_the_queue_or_releases_the_lock() -> None:
@@ -142,11 +146,11 @@ def test_cancel_leaves_the_queue_or_releases_the_lock() -> None:
     log.acquire(B)
     log.acquire(C)
 
-    assert log.do(B, Cancel("", "x", 1)) == Cancelled(False)
-    assert log.do(A, Cancel("", "x", 1)) == Cancelled(True)
+    assert log.do(B, CancelAcquire("", "x", 1)) == AcquireCancelled(False)
+    assert log.do(A, CancelAcquire("", "x", 1)) == AcquireCancelled(True)
     assert log.token(C)
-    assert log.do(B, Cancel("", "x", 1)) == Cancelled(False)
-    assert log.do(B, Cancel("", "unknown", 1)) == Cancelled(False)
+    assert log.do(B, CancelAcquire("", "x", 1)) == AcquireCancelled(False)
+    assert log.do(B, CancelAcquire("", "unknown", 1)) == AcquireCancelled(False)
 
 
 def test_a_lock_is_not_granted_to_a_waiter_whose_session_ended() -> None:
@@ -158,22 +162,22 @@ def test_a_lock_is_not_granted_to_a_waiter_whose_session_ended() -> None:
 
     log.end(A, B, C)
 
-    assert [type(event) for event in log.events] == [Lost, Lost, Lost, Grant]
-    assert log.events[0] == Lost("", "x", A, 1, held)
+    assert [type(event) for event in log.events] == [LockLost, LockLost, LockLost, LockGranted]
+    assert log.events[0] == LockLost("", "x", A, 1, held)
     assert log.token(D) == packed(1, log.index)
 
 
 def test_locks_granted_by_one_entry_have_different_tokens() -> None:
     log = Log()
     for name in "xyz":
-        log.do(A, Acquire("", name, 1, True))
-        log.do(B, Acquire("", name, 1, True))
+        log.do(A, AcquireLock("", name, 1, True))
+        log.do(B, AcquireLock("", name, 1, True))
     log.events.clear()
 
     log.end(A)
-    log.do(C, Acquire("", "w", 1, True))
+    log.do(C, AcquireLock("", "w", 1, True))
 
-    tokens = [event.token for event in log.events if isinstance(event, Grant)]
+    tokens = [event.token for event in log.events if isinstance(event, LockGranted)]
     assert len(tokens) == 4
     assert tokens == sorted(set(tokens))
 
@@ -189,9 +193,9 @@ def test_invalid_and_excessive_requests_are_refused(monkeypatch: pytest.MonkeyPa
     log.acquire(B)
     answers = [
         undecodable,
-        log.do(A, Acquire("", long, 1, True)),
-        log.do(A, Acquire("", "", 1, True)),
-        log.do(A, Acquire("", "y", 1, True)),
+        log.do(A, AcquireLock("", long, 1, True)),
+        log.do(A, AcquireLock("", "", 1, True)),
+        log.do(A, AcquireLock("", "y", 1, True)),
         log.acquire(C),
     ]
 
@@ -210,8 +214,8 @@ def test_a_semaphore_has_as_many_owners_as_its_limit() -> None:
 
     answers = [log.acquire(session, limit=2) for session in (A, B, C)]
 
-    assert [type(answer) for answer in answers] == [Granted, Granted, Queued]
-    log.do(A, Release("", "x", 1, log.token(A)))
+    assert [type(answer) for answer in answers] == [LockAcquired, LockAcquired, LockQueued]
+    log.do(A, ReleaseLock("", "x", 1, log.token(A)))
     assert log.token(B) < log.token(C)
 
 
@@ -219,10 +223,10 @@ def test_readers_share_a_lock_and_do_not_overtake_a_writer() -> None:
     log = Log()
     log.acquire(A, limit=READER)
 
-    assert isinstance(log.acquire(B), Queued)
-    assert log.acquire(C, limit=READER) == Queued(2)
-    assert log.acquire(D, limit=READER, wait=False) == Taken(A, 1)
-    log.do(B, Cancel("", "x", 1))  # The readers behind the writer can go on.
+    assert isinstance(log.acquire(B), LockQueued)
+    assert log.acquire(C, limit=READER) == LockQueued(2)
+    assert log.acquire(D, limit=READER, wait=False) == LockBusy(A, 1)
+    log.do(B, CancelAcquire("", "x", 1))  # The readers behind the writer can go on.
 
     assert [owner.session for owner in log.machine.owners()] == [A, C]
 
@@ -267,20 +271,20 @@ def do_one(log: Log, model: Model, session: SessionId, command: Command) -> None
     """
     name, me = command.name, (session, command.owner)
     token = log.machine.token_of("", name, *me)
-    if isinstance(command, Release):
+    if isinstance(command, ReleaseLock):
         right = command.token == 0
         late = FencingToken(packed(1, command.token))
-        command = Release("", name, command.owner, token if right and token else late)
+        command = ReleaseLock("", name, command.owner, token if right and token else late)
         if command.token == token:
             model.remove([me], name)
-        assert log.do(session, command) == Released(command.token == token)
-    elif isinstance(command, Cancel):
+        assert log.do(session, command) == LockReleased(command.token == token)
+    elif isinstance(command, CancelAcquire):
         model.remove([me], name)
-        assert log.do(session, command) == Cancelled(token is not None)
+        assert log.do(session, command) == AcquireCancelled(token is not None)
     else:
         model.acquire(me, name, command.limit, wait=command.wait)
         has_lock = me in [owner for owner, _ in model.owners[name]]
-        assert isinstance(log.do(session, command), Granted) == has_lock
+        assert isinstance(log.do(session, command), LockAcquired) == has_lock
 
 
 def draw_command(random: Random) -> Command:
@@ -288,12 +292,12 @@ def draw_command(random: Random) -> Command:
     match random.randrange(10):
         case 0 | 1 | 2 | 3 | 4:
             wait, limit = random.random() < 0.8, random.choice((1, 2, 9))
-            return Acquire("", name, number, wait, limit)
+            return AcquireLock("", name, number, wait, limit)
         case 5:
-            return Cancel("", name, number)
+            return CancelAcquire("", name, number)
         case _:
             token = random.choice((0, 0, 0, random.randint(1, 100)))
-            return Release("", name, number, FencingToken(token))
+            return ReleaseLock("", name, number, FencingToken(token))
 
 
 @pytest.mark.prop
@@ -319,5 +323,5 @@ def test_locks_agree_with_a_simple_model_and_tokens_increase(seed: int) -> None:
             assert each.waiters == len(model.waiters[each.name])
         assert found == {name: [me for me, _ in all] for name, all in model.owners.items()}
 
-    tokens = [event.token for event in log.events if isinstance(event, Grant)]
+    tokens = [event.token for event in log.events if isinstance(event, LockGranted)]
     assert tokens == sorted(set(tokens))

@@ -396,10 +396,10 @@ class TopicList(Struct):
 @view("event.topics", "GET /streams", scope="event:read", resource="event.search", local=True)
 async def list_topics(node: Node) -> TopicList:
     """Return the topics of the newest events, and the groups that subscribe to them."""
-    from microos.event._chunk import Selection
+    from microos.event._chunk import EventFilter
 
     newest = await node.event.search(limit=limits.EVENTS_TOGETHER, reverse=True)
-    groups = [(Selection(group.patterns), group) for group in await node.event.groups()]
+    groups = [(EventFilter(group.patterns), group) for group in await node.event.groups()]
     topics: dict[str, TopicSummary] = {}
     for event in newest:
         if event.topic not in topics:

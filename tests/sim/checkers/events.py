@@ -23,10 +23,16 @@ import msgspec
 from microos._base.codec import Decoder
 from microos.event import _group_machine as group_machine
 from microos.event import _machine as machine
-from microos.event._group_machine import GroupChanged, GroupMachine, Join, Member, Report
-from microos.event._machine import Publish, Published, Removed
+from microos.event._group_machine import (
+    CommitOffsets,
+    ConsumerId,
+    GroupChanged,
+    GroupMachine,
+    JoinGroup,
+)
+from microos.event._machine import ChunkRemoved, PublishEvents, PublishResult
 from microos.event._record import FAILED_GROUP, PARTITIONS, decode_record, key_hash
-from microos.event._topic import DEAD_LETTERS, selects
+from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches
 from microos.raft.composite import Done
 from microos.raft.entry import Entry, Kind, decode_command
 from microos.testing._sim.world import SECOND, World
@@ -65,10 +71,10 @@ class _Group:
         """By key: the owner that handles an event, and the position of the event."""
         self.active_ns = [0] * PARTITIONS
         """By partition: when it last began or ended an event, or got an owner."""
-        self.owners: list[Member | None] = [None] * PARTITIONS
+        self.owners: list[ConsumerId | None] = [None] * PARTITIONS
 
     def add(self, event: _Event, now: int) -> None:
-        if any(selects(pattern, event.topic) for pattern in self.patterns):
+        if any(topic_matches(pattern, event.topic) for pattern in self.patterns):
             number = event.key % PARTITIONS
             if not self.open[number]:
                 self.active_ns[number] = now
@@ -110,17 +116,17 @@ class EventChecker:
         if command.machine == machine.NUMBER:
             body = _decode_event_command(command.body)
             answer = machine.EventMachine.decode_result(done.result)
-            if isinstance(body, Publish) and isinstance(answer, Published):
+            if isinstance(body, PublishEvents) and isinstance(answer, PublishResult):
                 for record, position in zip(body.records, answer.positions, strict=True):
                     self._published(record, position)
             for _, event in done.events:
-                if isinstance(event, Removed):
+                if isinstance(event, ChunkRemoved):
                     self._removed(event.closed.last)
         elif command.machine == group_machine.NUMBER:
             change = _decode_group_command(command.body)
-            if isinstance(change, Join) and change.group in self._machine.groups:
+            if isinstance(change, JoinGroup) and change.group in self._machine.groups:
                 self._joined(change)
-            elif isinstance(change, Report) and change.group in self._groups:
+            elif isinstance(change, CommitOffsets) and change.group in self._groups:
                 self._reported(change)
 
     def _published(self, data: bytes, position: int) -> None:
@@ -136,7 +142,7 @@ class EventChecker:
         self._events[position] = event
         for group in self._groups.values():
             group.add(event, self._world.now)
-        if record.topic.endswith(DEAD_LETTERS):
+        if record.topic.endswith(DEAD_LETTER_SUFFIX):
             failed = record.metadata[FAILED_GROUP]
             self._close(failed, int(record.id.removesuffix(f"/{failed}"), 16))
             self._world.sometimes("event.dead_letter")
@@ -149,7 +155,7 @@ class EventChecker:
                 if group.open[event.key % PARTITIONS].pop(position, None) is not None:
                     self._world.sometimes("event.expired")
 
-    def _joined(self, join: Join) -> None:
+    def _joined(self, join: JoinGroup) -> None:
         if join.group not in self._groups:
             group = self._groups[join.group] = _Group(join.patterns)
             for event in self._events.values():
@@ -165,7 +171,7 @@ class EventChecker:
                 group.owners[number] = partition.owner
                 group.active_ns[number] = self._world.now
 
-    def _reported(self, report: Report) -> None:
+    def _reported(self, report: CommitOffsets) -> None:
         """Check that all events that the group counts as handled were handled."""
         group = self._groups[report.group]
         is_handled = self._machine.groups[report.group].progress()
@@ -226,7 +232,9 @@ class EventChecker:
 
     def kept(self, pattern: str) -> set[int]:
         """Return the positions of the selected events that are still kept."""
-        return {event.position for event in self._events.values() if selects(pattern, event.topic)}
+        return {
+            event.position for event in self._events.values() if topic_matches(pattern, event.topic)
+        }
 
     def readable(self, node: str, missing: Collection[int]) -> None:
         """Check that a node has read all events, except `missing`."""

@@ -33,7 +33,7 @@ from microos.ring.core import StoreCore
 from microos.settings import GossipSettings
 from microos.sync._machine import NUMBER as SYNC
 from microos.sync._machine import LockMachine
-from microos.sync._messages import Grant
+from microos.sync._messages import LockGranted
 from microos.testing._sim.process import Process
 from microos.testing._sim.world import World
 from tests.sim.checkers.auth import AuthChecker
@@ -154,7 +154,7 @@ class NodesChecker(LogChecker):
         for machine, event in done.events:
             if machine == CONFIG and isinstance(event, Changed):
                 self._changed(entry.index, event)
-            elif machine == SYNC and isinstance(event, Grant):
+            elif machine == SYNC and isinstance(event, LockGranted):
                 self._granted(event)
                 self._in_order(event, queues.get((event.namespace, event.name), []))
 
@@ -168,7 +168,7 @@ class NodesChecker(LogChecker):
         self._written[value] = (index, event.version)
         self._documents[event.name, event.version] = (value, event.revision)
 
-    def _granted(self, grant: Grant) -> None:
+    def _granted(self, grant: LockGranted) -> None:
         """Check that tokens increase over all locks, and that no lock has too many owners."""
         if grant.token <= self._last_token:
             self._fail("safety", "sync.token", f"{grant} after {self._last_token}")
@@ -187,7 +187,7 @@ class NodesChecker(LogChecker):
                 "safety", "sync.lost_after_grant", f"{earlier} are still in use after {grant}"
             )
 
-    def _in_order(self, grant: Grant, queue: Sequence[tuple[int, int]]) -> None:
+    def _in_order(self, grant: LockGranted, queue: Sequence[tuple[int, int]]) -> None:
         """Check that a new owner has overtaken no one in the queue of its lock."""
         me, lock = (grant.session, grant.owner), self._locks._locks[grant.namespace, grant.name]
         earlier = queue[: queue.index(me)] if me in queue else queue

@@ -28,7 +28,7 @@ from microos.raft.machine import Refused
 from microos.raft.sessions import SessionEnded, SessionOpened
 from microos.sync._machine import NUMBER as SYNC
 from microos.sync._machine import LockMachine
-from microos.sync._messages import Freed, Grant, Lost, Queued
+from microos.sync._messages import LockFreed, LockGranted, LockLost, LockQueued
 from microos.testing._sim.world import World
 from tests.sim.checkers.linearizability import Placed, disorder
 from tests.sim.workloads.cores_config import Agent, Operation
@@ -138,7 +138,7 @@ class Witness:
         name, owner = body[2], body[3]
         queue = self._queues.setdefault(name, [])
         waiter = (command.session, owner)
-        if isinstance(LockMachine.decode_result(result), Queued):
+        if isinstance(LockMachine.decode_result(result), LockQueued):
             if waiter not in queue:
                 queue.append(waiter)
         elif waiter in queue:
@@ -146,14 +146,14 @@ class Witness:
 
     def _lock_event(self, event: object) -> None:
         match event:
-            case Grant(_, name, session, owner, token):
+            case LockGranted(_, name, session, owner, token):
                 self._granted(name, (session, owner), token)
-            case Freed(_, name, session, owner, _):
+            case LockFreed(_, name, session, owner, _):
                 if self._owners.pop(name, None) != (session, owner):
                     self._fail(
                         "safety", "sync.freed", f"{name} was freed, but not by its owner: {event}"
                     )
-            case Lost(_, name, session, owner, token):
+            case LockLost(_, name, session, owner, token):
                 queue = self._queues.get(name, [])
                 if token:
                     self._owners.pop(name, None)

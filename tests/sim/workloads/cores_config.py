@@ -30,7 +30,14 @@ from microos.raft.entry import Command
 from microos.raft.sessions import Expire, Open, Opened, decode_system_result
 from microos.sync import _machine as sync
 from microos.sync._machine import LockMachine
-from microos.sync._messages import Acquire, Cancel, Grant, Granted, Queued, Release
+from microos.sync._messages import (
+    AcquireLock,
+    CancelAcquire,
+    LockAcquired,
+    LockGranted,
+    LockQueued,
+    ReleaseLock,
+)
 from microos.testing._sim.world import SECOND, exponential
 from tests.sim.heap_coroutine import Parked
 from tests.sim.host import Host
@@ -204,18 +211,20 @@ class Agent:
         waits = self._chance.random() < 0.7
         granted = self._waiting[name, owner] = Parked()
         self.host.clock.call_at(self._now() + self._timeout, granted.resume)
-        acquire = encode(Acquire(NAMESPACE, name, owner, waits))
+        acquire = encode(AcquireLock(NAMESPACE, name, owner, waits))
         result = await self._do(Kind.ACQUIRE, client, name, sync.NUMBER, acquire)
         answer = None if result is None else LockMachine.decode_result(result)
-        if isinstance(answer, Granted):
+        if isinstance(answer, LockAcquired):
             granted.resume(answer.token)
-        is_open = answer is None or isinstance(answer, Granted | Queued)
+        is_open = answer is None or isinstance(answer, LockAcquired | LockQueued)
         token = await granted if is_open else None
         del self._waiting[name, owner]
         if session.lost or not is_open:
             return
         if token is None:
-            cancel = encode(Cancel(NAMESPACE, name, owner))  # This settles an unknown outcome.
+            cancel = encode(
+                CancelAcquire(NAMESPACE, name, owner)
+            )  # This settles an unknown outcome.
             await self._do(Kind.CANCEL, client, name, sync.NUMBER, cancel)
             return
         if name in self.held:
@@ -223,13 +232,13 @@ class Agent:
         self.held[name] = token
         await self._think()
         if not session.lost:
-            release = encode(Release(NAMESPACE, name, owner, self.held.pop(name)))
+            release = encode(ReleaseLock(NAMESPACE, name, owner, self.held.pop(name)))
             await self._do(Kind.RELEASE, client, name, sync.NUMBER, release)
 
     def _on_event(self, machine: int, event: object) -> None:
         if machine != sync.NUMBER:
             return
-        if isinstance(event, Grant):
+        if isinstance(event, LockGranted):
             self._granted(event.name, event.session, event.owner, event.token)
         elif isinstance(event, Restored):
             for info in self.member.locks.owners():

@@ -14,11 +14,17 @@ from microos._cluster.consensus.session import Session
 from microos.errors import UncertainError
 from microos.event import _group_machine as group_machine
 from microos.event import _machine as machine
-from microos.event._chunk import Chunk, Selection
-from microos.event._consumer import Consumer, DeadLetter, Delivery
-from microos.event._group_machine import Command, Join, Leave, Report
-from microos.event._machine import ClosedChunk, EventMachine, Keep, Publish, Published
-from microos.event._record import Record, decode_record
+from microos.event._chunk import EventChunk, EventFilter
+from microos.event._consumer import ConsumerCore, DeadLetter, EventDelivery
+from microos.event._group_machine import Command, CommitOffsets, JoinGroup, LeaveGroup
+from microos.event._machine import (
+    ClosedChunk,
+    EventMachine,
+    PublishEvents,
+    PublishResult,
+    SetRetention,
+)
+from microos.event._record import EventRecord, decode_record
 from microos.raft.machine import Refused
 from microos.testing._sim.world import MILLISECOND, SECOND, exponential
 from tests.sim.checkers.events import EventChecker
@@ -71,7 +77,7 @@ class EventUsers:
     # Publishing.
 
     async def _publish_orders(self) -> None:
-        keep = Keep(self.events.keep_seconds, self.events.keep_bytes)
+        keep = SetRetention(self.events.keep_seconds, self.events.keep_bytes)
         await self.submit(machine.NUMBER, encode(keep))
         for number in count():
             await self._wait(self.events.think_ns)
@@ -81,13 +87,15 @@ class EventUsers:
             key = f"k{self._chance.randrange(self.events.keys)}"
             name = f"{self.host.name}.{self.host.boot}"
             now = int(self.host.line.wall() * 1e6)
-            await self.publish(Record(TOPIC, key, f"{name}.{number}", now, name, encode(order)))
+            await self.publish(
+                EventRecord(TOPIC, key, f"{name}.{number}", now, name, encode(order))
+            )
 
-    async def publish(self, record: Record) -> None:
+    async def publish(self, record: EventRecord) -> None:
         """Publish an event until the outcome is known."""
-        data = await self.submit(machine.NUMBER, encode(Publish((encode(record),))))
+        data = await self.submit(machine.NUMBER, encode(PublishEvents((encode(record),))))
         answer = machine.EventMachine.decode_result(data)
-        if isinstance(answer, Published):
+        if isinstance(answer, PublishResult):
             self.checker.acknowledged(record.topic, record.id, answer.positions[0])
 
     async def submit(self, number: int, command: bytes) -> bytes:
@@ -113,7 +121,7 @@ class EventUsers:
                 leave_at = inf
             await GroupMember(self, self.agent.session, number, leave_at).run()
 
-    def load(self, closed: ClosedChunk) -> Chunk | None:
+    def load(self, closed: ClosedChunk) -> EventChunk | None:
         """Return a closed chunk from the memory of this member, or from another one."""
         own = self.agent.member.events.chunk_in_memory(closed)
         return own or self._shelf.chunk_in_memory(closed)
@@ -136,7 +144,7 @@ class GroupMember:
         self._leave_at = leave_at
         self._log = users.agent.member.events
         self._groups = users.agent.member.groups
-        self._core = Consumer(attempts=users.events.attempts, parallel=PARALLEL)
+        self._core = ConsumerCore(attempts=users.events.attempts, parallel=PARALLEL)
         self._reports = 0
         self._is_reporting = False
         self._report_at = 0.0
@@ -148,12 +156,12 @@ class GroupMember:
 
     async def run(self) -> None:
         """Handle events until the session is lost or the time to leave has come."""
-        await self._submit(Join(GROUP, self._number, self._log.last, self.name, (PATTERN,)))
+        await self._submit(JoinGroup(GROUP, self._number, self._log.last, self.name, (PATTERN,)))
         while not self._session.lost:
             is_leaving = self._users.world.now >= self._leave_at
             self._follow(is_leaving=is_leaving)
             if is_leaving and not self._core.partitions:
-                await self._submit(Leave(GROUP, self._number))
+                await self._submit(LeaveGroup(GROUP, self._number))
                 return
             self._read()
             for item in self._core.take(self._now()):
@@ -174,7 +182,7 @@ class GroupMember:
                 core.revoke(number)
 
     @property
-    def _member(self) -> group_machine.Member:
+    def _member(self) -> group_machine.ConsumerId:
         return self._session.id, self._number
 
     def _read(self) -> None:
@@ -182,7 +190,7 @@ class GroupMember:
         if wanted is None:
             return
         after, partitions = wanted
-        selection = Selection((PATTERN,), partitions)
+        selection = EventFilter((PATTERN,), partitions)
         chunks = [self._users.load(closed) for closed in self._log.closed if closed.last > after]
         for chunk in (*chunks, self._log.open):
             assert chunk is not None
@@ -193,13 +201,13 @@ class GroupMember:
     async def _report(self) -> None:
         self._is_reporting = True
         self._reports += 1
-        report = Report(GROUP, self._number, self._reports, self._core.report())
+        report = CommitOffsets(GROUP, self._number, self._reports, self._core.report())
         if isinstance(await self._submit(report), Refused):
             self._session.end("revoked")
         self._core.reported()
         self._is_reporting, self._report_at = False, self._now() + REPORT_INTERVAL
 
-    async def _submit(self, command: Command) -> group_machine.Done | Refused | None:
+    async def _submit(self, command: Command) -> group_machine.GroupCommandApplied | Refused | None:
         """Commit a command in the session; return None if the session is lost."""
         while not self._session.lost:
             try:
@@ -209,7 +217,7 @@ class GroupMember:
                 await self._host.wait(PAUSE)
         return None
 
-    async def _process(self, item: Delivery | DeadLetter) -> None:
+    async def _process(self, item: EventDelivery | DeadLetter) -> None:
         found = item.found
         if isinstance(item, DeadLetter):
             await self._users.publish(item.record(GROUP))
