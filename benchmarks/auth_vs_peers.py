@@ -40,8 +40,8 @@ import joserfc.jwt
 import trio
 
 import microos
-from microos._security.access import Identity, Policy, Rule, acting_as
-from microos._security.keyring import Keyring, key_text
+from microos._security.access import AccessPolicy, Identity, Rule, acting_as
+from microos._security.keyring import Keyring, format_key
 from microos.auth._machine import AuthMachine
 from microos.auth._messages import StoredAccount
 from microos.auth._tokens import ALGORITHM, Tokens, new_key
@@ -96,7 +96,7 @@ def decisions() -> list[str]:
     endpoints = [f"service{n // 10}.endpoint{n % 10}" for n in range(950)]
     rules = [Rule(endpoint, True, chance.choice(scopes)) for endpoint in endpoints]
     rules += [Rule(f"service{n}.*", n % 5 > 0, "scope0", f"source{n % 10}") for n in range(50)]
-    policy = Policy(rules)
+    policy = AccessPolicy(rules)
 
     with tempfile.TemporaryDirectory() as folder:
         model, lines = Path(folder, "model.conf"), Path(folder, "policy.csv")
@@ -194,7 +194,7 @@ async def protected(data: bytes) -> bytes:
 
 async def calls() -> str:
     """Return the line about calls."""
-    settings = microos.Settings.local(secret=key_text(KEY))
+    settings = microos.Settings.local(secret=format_key(KEY))
     times: dict[bool, list[float]] = {True: [], False: []}
 
     async def call(node: microos.Node, identity: Identity | None) -> None:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 import microos.settings
 from microos._base.fields import wanted
 from microos._base.limits import KEY_SIZE
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import SettingsError
 from microos.settings import (
     _KINDS,
@@ -26,7 +26,7 @@ from microos.settings import (
     SyncSettings,
 )
 
-KEY = key_text(bytes(range(32)))
+KEY = format_key(bytes(range(32)))
 TEXT = st.text("""aZ9"'\\#=[é→💡""", max_size=8)
 
 
@@ -88,7 +88,7 @@ def test_loopback_uses_the_local_preset_by_default() -> None:
 
 
 def test_a_node_bound_to_all_addresses_must_advertise_one() -> None:
-    open_node: dict[str, Any] = {"cluster": "shop", "secret": key_text(bytes(range(KEY_SIZE)))}
+    open_node: dict[str, Any] = {"cluster": "shop", "secret": format_key(bytes(range(KEY_SIZE)))}
 
     for bind in ("0.0.0.0:7946", "[::]:7946"):
         (fault,) = faults(bind=bind, **open_node)

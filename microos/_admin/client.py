@@ -319,11 +319,11 @@ def _sealed(plain: socket.socket, address: str, cluster: str, secret: str) -> Se
     """Return the socket with TLS, after verifying that the node knows the secret."""
     # Imported here because OpenSSL takes long to import and only a secret needs it.
     from microos._admin.tls_socket import SealedSocket
-    from microos._security.keyring import SealError
+    from microos._security.keyring import DecryptionError
 
     try:
         return SealedSocket(plain, cluster=cluster, secret=secret)
-    except SealError as error:
+    except DecryptionError as error:
         raise UnauthorizedError(
             f"the node at {address} does not belong to cluster {cluster!r} or has another secret; "
             "pass its label with --cluster LABEL, or its secret with --secret-file FILE",

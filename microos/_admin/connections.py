@@ -8,7 +8,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._cluster.statistics import QueueStatistics
 from microos._net import network
-from microos._security.access import Access
+from microos._security.access import Authorizer
 from microos.errors import OverloadedError
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ class ControlConnections:
         access: Decides who may run which admin operation.
     """
 
-    def __init__(self, node: Node, clock: Clock, access: Access) -> None:
+    def __init__(self, node: Node, clock: Clock, access: Authorizer) -> None:
         self._node = node
         self._clock = clock
         self._access = access

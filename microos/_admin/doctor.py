@@ -29,7 +29,7 @@ from microos.kv._durable import DurableUsage
 from microos.kv._losses import DataLoss
 from microos.log._recent import Line
 from microos.monitor._monitor import ServiceHealth, Usage
-from microos.raft.sessions import LEVEL
+from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.ring import SLOTS
 
 if TYPE_CHECKING:
@@ -437,10 +437,10 @@ def _versions(seen: Picture) -> Iterator[Finding]:
     versions = {node.usage.version for node in seen.nodes if node.usage}
     # The version of a node that has not been heard is unknown. `_dead` reports it.
     heard = {node.name for node in seen.nodes if node.state != "dead"}
-    held_by = [name for name in own.level_held_by if name in heard]
+    held_by = [name for name in own.version_held_by if name in heard]
     # A replaced node shares its successor's name, and its version may be unknown, but it can't
     # hold back a cluster that is already at the latest level.
-    if held_by and own.feature_level < LEVEL:
+    if held_by and own.cluster_version < CLUSTER_VERSION:
         yield _warning(
             f"new features are refused, because {_list(held_by)} run an older version of microos",
             "upgrade these nodes, one after the other",

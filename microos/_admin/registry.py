@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, get_args
 import msgspec
 
 from microos._admin.output import Renderer
-from microos._security.access import ADMIN, LEARNING, Access, Actor, Identity, acting_as, actor
+from microos._security.access import ADMIN, LEARNING, Actor, Authorizer, Identity, acting_as, actor
 from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
@@ -207,7 +207,7 @@ class Caller:
 
     node: Node
     clock: Clock
-    access: Access
+    access: Authorizer
     timeout: float
     """Seconds until the result, or until the first item of a stream."""
     token: str = ""

@@ -31,7 +31,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._net import network
 from microos._net.wire import Channel, FrameReader
-from microos._security.access import Access
+from microos._security.access import Authorizer
 from microos.errors import (
     MicroosError,
     OverloadedError,
@@ -75,7 +75,9 @@ class _RunningRequest:
 class ControlConnection:
     """The node's end of one control connection, whose preface has been read."""
 
-    def __init__(self, stream: network.Stream, node: Node, clock: Clock, access: Access) -> None:
+    def __init__(
+        self, stream: network.Stream, node: Node, clock: Clock, access: Authorizer
+    ) -> None:
         self._stream = stream
         self._node = node
         self._clock = clock

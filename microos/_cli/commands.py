@@ -23,7 +23,7 @@ from microos._cli import access, backup, completion, console, lock, overview, ro
 from microos._cli.derived import LOCAL, CommandTable, custom, nonempty, word_type
 from microos._cli.exits import INTERRUPTED, USAGE, failed, unwritten
 from microos._cli.target import Target, click, print_data, write
-from microos._security.keyring import key_id, key_text
+from microos._security.keyring import format_key, key_id
 from microos.errors import MicroosError, UnavailableError, UncertainError
 
 
@@ -82,9 +82,9 @@ def keygen(as_json: bool) -> None:
     """
     key = os.urandom(KEY_SIZE)
     if as_json:
-        print_data({"secret": key_text(key), "id": key_id(key)})
+        print_data({"secret": format_key(key), "id": key_id(key)})
     else:
-        click.echo(key_text(key))
+        click.echo(format_key(key))
 
 
 LOCAL.update(keygen=keygen, completion=completion.completion)

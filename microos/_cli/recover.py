@@ -51,10 +51,10 @@ def main(arguments: Sequence[str]) -> int:
     # Imported here because trio and the node take long to import, and help does not need them.
     import trio
 
-    from microos._cluster.formation.recovery import Recovery
+    from microos._cluster.formation.recovery import RecoveryReport
     from microos._node.recover import recover
 
-    def lines(found: Recovery) -> Iterator[str]:
+    def lines(found: RecoveryReport) -> Iterator[str]:
         yield f"cluster {found.cluster}, epoch {found.epoch}, voters {', '.join(found.voters)}"
         yield f"The log of this node ends at term {found.term}, index {found.index}."
         if found.unconfirmed:

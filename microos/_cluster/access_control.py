@@ -8,7 +8,7 @@ from microos._base import limits
 from microos._base.scopes import CancelScopes
 from microos._cluster.local_node import LocalNode
 from microos._cluster.telemetry import NodeTelemetry
-from microos._security.access import Access, Refused
+from microos._security.access import AccessDenied, Authorizer
 
 
 class AccessControl:
@@ -18,12 +18,12 @@ class AccessControl:
         self._runtime = local.runtime
         self._telemetry = telemetry
         self._waits = CancelScopes()
-        self.refusals: dict[Refused, tuple[int, float]] = {}
+        self.refusals: dict[AccessDenied, tuple[int, float]] = {}
         """How often each request was denied, or would have been, and the latest Unix time."""
-        self.policy = Access(local.service, self.report_refusal)
+        self.policy = Authorizer(local.service, self.report_refusal)
         self.policy.on_change.append(self._waits.cancel)
 
-    def report_refusal(self, refused: Refused) -> None:
+    def report_refusal(self, refused: AccessDenied) -> None:
         """Count a denial, and log it if it is the first of its kind.
 
         Reading the config calls this from any thread.

@@ -51,7 +51,7 @@ GRACE = 0.01
 """A read or write that ends at an update's deadline gets this time to report its own error [s]."""
 
 
-class Target(Protocol[S]):
+class UpdateTarget(Protocol[S]):
     """Reads and writes one key. The state must be immutable."""
 
     async def read(self, deadline: float) -> S:
@@ -68,7 +68,7 @@ class Target(Protocol[S]):
         """End what `read` began without writing."""
 
 
-class _Update(msgspec.Struct, Generic[S], eq=False):
+class _PendingUpdate(msgspec.Struct, Generic[S], eq=False):
     """One caller's update."""
 
     change: Callable[[S], S]
@@ -87,7 +87,7 @@ class _Update(msgspec.Struct, Generic[S], eq=False):
     """Whether its caller has stopped waiting."""
 
 
-class Combiner(Generic[S]):
+class UpdateCombiner(Generic[S]):
     """The updates of one feature on one node.
 
     Args:
@@ -109,15 +109,15 @@ class Combiner(Generic[S]):
         self._random = random
         self._spawn = spawn
         self._interval = interval
-        self._queues: dict[Hashable, deque[_Update[S]]] = {}
-        self._commits: dict[Hashable, tuple[list[_Update[S]], trio.CancelScope]] = {}
+        self._queues: dict[Hashable, deque[_PendingUpdate[S]]] = {}
+        self._commits: dict[Hashable, tuple[list[_PendingUpdate[S]], trio.CancelScope]] = {}
         """By key: the batch that is being read and written, and what ends it."""
         self._capacity = WeightedSemaphore(name, clock, limits.UPDATES_MAX)
 
     async def update(
         self,
         key: Hashable,
-        target: Target[S],
+        target: UpdateTarget[S],
         change: Callable[[S], S],
         timeout: float,
         *,
@@ -137,7 +137,7 @@ class Combiner(Generic[S]):
             UnavailableError: Nothing was changed by the deadline.
             UncertainError: The write was not acknowledged by the deadline; it may have happened.
         """
-        update = _Update(change, run, self._clock.now() + timeout)
+        update = _PendingUpdate(change, run, self._clock.now() + timeout)
         await self._capacity.acquire(update.deadline)
         queue = self._queues.get(key)
         if queue is None:
@@ -153,7 +153,7 @@ class Combiner(Generic[S]):
             if not update.done.is_set():
                 self._cancel_if_abandoned(key)
         if not update.done.is_set():
-            raise _late(update, timeout)
+            raise _deadline_error(update, timeout)
         if update.error is not None:
             raise update.error
 
@@ -167,7 +167,7 @@ class Combiner(Generic[S]):
             if all(update.is_gone for update in batch) and batch[-1].is_applied:
                 scope.cancel()
 
-    async def _serve(self, key: Hashable, target: Target[S]) -> None:
+    async def _serve(self, key: Hashable, target: UpdateTarget[S]) -> None:
         """Apply and write what waits in one queue, until it is empty."""
         queue = self._queues[key]
         conflicts = 0
@@ -187,14 +187,14 @@ class Combiner(Generic[S]):
                     # Most callers do not continue at once. Let more updates join.
                     await self._clock.sleep_until(began + self._interval)
             except ConflictError:
-                _put_back(queue, batch)
+                _requeue(queue, batch)
                 delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
                 await self._clock.sleep_until(self._clock.now() + delay)
                 conflicts += 1
             except Exception as error:
                 if isinstance(error, RejectedError) and len(batch) > 1:
                     # For example, one result is too large: only its own caller gets the error.
-                    _put_back(queue, batch, alone=True)
+                    _requeue(queue, batch, alone=True)
                     continue
                 for update in batch:
                     if not update.done.is_set():
@@ -205,7 +205,10 @@ class Combiner(Generic[S]):
         del self._queues[key]
 
     async def _commit(
-        self, target: Target[S], queue: deque[_Update[S]], batch: list[_Update[S]]
+        self,
+        target: UpdateTarget[S],
+        queue: deque[_PendingUpdate[S]],
+        batch: list[_PendingUpdate[S]],
     ) -> None:
         """Apply a batch, write the result, and wake the callers.
 
@@ -216,7 +219,7 @@ class Combiner(Generic[S]):
         until = self._clock.now() + APPLY_MAX
         for index, update in enumerate(batch):
             if index and self._clock.now() > until:
-                _put_back(queue, batch[index:])
+                _requeue(queue, batch[index:])
                 del batch[index:]
                 break
             if update.is_gone:
@@ -239,9 +242,9 @@ class Combiner(Generic[S]):
         return (self._capacity.statistics(),)
 
 
-def _next_batch(queue: deque[_Update[S]]) -> list[_Update[S]]:
+def _next_batch(queue: deque[_PendingUpdate[S]]) -> list[_PendingUpdate[S]]:
     """Remove and return the updates that are written together; none if the queue is empty."""
-    batch: list[_Update[S]] = []
+    batch: list[_PendingUpdate[S]] = []
     while queue:
         if queue[0].is_gone:
             queue.popleft()
@@ -252,7 +255,9 @@ def _next_batch(queue: deque[_Update[S]]) -> list[_Update[S]]:
     return batch
 
 
-def _put_back(queue: deque[_Update[S]], batch: list[_Update[S]], *, alone: bool = False) -> None:
+def _requeue(
+    queue: deque[_PendingUpdate[S]], batch: list[_PendingUpdate[S]], *, alone: bool = False
+) -> None:
     """Return an unwritten batch to the head of the queue."""
     for update in batch:
         update.error = None
@@ -261,7 +266,7 @@ def _put_back(queue: deque[_Update[S]], batch: list[_Update[S]], *, alone: bool 
     queue.extendleft(reversed(batch))
 
 
-def _late(update: _Update[S], timeout: float) -> Exception:
+def _deadline_error(update: _PendingUpdate[S], timeout: float) -> Exception:
     if update.is_applied:
         return UncertainError(
             f"the update was sent and not acknowledged within {timeout:g} s; read the value to see "

@@ -28,12 +28,12 @@ from microos._cluster.consensus.machines import MachineRegistry
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.role import RaftRole
-from microos._cluster.formation.epochs import Epochs
+from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.ring import RingOwnership
-from microos._cluster.notes import Opened
+from microos._cluster.notes import NodeOpened
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.reencryption import Reencryption
 from microos._cluster.shutdown.sequence import ShutdownSequence
@@ -51,7 +51,7 @@ from microos._net.notes import LinkLost
 from microos.gossip.members import State, listed_members
 from microos.raft.configuration import voters as all_voters
 from microos.raft.notes import BecameLeader
-from microos.raft.sessions import LEVEL
+from microos.raft.sessions import CLUSTER_VERSION
 
 
 class Kernel:
@@ -92,7 +92,7 @@ class Kernel:
             )
 
         parts = GroupParts(local, telemetry, self.access_control, transport, members, self.machines)
-        self.epochs = Epochs(parts, log, finder, self.readiness)
+        self.epochs = EpochMonitor(parts, log, finder, self.readiness)
         self._role = RaftRole(
             parts, log, self.ring, finder, self.epochs, self.readiness, self.shutdown
         )
@@ -115,7 +115,7 @@ class Kernel:
         self.tasks.attach(nursery)
         log = local.recovered_log
         recovered = await self._role.replay(log) if log is not None else None
-        self.telemetry.note("node", Opened(self.node, self.name, str(local.address)))
+        self.telemetry.note("node", NodeOpened(self.node, self.name, str(local.address)))
         members.adverts.begin()
         if self.settings.raft.observer:
             members.adverts.set_has_log(False)
@@ -165,8 +165,8 @@ class Kernel:
             voters=tuple(names.get(node, node) for node in all_voters(log.configuration)),
             voters_may_fail=voters_may_fail(log.configuration, self.members.adverts.group()),
             learners=tuple(names.get(node, node) for node in log.configuration.learners),
-            feature_level=log.level,
-            level_held_by=log.older_than(LEVEL),
+            cluster_version=log.level,
+            version_held_by=log.older_than(CLUSTER_VERSION),
             members_alive=states[State.ALIVE],
             members_suspect=states[State.SUSPECT],
             members_dead=states[State.DEAD],

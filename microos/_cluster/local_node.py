@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from microos._base.types import Address, BootId, NodeId, parse_address
-from microos._cluster.admission.credentials import Credentials, obtain
-from microos._cluster.consensus.files import Files, OpenLog
+from microos._cluster.admission.credentials import MemberCredentials, obtain_credentials
+from microos._cluster.consensus.files import NodeFiles, OpenLog
 from microos._cluster.port import bind
 from microos._cluster.runtime import Runtime
 from microos._net.network import Listener, Udp
@@ -29,13 +29,13 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     address: Address
     """The address at which other nodes reach this one."""
-    files: Files
+    files: NodeFiles
     recovered_log: OpenLog | None
     remembered: MemberFile | None
     """The members that this node knew before it last stopped."""
     shared_keyring: Keyring | None
     """The keys of the shared secret, if there is one."""
-    credentials: Credentials | None
+    credentials: MemberCredentials | None
     """This node's own keys, if the cluster uses join tokens."""
     listeners: Sequence[Listener]
     udp: Udp
@@ -74,14 +74,14 @@ async def open_local_node(
         StorageError: If the data directory belongs to another node or cluster, or is in use.
         UnauthorizedError: If the join token is rejected.
     """
-    files = await Files.load(runtime, settings.cluster)
+    files = await NodeFiles.load(runtime, settings.cluster)
     log = await files.recover()
     remembered = await files.remembered()
     listener, udp = await bind(runtime.network, parse_address(settings.bind))
     address, node_id = _advertised(listener.address, settings), files.identity.node
     name = settings.name or f"node-{node_id[:4]}"
     try:
-        credentials = await obtain(
+        credentials = await obtain_credentials(
             runtime, settings, node_id, name, address, is_member=bool(files.identity.cluster)
         )
         local = listen_locally(address)

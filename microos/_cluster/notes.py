@@ -3,7 +3,7 @@
 import msgspec
 
 
-class Opened(msgspec.Struct, frozen=True):
+class NodeOpened(msgspec.Struct, frozen=True):
     """This node listens at its address."""
 
     _logged_as = ("info", "opened")
@@ -13,7 +13,7 @@ class Opened(msgspec.Struct, frozen=True):
     address: str
 
 
-class Founded(msgspec.Struct, frozen=True):
+class ClusterEstablished(msgspec.Struct, frozen=True):
     """This node knows its cluster now."""
 
     _logged_as = ("info", "founded")
@@ -23,13 +23,13 @@ class Founded(msgspec.Struct, frozen=True):
     """Counts how often the cluster was recovered or restored, from 1."""
 
 
-class Ready(msgspec.Struct, frozen=True):
+class NodeReady(msgspec.Struct, frozen=True):
     """This node is in the Raft group and has caught up."""
 
     _logged_as = ("info", "ready")
 
 
-class NotReady(msgspec.Struct, frozen=True):
+class NodeNotReady(msgspec.Struct, frozen=True):
     """This node is not ready or has no leader, and a seed has a problem or it has taken long."""
 
     _logged_as = ("warning", "not_ready")
@@ -46,7 +46,7 @@ class AwaitingData(msgspec.Struct, frozen=True):
     why: str
 
 
-class Draining(msgspec.Struct, frozen=True):
+class NodeDraining(msgspec.Struct, frozen=True):
     """A stopping node is still handing over data."""
 
     _logged_as = ("info", "draining")
@@ -91,7 +91,7 @@ class MajorityStopped(msgspec.Struct, frozen=True):
     )
 
 
-class OtherCluster(msgspec.Struct, frozen=True):
+class OtherClusterRejected(msgspec.Struct, frozen=True):
     """A node of another cluster with the same label and secret was refused. Noted once for each."""
 
     _logged_as = ("warning", "other_cluster")
@@ -103,7 +103,7 @@ class OtherCluster(msgspec.Struct, frozen=True):
     address: str
 
 
-class Quarantined(msgspec.Struct, frozen=True):
+class LogQuarantined(msgspec.Struct, frozen=True):
     """This node's log was damaged and was set aside; the node returned under a new id."""
 
     _logged_as = ("error", "quarantined")

@@ -19,7 +19,7 @@ from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.notes import AwaitingData, DiskFull, DiskWritable, NotReady
+from microos._cluster.notes import AwaitingData, DiskFull, DiskWritable, NodeNotReady
 from microos._cluster.telemetry import NodeTelemetry
 from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_ANSWER
@@ -152,7 +152,7 @@ class NodeReadiness:
             elif why != logged and self.storage == "ok":  # Storage problems are logged elsewhere.
                 has_problem = not self._log.caught_up.is_set() and self._seed_problems()
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:
-                    self._telemetry.note("node", NotReady(why))
+                    self._telemetry.note("node", NodeNotReady(why))
                     logged = why
 
     def _seed_problems(self) -> list[str]:

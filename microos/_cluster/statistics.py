@@ -53,9 +53,9 @@ class NodeStatistics(msgspec.Struct, frozen=True):
     voters_may_fail: int
     """How many more voters may fail before the group loses its quorum."""
     learners: tuple[str, ...]
-    feature_level: int
+    cluster_version: int
     """Features of higher levels are refused, because some members do not know them yet."""
-    level_held_by: tuple[str, ...]
+    version_held_by: tuple[str, ...]
     """Names of the members that run an older version of microos than this node."""
     members_alive: int
     members_suspect: int

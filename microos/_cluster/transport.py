@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._cluster.admission.keys import ClusterKeys
-from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.driver import CallDriver
 from microos._cluster.local_node import LocalNode
-from microos._cluster.membership.driver import Membership
-from microos._cluster.notes import OtherCluster
+from microos._cluster.membership.driver import GossipDriver
+from microos._cluster.notes import OtherClusterRejected
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
 from microos._net.handshake import Hello
@@ -63,7 +63,7 @@ class NodeTransport:
         self._is_copy = False
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
         """The handlers of the channels that only exist at times. Other frames are dropped."""
-        self.calls = Calls(
+        self.calls = CallDriver(
             clock=self._clock,
             send=self._send_calls,
             is_backlogged=lambda node_id, resume: self.links.is_backlogged(node_id, resume),
@@ -72,7 +72,7 @@ class NodeTransport:
         )
         self.calls.open(local.node_id, local.service)
         self.links: Links = self._create_links()
-        self.gossip: Membership = self._create_gossip()
+        self.gossip: GossipDriver = self._create_gossip()
 
     def _create_links(self) -> Links:
         local = self._local
@@ -107,10 +107,10 @@ class NodeTransport:
             private=local.credentials.private if local.credentials is not None else None,
         )
 
-    def _create_gossip(self) -> Membership:
+    def _create_gossip(self) -> GossipDriver:
         local, settings = self._local, self._local.settings
         labels = {CLIENT if settings.client else OBSERVER: ""} if local.only_follows else {}
-        return Membership(
+        return GossipDriver(
             runtime=local.runtime,
             core=Gossip(
                 LocalMember(local.node_id, local.boot, local.name, local.address, labels),
@@ -171,7 +171,7 @@ class NodeTransport:
         address = str(hello.address)
         self._other_clusters[theirs] = self._clock.now(), f"{hello.name} ({address})"
         if is_new:
-            note = OtherCluster(ours.hex(), theirs.hex(), hello.name, address)
+            note = OtherClusterRejected(ours.hex(), theirs.hex(), hello.name, address)
             self._telemetry.note("node", note)
         return "other_cluster"
 

@@ -47,7 +47,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from microos._security.keyring import Keyring, SealError
+from microos._security.keyring import DecryptionError, Keyring
 
 CONTROL = ""
 """Takes the place of the node id in the certificate of a command line."""
@@ -85,7 +85,7 @@ def node_of(names: Sequence[tuple[str, str]], label: str) -> str:
                     return unquote(node)
             case ["spiffe:", "", cluster, "control"] if cluster == quote(label, safe=""):
                 return CONTROL
-    raise SealError(
+    raise DecryptionError(
         f"expected a certificate that names one node of cluster {label!r}, "
         f"found {len(names)} names, or one of another cluster",
         reason="unauthenticated",
@@ -100,7 +100,7 @@ def service_of(names: Sequence[tuple[str, str]]) -> str:
 
 def sealed_uri(uri: str, keyring: Keyring, nonce: bytes) -> str:
     """Return a certificate name that only holders of a cluster key can read."""
-    return SEALED + urlsafe_b64encode(keyring.seal_value(uri.encode(), nonce)).decode()
+    return SEALED + urlsafe_b64encode(keyring.encrypt_value(uri.encode(), nonce)).decode()
 
 
 def opened_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequence[tuple[str, str]]:
@@ -111,11 +111,11 @@ def opened_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequence
     """
     try:
         return [
-            (kind, keyring.open_value(urlsafe_b64decode(name.removeprefix(SEALED))).decode())
+            (kind, keyring.decrypt_value(urlsafe_b64decode(name.removeprefix(SEALED))).decode())
             for kind, name in names
         ]
-    except (SealError, ValueError) as error:
-        raise SealError(
+    except (DecryptionError, ValueError) as error:
+        raise DecryptionError(
             "expected a certificate name that is sealed with a key of this cluster, found another",
             reason="unauthenticated",
         ) from error
@@ -177,7 +177,7 @@ def key_of(certificate: bytes) -> bytes:
         key = None
     if isinstance(key, Ed25519PublicKey):
         return key.public_bytes_raw()
-    raise SealError(
+    raise DecryptionError(
         "expected a certificate with an Ed25519 key, found another", reason="unauthenticated"
     )
 
@@ -216,7 +216,9 @@ class MemberKey:
             cipher = _one_time_cipher(shared, sender, self._opening_public())
             return cipher.decrypt(bytes(12), sealed[32:], None)
         except (InvalidTag, ValueError) as error:
-            raise SealError("expected data that is sealed for this node, found other") from error
+            raise DecryptionError(
+                "expected data that is sealed for this node, found other"
+            ) from error
 
 
 def is_signed(member: bytes, data: bytes, signature: bytes) -> bool:

@@ -55,7 +55,7 @@ from microos._net.outbox import Outbox
 from microos._net.peer import Peer
 from microos._net.tls_stream import Sealer, TlsError
 from microos._net.wire import Channel, WrongClusterError
-from microos._security.keyring import SealError
+from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
 HANDSHAKE_TIMEOUT = 2.0
@@ -378,7 +378,7 @@ class Links:
             except WrongClusterError:
                 self._foreign(source, "wrong_cluster")
                 reply = wire.pack_preface(self.label) + link_frame(Bye("cluster"))
-            except SealError as error:
+            except DecryptionError as error:
                 self._foreign(source, error.reason)
                 refused = True  # In a TLS connection, TLS has sent an alert.
                 if error.reason == "plain":
@@ -409,10 +409,10 @@ class Links:
         if self.sealer is None or (is_control and connection.stream.peer == LOCAL):
             return
         if connection.certified_node is None:
-            raise SealError("expected TLS, found a plain connection", reason="plain")
+            raise DecryptionError("expected TLS, found a plain connection", reason="plain")
         if is_control and self.on_admission is not None:
             # Any member can make the certificate of a command line, and would act for this node.
-            raise SealError("expected commands only on the Unix socket", reason="plain")
+            raise DecryptionError("expected commands only on the Unix socket", reason="plain")
 
     async def _answer_hello(self, connection: Connection) -> tuple[Link | None, bytes]:
         """Answer a dialler's Hello.
@@ -500,7 +500,7 @@ class Links:
         except WrongClusterError:
             self._foreign(address, "wrong_cluster")
             return DialResult("rejected:cluster")
-        except SealError as error:
+        except DecryptionError as error:
             self._foreign(address, error.reason)
             if self._nursery is not None:
                 # TLS sends an alert, which a reset could overtake.

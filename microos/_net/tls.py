@@ -36,7 +36,7 @@ from microos._net.certificates import (
     uri_of,
 )
 from microos._net.network import Buffer
-from microos._security.keyring import Keyring, SealError
+from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RemoteProtocolError
 
 ALPN = "microos/1"
@@ -249,7 +249,7 @@ def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[s
         SealError: The peer uses another protocol, or is not in this cluster.
     """
     if peer.version() != "TLSv1.3" or peer.selected_alpn_protocol() != ALPN:
-        raise SealError(
+        raise DecryptionError(
             f"expected TLS 1.3 and {ALPN}, found {peer.version()} and "
             f"{peer.selected_alpn_protocol()}",
             reason="unauthenticated",
@@ -259,9 +259,9 @@ def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[s
     return node_of(names, label), service_of(names)
 
 
-def _unauthenticated(error: Exception) -> SealError:
+def _unauthenticated(error: Exception) -> DecryptionError:
     found = getattr(error, "verify_message", "") or getattr(error, "reason", "") or error
-    return SealError(
+    return DecryptionError(
         f"expected a node of this cluster, found {found}; "
         "check that both nodes have the same secret and label",
         reason="unauthenticated",

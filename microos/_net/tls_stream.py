@@ -16,7 +16,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._net.network import Buffer, Stream
-from microos._security.keyring import SealError
+from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
 CHUNK = 64 * limits.KIB
@@ -72,11 +72,11 @@ async def seal(
             if not data:
                 raise trio.BrokenResourceError("the connection ended during the TLS handshake")
             session.feed(data)
-    except SealError:
+    except DecryptionError:
         try:
             await _flush(stream, session)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # The peer has closed the connection. The `SealError` says more.
+            pass  # The peer has closed the connection. The `DecryptionError` says more.
         raise
     await _flush(stream, session)
     return SealedStream(stream, session, clock)

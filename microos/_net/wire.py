@@ -45,7 +45,7 @@ import msgspec
 from microos._base import limits
 from microos._base.hashing import crc32
 from microos._base.types import BootId
-from microos._security.keyring import Keyring, SealError
+from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RemoteProtocolError
 
 MAGIC = b"MO"
@@ -162,10 +162,10 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
         raise RemoteProtocolError(f"expected a sealed or plain datagram, found key id {key}")
     if keyring is None:
         if sealed:
-            raise SealError("expected a plain datagram, found a sealed one", reason="sealed")
+            raise DecryptionError("expected a plain datagram, found a sealed one", reason="sealed")
         return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEAD : -4])
     if not sealed:
-        raise SealError("expected a sealed datagram, found a plain one", reason="plain")
+        raise DecryptionError("expected a sealed datagram, found a plain one", reason="plain")
     head, rest = data[: limits.DATAGRAM_HEAD], data[limits.DATAGRAM_HEAD :]
     payload = keyring.open(key, BootId(sender), counter, head, rest)
     return Datagram(BootId(sender), counter, payload, bool(flags & FLAG_CONTACT))

@@ -22,7 +22,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._cluster.kernel import Kernel
-from microos._security.keyring import SealError
+from microos._security.keyring import DecryptionError
 from microos._storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos.auth import _machine as accounts
 from microos.config import _machine as config
@@ -125,7 +125,7 @@ async def backup(
     data: bytes = await node.runtime.work(partial(encode_snapshot, mark, chunks))
     if node.keyring is None:
         return data
-    seal = partial(node.keyring.seal_value, data, node.runtime.entropy(12))
+    seal = partial(node.keyring.encrypt_value, data, node.runtime.entropy(12))
     sealed: bytes = await node.runtime.work(seal)
     return sealed
 
@@ -158,11 +158,13 @@ def _opened(node: Kernel, data: bytes) -> tuple[SnapshotMark, Head, tuple[bytes,
     """Return the position, the head and the other chunks of a backup."""
     if not data.startswith(MAGIC):
         if node.keyring is None:
-            raise SealError("it is sealed or damaged; start the nodes with its secret and label")
+            raise DecryptionError(
+                "it is sealed or damaged; start the nodes with its secret and label"
+            )
         try:
-            data = node.keyring.open_value(data)
-        except SealError as error:
-            raise SealError(
+            data = node.keyring.decrypt_value(data)
+        except DecryptionError as error:
+            raise DecryptionError(
                 "it was sealed with another secret, or in a cluster with another label; start the "
                 "nodes with these"
             ) from error

@@ -33,7 +33,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
 from microos._cluster.notes import NoLocalSocket
 from microos._cluster.runtime import Runtime, system
-from microos._cluster.workers.sharing import Sharing
+from microos._cluster.workers.sharing import DirectorySharing
 from microos._cluster.workers.siblings import Siblings
 from microos._net.network import Listener
 from microos._net.system import LocalListener
@@ -259,7 +259,7 @@ async def _enter_directory(
     observe: Callable[[str, object], None],
     *,
     may_share: bool,
-) -> tuple[SystemDisk | None, Sharing | None]:
+) -> tuple[SystemDisk | None, DirectorySharing | None]:
     """Return the node's directory if this process holds it, and its part among the workers.
 
     Both are released when `stack` unwinds.
@@ -281,7 +281,7 @@ async def _enter_directory(
 
     if siblings is None:
         return disk, None
-    return disk, Sharing(siblings, settings, partial(_run_member, observe))
+    return disk, DirectorySharing(siblings, settings, partial(_run_member, observe))
 
 
 async def _run_member(

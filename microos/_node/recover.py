@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from microos._base.clock import SystemClock
-from microos._cluster.formation.recovery import Recovery
+from microos._cluster.formation.recovery import RecoveryReport
 from microos._cluster.formation.recovery import recover as recover_files
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
@@ -19,7 +19,7 @@ from microos._storage.system import SystemDisk
 from microos.settings import Settings
 
 
-async def recover(directory: Path, *, confirmed: bool) -> Recovery:
+async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
     """Begin a new epoch of the cluster with the state in a data directory.
 
     Args:
@@ -37,7 +37,9 @@ async def recover(directory: Path, *, confirmed: bool) -> Recovery:
         await disk.close()
 
 
-async def recover_in_runtime(runtime: Runtime, directory: Path, *, confirmed: bool) -> Recovery:
+async def recover_in_runtime(
+    runtime: Runtime, directory: Path, *, confirmed: bool
+) -> RecoveryReport:
     """Do the same with the disk of a runtime."""
     identity = await load_identity(runtime.disk)
     label = identity.label if identity is not None else ""

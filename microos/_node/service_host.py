@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from microos._cluster.calls.incoming import Handler, Incoming
+from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._telemetry.durations import Durations
 from microos.discovery._discovery import Discovery
@@ -81,7 +81,7 @@ class ServiceHost:
         """Wrap a handler so that each run is recorded as a span and in the duration histogram."""
         recorder, durations = self._kernel.telemetry.recorder, self._durations
 
-        async def run(call: Incoming) -> bytes | Reply:
+        async def run(call: IncomingCall) -> bytes | Reply:
             with recorder.handler(name, call.span, call.metadata, durations):
                 return await handler(call)
 

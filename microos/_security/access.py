@@ -122,7 +122,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-class About(msgspec.Struct, frozen=True, array_like=True):
+class AuditContext(msgspec.Struct, frozen=True, array_like=True):
     """The origin of a change, for the audit."""
 
     time: Number
@@ -146,7 +146,7 @@ class Decision(msgspec.Struct, frozen=True):
     """The rule that decided, if one did."""
 
 
-class Refused(msgspec.Struct, frozen=True):
+class AccessDenied(msgspec.Struct, frozen=True):
     """Something was refused, or would be if the rules were enforced."""
 
     _logged_as = ("warning", "refused")
@@ -159,7 +159,7 @@ class Refused(msgspec.Struct, frozen=True):
     enforced: bool
 
 
-class Policy:
+class AccessPolicy:
     """The rules, prepared for fast decisions. Immutable, apart from its caches."""
 
     def __init__(self, rules: Iterable[Rule] = ()) -> None:
@@ -374,19 +374,19 @@ async def _not_renewed(refused: str, deadline: float) -> str:
     return ""
 
 
-class Access:
+class Authorizer:
     """Decides what other nodes, and the program of this node, are allowed to do.
 
     Args:
         source: The first service of this process.
-        observe: Receives each `Refused`.
+        observe: Receives each `AccessDenied`.
     """
 
-    def __init__(self, source: str, observe: Callable[[Refused], None]) -> None:
+    def __init__(self, source: str, observe: Callable[[AccessDenied], None]) -> None:
         self.source = source
         self._observe = observe
         self._rules: tuple[Rule, ...] = ()
-        self.policy = Policy()
+        self.policy = AccessPolicy()
         self.mode: Mode = "off"
         self.is_known = True
         """Whether this node knows the rules. A new node learns them when it joins the cluster."""
@@ -414,7 +414,7 @@ class Access:
         if rules == self._rules and mode == self.mode:
             return
         if rules != self._rules:
-            self._rules, self.policy = rules, Policy(rules)
+            self._rules, self.policy = rules, AccessPolicy(rules)
         self.mode = mode
         self.guards_data = mode != "off" and any("/" in rule.resource for rule in rules)
         for callback in self.on_change:
@@ -457,7 +457,7 @@ class Access:
             return True
         is_enforced = self.mode == "enforce"
         why = "no rule allows it to this service"
-        self._observe(Refused(resource, "", source, why, is_enforced))
+        self._observe(AccessDenied(resource, "", source, why, is_enforced))
         return not is_enforced
 
     async def identify(self, token: str) -> tuple[Identity | None, str]:
@@ -563,7 +563,7 @@ class Access:
             scope: That the account lacks. None: a rule decided.
         """
         name = "" if identity is None else identity.name
-        self._observe(Refused(resource, name, source, fault or why, is_enforced))
+        self._observe(AccessDenied(resource, name, source, fault or why, is_enforced))
         if not is_enforced:
             return
         is_program = "/" in resource and actor.get() is None

@@ -40,7 +40,7 @@ class AuditRecord(msgspec.Struct, frozen=True, gc=False):
     """The resulting version of a config document; 0 for other targets."""
 
 
-class _Entry(AuditRecord, frozen=True, gc=False, array_like=True):
+class _HashedRecord(AuditRecord, frozen=True, gc=False, array_like=True):
     """A record with its hash. Omitting the field names keeps snapshots small."""
 
     digest: bytes = b""
@@ -54,7 +54,7 @@ class AuditSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
     start: bytes = b""
     """The hash of the last evicted record."""
-    entries: tuple[_Entry, ...] = ()
+    entries: tuple[_HashedRecord, ...] = ()
     """The retained records, oldest first."""
 
 
@@ -69,7 +69,7 @@ class AuditTrail:
         snapshot = snapshot or AuditSnapshot()
         self._limit = limit
         self._start = snapshot.start
-        self._entries: deque[_Entry] = deque()
+        self._entries: deque[_HashedRecord] = deque()
         for entry in snapshot.entries:
             self.append(entry.record())
             if self._entries[-1].digest != entry.digest:
@@ -82,16 +82,16 @@ class AuditTrail:
         previous = self._entries[-1].digest if self._entries else self._start
         fields = astuple(record)
         fields += (sha256(previous + encode(fields)).digest(),)
-        self._entries.append(_Entry(*fields))
+        self._entries.append(_HashedRecord(*fields))
         if len(self._entries) > self._limit:
             self._start = self._entries.popleft().digest
 
     def __iter__(self) -> Iterator[AuditRecord]:
         # Iterate over a copy, because application threads read while the node appends.
-        return map(_Entry.record, tuple(self._entries))
+        return map(_HashedRecord.record, tuple(self._entries))
 
     def __reversed__(self) -> Iterator[AuditRecord]:
-        return map(_Entry.record, reversed(tuple(self._entries)))
+        return map(_HashedRecord.record, reversed(tuple(self._entries)))
 
     def snapshot(self) -> AuditSnapshot:
         """Return the state from which an equal trail can be created."""

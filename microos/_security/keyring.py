@@ -38,7 +38,7 @@ from microos._base.types import BootId
 from microos.errors import RemoteProtocolError
 
 
-class SealError(RemoteProtocolError):
+class DecryptionError(RemoteProtocolError):
     """The data was not encrypted or authenticated with a key of this cluster.
 
     Reasons: `plain`, `sealed` (this node has no key), `unknown_key`, `forged`, `unauthenticated`.
@@ -50,7 +50,7 @@ class SealError(RemoteProtocolError):
 # Keys as texts.
 
 
-def key_text(key: bytes) -> str:
+def format_key(key: bytes) -> str:
     """Return a key in base64, as users write it."""
     assert len(key) == limits.KEY_SIZE
     return base64.b64encode(key).decode()
@@ -171,43 +171,47 @@ class Keyring:
                 failed.
         """
         if key not in self._keys:
-            raise SealError(f"expected a key of {self!r}, found {key}", reason="unknown_key")
+            raise DecryptionError(f"expected a key of {self!r}, found {key}", reason="unknown_key")
         cipher = self._cipher_of(key, sender)
         try:
             payload: bytes = cipher.decrypt(_nonce(counter), sealed, head)
         except self._invalid:
-            raise SealError(f"expected a datagram sealed with key {key}, found another") from None
+            raise DecryptionError(
+                f"expected a datagram sealed with key {key}, found another"
+            ) from None
         self._remember((key, sender), cipher)
         return payload
 
-    def seal_value(self, data: bytes, nonce: bytes) -> bytes:
+    def encrypt_value(self, data: bytes, nonce: bytes) -> bytes:
         """Return data sealed for storage: key id, nonce and ciphertext.
 
         Args:
             nonce: 12 random bytes. There are far fewer stored values than 2^32.
         """
-        cipher = self._cipher(self._derive(self._keys[self.sealing], _STORED))
+        cipher = self._cipher(self._derive(self._keys[self.sealing], _STORED_VALUE_INFO))
         sealed: bytes = cipher.encrypt(nonce, data, None)
         return bytes([self.sealing]) + nonce + sealed
 
-    def open_value(self, sealed: bytes) -> bytes:
-        """Return the data that `seal_value` has sealed.
+    def decrypt_value(self, sealed: bytes) -> bytes:
+        """Return the data that `encrypt_value` has sealed.
 
         Raises:
             SealError: As `open`.
         """
         key, nonce = sealed[0] if sealed else 0, sealed[1:13]
         if key not in self._keys:
-            raise SealError(f"expected a key of {self!r}, found {key}", reason="unknown_key")
+            raise DecryptionError(f"expected a key of {self!r}, found {key}", reason="unknown_key")
         try:
-            cipher = self._cipher(self._derive(self._keys[key], _STORED))
+            cipher = self._cipher(self._derive(self._keys[key], _STORED_VALUE_INFO))
             data: bytes = cipher.decrypt(nonce, sealed[13:], None)
         except (self._invalid, ValueError):
-            raise SealError(f"expected a value sealed with key {key}, found another") from None
+            raise DecryptionError(
+                f"expected a value sealed with key {key}, found another"
+            ) from None
         return data
 
     def is_current(self, sealed: bytes) -> bool:
-        """Return whether `seal_value` has sealed this with the key that encrypts now."""
+        """Return whether `encrypt_value` has sealed this with the key that encrypts now."""
         return sealed[:1] == bytes([self.sealing])
 
     def authorities(self) -> dict[int, bytes]:
@@ -234,14 +238,14 @@ class Keyring:
         assert all(key in self._keys for key, _ in self._ciphers)
 
 
-_STORED = b"microos config 1"
+_STORED_VALUE_INFO = b"microos config 1"
 
 
 def _nonce(counter: int) -> bytes:
     return counter.to_bytes(12, "big")
 
 
-class Replays:
+class ReplayWindows:
     """Detects replayed packets with a sliding window of counters per sender.
 
     top - 1023 ........ top      inside: accepted once; below: rejected; above: moves the window
@@ -265,7 +269,7 @@ class Replays:
         assert 0 <= recent < limits.REPLAY_WINDOW
         if sender not in self._windows and len(self._windows) >= limits.SENDERS_MAX:
             del self._windows[next(iter(self._windows))]
-        self._windows[sender] = (counter, _ALL >> recent + 1 << recent + 1 | 1)
+        self._windows[sender] = (counter, _WINDOW_MASK >> recent + 1 << recent + 1 | 1)
 
     def is_new(self, sender: BootId, counter: int) -> bool:
         """Record an authenticated packet. Return False if it is a replay or below the window.
@@ -282,14 +286,14 @@ class Replays:
             # A jump beyond the window clears it. Shifting by the jump would need unbounded memory.
             kept = taken << -age if -age < limits.REPLAY_WINDOW else 0
             self._windows.pop(sender, None)  # Move to the end: active senders are removed last.
-            self._windows[sender] = (counter, kept & _ALL | 1)
+            self._windows[sender] = (counter, kept & _WINDOW_MASK | 1)
         return True
 
     def check(self) -> None:
         """Assert all invariants."""
         assert len(self._windows) <= limits.SENDERS_MAX
         for _, taken in self._windows.values():
-            assert 0 < taken <= _ALL
+            assert 0 < taken <= _WINDOW_MASK
 
 
-_ALL = (1 << limits.REPLAY_WINDOW) - 1
+_WINDOW_MASK = (1 << limits.REPLAY_WINDOW) - 1

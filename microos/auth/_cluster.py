@@ -13,7 +13,7 @@ from microos._base.arguments import require_count, require_seconds
 from microos._base.handle import Handle, any_thread
 from microos._cluster.admission.admission import Admission
 from microos._cluster.kernel import Kernel
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.auth._accounts import require_list
 from microos.auth._log import TIMEOUT
 from microos.errors import RejectedError
@@ -100,7 +100,7 @@ class ClusterCredentials(Handle):
     @any_thread
     def secret(self) -> str:
         """Return the secret that currently encrypts backups. You need it to restore them."""
-        return key_text(self._admission().keys.secrets.first)
+        return format_key(self._admission().keys.secrets.first)
 
     @any_thread
     def machines(self) -> tuple[AdmittedMachine, ...]:

@@ -8,7 +8,7 @@ import trio
 
 from microos._base.arguments import require_seconds
 from microos._cluster.kernel import Kernel
-from microos._security.access import About
+from microos._security.access import AuditContext
 from microos.auth._machine import AuthMachine
 from microos.auth._messages import Command, Done, Granted
 from microos.errors import MicroosError
@@ -41,14 +41,14 @@ class AuthLog:
         self._is_current = False
         """Whether that has succeeded."""
 
-    def about(self, by: str = "") -> About:
+    def about(self, by: str = "") -> AuditContext:
         """Return who sends a command now.
 
         Args:
             by: An account. Default: that of the running command, or this program.
         """
         by = by or self._kernel.access.actor()
-        return About(int(self._clock.wall() * 1000), by, self._name)
+        return AuditContext(int(self._clock.wall() * 1000), by, self._name)
 
     async def submit(self, command: Command, timeout: float) -> Done | Granted:
         """Return the result of a command.

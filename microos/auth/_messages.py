@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._security.access import About, Mode, Number, Rule, Text
+from microos._security.access import AuditContext, Mode, Number, Rule, Text
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_TEXT)]
 Texts = Annotated[tuple[Text, ...], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
@@ -99,14 +99,14 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
 class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Create an account. Its name must be free."""
 
-    about: About
+    about: AuditContext
     account: StoredAccount
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Replace an account of a certain version."""
 
-    about: About
+    about: AuditContext
     account: StoredAccount
     """`version` is the version that it replaces."""
     ends_tokens: bool = False
@@ -116,14 +116,14 @@ class Update(msgspec.Struct, frozen=True, array_like=True, tag=2):
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Delete an account, and end its tokens and logins."""
 
-    about: About
+    about: AuditContext
     name: Name
 
 
 class AddKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Sign with a new key."""
 
-    about: About
+    about: AuditContext
     key: SigningKey
     after: Text
     """The id of the key that it replaces. If there is a newer one, nothing changes."""
@@ -132,31 +132,31 @@ class AddKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
 class AddRule(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Add a rule, unless there is an equal one."""
 
-    about: About
+    about: AuditContext
     rule: Rule
 
 
 class RemoveRule(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    about: About
+    about: AuditContext
     number: Number
 
 
 class SetMode(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    about: About
+    about: AuditContext
     mode: Mode
 
 
 class Authorize(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """A user has logged in: store the code that the program will exchange."""
 
-    about: About
+    about: AuditContext
     code: Code
 
 
 class Exchange(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """Exchange a code for a login."""
 
-    about: About
+    about: AuditContext
     digest: Digest
     """Of the code."""
     client: Name
@@ -172,7 +172,7 @@ class Refresh(msgspec.Struct, frozen=True, array_like=True, tag=10):
     """Replace a refresh token by a new one. Using an old one ends the login, but the last use can
     be repeated once."""
 
-    about: About
+    about: AuditContext
     client: Name
     login: Name
     refresh: Digest
@@ -182,7 +182,7 @@ class Refresh(msgspec.Struct, frozen=True, array_like=True, tag=10):
 class Revoke(msgspec.Struct, frozen=True, array_like=True, tag=11):
     """End an access token, or a login with all its tokens."""
 
-    about: About
+    about: AuditContext
     id: Name
     account: Text = ""
     """For the audit."""

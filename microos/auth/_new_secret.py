@@ -3,9 +3,9 @@
 from secrets import token_bytes
 
 from microos._base import limits
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 
 
 def generate_secret() -> str:
     """Return a new random cluster secret for `Settings.secret`, as `microos keygen` does."""
-    return key_text(token_bytes(limits.KEY_SIZE))
+    return format_key(token_bytes(limits.KEY_SIZE))

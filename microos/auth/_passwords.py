@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from microos._security.keyring import Keyring, SealError
+from microos._security.keyring import DecryptionError, Keyring
 
 MEMORY = 19 * 1024
 """In KiB."""
@@ -51,12 +51,12 @@ def proof_of(keyring: Keyring, name: str, nonce: bytes) -> bytes:
     Args:
         nonce: 12 random bytes.
     """
-    return keyring.seal_value(RECOVERY + name.lower().encode(), nonce)
+    return keyring.encrypt_value(RECOVERY + name.lower().encode(), nonce)
 
 
 def proves(keyring: Keyring, name: str, proof: bytes) -> bool:
     """Return whether `proof_of` has made this proof for the account."""
     try:
-        return keyring.open_value(proof) == RECOVERY + name.lower().encode()
-    except SealError:
+        return keyring.decrypt_value(proof) == RECOVERY + name.lower().encode()
+    except DecryptionError:
         return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from microos._base.handle import Handle, any_thread
-from microos._security.access import ANY_ACCOUNT, Access, Decision, Mode, Rule, check_resource
+from microos._security.access import ANY_ACCOUNT, Authorizer, Decision, Mode, Rule, check_resource
 from microos.auth._accounts import Accounts, can_administrate
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
@@ -20,7 +20,7 @@ class AccessPolicy(Handle):
     commit, and otherwise raises `NoQuorumError`, `UncertainError` or `OverloadedError`.
     """
 
-    def __init__(self, driver: AuthDriver, access: Access, accounts: Accounts) -> None:
+    def __init__(self, driver: AuthDriver, access: Authorizer, accounts: Accounts) -> None:
         self._log = driver.log
         self._issuer = driver.issuer
         self._access = access

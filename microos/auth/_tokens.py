@@ -82,7 +82,7 @@ def new_key(entropy: Callable[[int], bytes], keyring: Keyring, time: int) -> Sig
     seed = entropy(32)
     public = Ed25519PrivateKey.from_private_bytes(seed).public_key().public_bytes_raw()
     id = jose().jwk.OKPKey.import_key(_jwk(public)).thumbprint()
-    return SigningKey(id, public, keyring.seal_value(seed, entropy(12)), time)
+    return SigningKey(id, public, keyring.encrypt_value(seed, entropy(12)), time)
 
 
 def _jwk(public: bytes, private: bytes = b"") -> dict[str, str]:
@@ -161,7 +161,7 @@ class Tokens:
     ) -> str:
         """Return a new token. Its `iss` claim is `issuer`, or by default the cluster's name."""
         if self._private[0] != key.id:
-            jwk = _jwk(key.public, keyring.open_value(key.sealed))
+            jwk = _jwk(key.public, keyring.decrypt_value(key.sealed))
             self._private = (key.id, jose().jwk.OKPKey.import_key(jwk))
         now, cluster = int(self._wall()), self._issuer()
         claims: dict[str, Any] = {

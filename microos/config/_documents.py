@@ -18,7 +18,7 @@ from microos._base.codec import encode_in_order
 from microos._base.hlc import HybridClock
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
-from microos._cluster.shutdown.handover import Backlog
+from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._security.access import actor
 from microos._values import UNTYPED
 from microos._values.tags import MARKER
@@ -211,7 +211,7 @@ class ClusterDocuments:
         account = acting.identity.name[: limits.LABEL_TEXT - len(self._node_name) - 1]
         return f"{account}@{self._node_name}"
 
-    def _unclaimed(self) -> Backlog | None:
+    def _unclaimed(self) -> HandoverBacklog | None:
         """Report the documents if they will be lost when the last nodes stop."""
         kernel, count = self._kernel, self.machine.count
         if (
@@ -220,7 +220,9 @@ class ClusterDocuments:
             or kernel.members.staying()
         ):
             return None
-        return Backlog(remaining=count, description=f"{count} documents", has_recipient=False)
+        return HandoverBacklog(
+            remaining=count, description=f"{count} documents", has_recipient=False
+        )
 
 
 def _resource(namespace: str, name: str) -> str:

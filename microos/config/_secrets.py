@@ -14,7 +14,7 @@ from typing import Any, Literal
 import msgspec
 
 from microos._base.codec import encode
-from microos._security.keyring import Keyring, SealError
+from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RejectedError
 
 FIELD = "microos.sealed"
@@ -33,7 +33,7 @@ def is_sealed(value: Any) -> bool:
 
 def seal(data: bytes, keyring: Keyring, nonce: bytes) -> bytes:
     """Return an encoded value as a sealed one, encoded as well."""
-    return encode({FIELD: keyring.seal_value(data, nonce)})
+    return encode({FIELD: keyring.encrypt_value(data, nonce)})
 
 
 def sealed_again(value: Any, keyring: Keyring, entropy: Callable[[int], bytes]) -> Any:
@@ -44,8 +44,8 @@ def sealed_again(value: Any, keyring: Keyring, entropy: Callable[[int], bytes]) 
         if keyring.is_current(sealed):
             return secret
         try:
-            return {FIELD: keyring.seal_value(keyring.open_value(sealed), entropy(12))}
-        except SealError:
+            return {FIELD: keyring.encrypt_value(keyring.decrypt_value(sealed), entropy(12))}
+        except DecryptionError:
             return secret  # Its key was removed too early.
 
     return resolve(value, [], again)
@@ -69,8 +69,8 @@ def opener(secrets: Secrets, keyring: Keyring | None, path: str) -> Callable[[An
                 "set MICROOS_SECRET"
             )
         try:
-            return msgspec.msgpack.decode(keyring.open_value(value[FIELD]))
-        except SealError as error:
+            return msgspec.msgpack.decode(keyring.decrypt_value(value[FIELD]))
+        except DecryptionError as error:
             raise RejectedError(
                 f"config {path!r} was sealed with a cluster secret that this program does not "
                 "have; add the old one to MICROOS_SECRET, or set the value again"

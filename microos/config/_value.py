@@ -23,8 +23,8 @@ from microos._base.handle import (
 )
 from microos._base.watch import Watch
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.incoming import Incoming
-from microos._cluster.combiner import Combiner
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
 from microos._values import Codec, InvalidValueError, codec_of
 from microos.config._documents import TIMEOUT
@@ -270,7 +270,7 @@ class DeclaredValues:
         self._resolver = resolver
         self._executor = executor
         runtime = kernel.runtime
-        self._updates: Combiner[_Snapshot] = Combiner(
+        self._updates: UpdateCombiner[_Snapshot] = UpdateCombiner(
             "config.updates", runtime.clock, runtime.random("config.updates"), kernel.tasks.spawn
         )
         kernel.telemetry.add_queues(self._updates.queues)
@@ -302,7 +302,7 @@ class DeclaredValues:
         )
         return tuple(dict.fromkeys(fault for found in responses.values() for fault in found))
 
-    async def _serve_faults(self, call: Incoming) -> bytes:
+    async def _serve_faults(self, call: IncomingCall) -> bytes:
         name, document = _decode_check(call.body)
         found = []
         for declared in tuple(self._declared):

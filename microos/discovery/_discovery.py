@@ -27,7 +27,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import Health, HealthAdvert, health_of
 from microos._cluster.membership.ring_membership import advert_of
 from microos._cluster.statistics import QueueStatistics
-from microos._security.access import Refused
+from microos._security.access import AccessDenied
 from microos.discovery._record import ServiceRecord, Subscription, decode_record, is_internal
 from microos.discovery._self_preservation import Guard
 from microos.errors import LimitError, RemoteProtocolError, UnauthorizedError
@@ -474,7 +474,9 @@ class Discovery(Handle):
             return True
         self._kernel.runtime.counters["admission.service"] += 1
         resource, why = f"cluster.announce/{service}", "the join token does not allow the service"
-        self._kernel.access_control.report_refusal(Refused(resource, "", member.name, why, True))
+        self._kernel.access_control.report_refusal(
+            AccessDenied(resource, "", member.name, why, True)
+        )
         return False
 
     def _read(

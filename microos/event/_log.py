@@ -17,7 +17,7 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError
 from microos.event._chunk import EventChunk, EventFilter, decode_chunk
@@ -227,7 +227,7 @@ class EventLog:
                 chunks.append(each)
         return chunks if reverse else chunks[::-1]
 
-    async def _answer(self, call: Incoming) -> bytes:
+    async def _answer(self, call: IncomingCall) -> bytes:
         """Answer a node without a log."""
         if not self._kernel.log.is_local:
             raise UnavailableError("this node has no log; ask another one")

@@ -10,7 +10,7 @@ from copy import copy
 
 import msgspec
 
-from microos._cluster.combiner import Combiner
+from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, RejectedError, UncertainError
 from microos.event._machine import (
@@ -46,7 +46,7 @@ class EventPublisher:
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._waiting: Combiner[list[_PendingPublish]] = Combiner(
+        self._waiting: UpdateCombiner[list[_PendingPublish]] = UpdateCombiner(
             "event.publish",
             self._clock,
             kernel.runtime.random("event.publish"),

@@ -27,12 +27,12 @@ from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
 from microos._base.types import NodeId
-from microos._cluster.calls.incoming import Incoming
-from microos._cluster.calls.peer import Later
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of
-from microos._cluster.notes import Ready
-from microos._cluster.shutdown.handover import Backlog
+from microos._cluster.notes import NodeReady
+from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import names_of
 from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event._chunk import EventChunk
@@ -131,7 +131,7 @@ class ChunkReplication:
         store.on_damage = self.wake
         kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
         kernel.calls.serve_inline(HOLDINGS, self._send_holdings)
-        kernel.telemetry.follow(Ready, self._joined)
+        kernel.telemetry.follow(NodeReady, self._joined)
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._include_last_events)
         kernel.readiness.add_condition(self._why_not_ready)
@@ -141,7 +141,7 @@ class ChunkReplication:
         """Look for missing chunks without waiting for the backoff to end."""
         self._wanted.set()
 
-    def _joined(self, note: Ready) -> None:
+    def _joined(self, note: NodeReady) -> None:
         self._has_joined = True
         self.wake()
 
@@ -292,7 +292,7 @@ class ChunkReplication:
         if self._handover_end is not None:
             self._handover_end = self._machine.last
 
-    def _backlog(self) -> Backlog | None:
+    def _backlog(self) -> HandoverBacklog | None:
         """Return the closed chunks that too few remaining nodes hold.
 
         The open chunk is part of the Raft state, which `_cluster/shutdown/vote_handover.py` takes
@@ -329,7 +329,7 @@ class ChunkReplication:
                 only_here.append(closed)
         if not remaining:
             return None
-        return Backlog(
+        return HandoverBacklog(
             remaining=remaining,
             description=_describe(only_here) if only_here else f"{remaining} replicas of chunks",
             has_recipient=True,
@@ -338,14 +338,14 @@ class ChunkReplication:
             is_at_risk=bool(only_here),
         )
 
-    def _unclaimed(self, held: Sequence[ClosedChunk]) -> Backlog | None:
+    def _unclaimed(self, held: Sequence[ClosedChunk]) -> HandoverBacklog | None:
         """Return the application's events if they disappear with the last nodes."""
         chunks: list[EventChunk | ClosedChunk] = [*held, self._machine.open]
         count = len({t for chunk in chunks for t in chunk.topics if not t.startswith("microos.")})
         if not count or self._kernel.log.is_durable():
             return None
         description = f"the retained events of {count} topics"
-        return Backlog(remaining=count, description=description, has_recipient=False)
+        return HandoverBacklog(remaining=count, description=description, has_recipient=False)
 
     def _obstacle(self, staying: Mapping[NodeId, RingAdvert]) -> str:
         names = names_of(self._kernel.members.all())
@@ -378,7 +378,7 @@ class ChunkReplication:
     def _is_stopping(self) -> bool:
         return self._kernel.members.health.phase == "draining"
 
-    def _send_holdings(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+    def _send_holdings(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         if body == encode(True):
             self.wake()  # The sender is stopping, so this is the last chance to fetch from it.
         closed, assigned = self._machine.closed, self._store.assigned()
@@ -389,7 +389,7 @@ class ChunkReplication:
             ChunkInventory(self._machine.last, lacking, declined, self._is_stopping, progress)
         )
 
-    async def _send_chunk(self, call: Incoming) -> bytes:
+    async def _send_chunk(self, call: IncomingCall) -> bytes:
         file = _decode_name(call.body)
         closed = next((each for each in self._machine.closed if each.file == file), None)
         if closed is not None:

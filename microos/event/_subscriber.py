@@ -33,8 +33,8 @@ import trio
 from microos._base.clock import next_second
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._cluster.calls.incoming import NO_METADATA, Incoming
-from microos._cluster.consensus.session import Session
+from microos._cluster.calls.incoming import NO_METADATA, IncomingCall
+from microos._cluster.consensus.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import Activity
 from microos._telemetry.metric import Counter
@@ -337,7 +337,7 @@ class GroupConsumer:
                 scope.cancel()
         self.notify()
 
-    async def _take_part(self, session: Session) -> None:
+    async def _take_part(self, session: NodeSession) -> None:
         """Be a member until the session is lost, or the node leaves.
 
         Raises:
@@ -371,7 +371,7 @@ class GroupConsumer:
     def _may_isolate(self) -> bool:
         return not any(each.core and each.core.is_isolating for each in self._groups.members)
 
-    async def _join(self, session: Session) -> None:
+    async def _join(self, session: NodeSession) -> None:
         """Join the group, and create it if it doesn't exist."""
         name, patterns, start = self.declared.group, self.declared.patterns, self.declared.start
         if start is None and all(pattern.startswith(PLATFORM_PREFIX) for pattern in patterns):
@@ -404,7 +404,7 @@ class GroupConsumer:
             after = page.position
         self._kernel.runtime.observe("event", GroupCreated(self.declared.group, backlog))
 
-    async def _work(self, core: ConsumerCore, session: Session, nursery: trio.Nursery) -> None:
+    async def _work(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
         """Take part until the node leaves and all partitions are given back."""
         while not (self._must_leave and not core.partitions):
             self._changed = trio.Event()
@@ -415,7 +415,7 @@ class GroupConsumer:
             with self._clock.timeout_at(core.deadline):
                 await self._changed.wait()
 
-    def _begin(self, core: ConsumerCore, session: Session, nursery: trio.Nursery) -> None:
+    def _begin(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
         """Start the handlers of all events that may begin now."""
         if self._leases.stopping.is_reached or self._has_stalled:
             core.leave()
@@ -439,7 +439,7 @@ class GroupConsumer:
             return True
         return self._leases.stopping.is_reached or self._has_stalled
 
-    async def _submit(self, session: Session, command: Command) -> None:
+    async def _submit(self, session: NodeSession, command: Command) -> None:
         """Commit a command, retrying until its outcome is known. Only a rejection is raised."""
         while True:
             try:
@@ -455,7 +455,7 @@ class GroupConsumer:
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         GroupMachine.unwrap(data)
 
-    async def _assign(self, core: ConsumerCore, session: Session) -> None:
+    async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
         """Compare the partitions of the core with those in the replicated state."""
         owned = self._groups.machine.owned(self.declared.group, (session.id, self._number))
         must_leave = self._must_leave
@@ -474,7 +474,7 @@ class GroupConsumer:
             if must_leave or (number in owned and owned[number].next is not None):
                 core.revoke(number)
 
-    async def _read(self, core: ConsumerCore, session: Session, nursery: trio.Nursery) -> None:
+    async def _read(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
         give_up_at = inf
         while True:
             self._has_room = trio.Event()
@@ -507,7 +507,7 @@ class GroupConsumer:
                 self._begin(core, session, nursery)
                 await trio.lowlevel.checkpoint()  # Let the handlers begin before the next read.
 
-    async def _report(self, core: ConsumerCore, session: Session) -> None:
+    async def _report(self, core: ConsumerCore, session: NodeSession) -> None:
         """Report the progress, at once if others wait for it."""
         number = 0
         while True:
@@ -534,7 +534,7 @@ class GroupConsumer:
     async def _process(
         self,
         core: ConsumerCore,
-        session: Session,
+        session: NodeSession,
         nursery: trio.Nursery,
         item: EventDelivery | DeadLetter,
     ) -> None:
@@ -563,7 +563,7 @@ class GroupConsumer:
                 self._changed.set()  # There may be a new deadline.
         self._begin(core, session, nursery)
 
-    async def _attempt(self, delivery: EventDelivery, session: Session) -> MicroosError | None:
+    async def _attempt(self, delivery: EventDelivery, session: NodeSession) -> MicroosError | None:
         """Like `_handle`, but after a failure also wait until the handler has really ended."""
         position, activity = delivery.found.position, Activity()
         self._leases.hold(activity, f"partitions of group {self.declared.group!r}", session)
@@ -600,7 +600,7 @@ class GroupConsumer:
         deadline = self._clock.now() + subscriber.timeout
         try:
             arguments, flags = _arguments(record, found, delivery.attempt, subscriber, name)
-            incoming = Incoming(
+            incoming = IncomingCall(
                 name,
                 arguments,
                 self._kernel.node,

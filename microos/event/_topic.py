@@ -17,7 +17,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_text
-from microos._security.access import Access
+from microos._security.access import Authorizer
 
 PLATFORM_PREFIX = "microos."
 """Topics of microos itself begin with it."""
@@ -95,7 +95,7 @@ def check_patterns(patterns: Sequence[str]) -> None:
             )
 
 
-def require_read(access: Access, patterns: Sequence[str]) -> None:
+def require_read(access: Authorizer, patterns: Sequence[str]) -> None:
     """Raise an UnauthorizedError if this program may not read one of these topics.
 
     Wildcards select only topics that it may read.

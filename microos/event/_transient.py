@@ -31,9 +31,9 @@ from microos._base.codec import Decoder, encode, type_name
 from microos._base.handle import in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator, Release
 from microos._base.types import NodeId
-from microos._cluster.calls.incoming import NO_METADATA, Handler, Incoming
+from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.outgoing import Outcome
-from microos._cluster.calls.peer import Later
+from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
 from microos._telemetry.durations import Durations
 from microos._telemetry.span_recorder import is_in_trace
@@ -355,7 +355,7 @@ class MessageBus:
 
     # Receiving.
 
-    def _receive(self, body: bytes, sender: NodeId, _: Later) -> bytes:
+    def _receive(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         """Accept messages before they are handled. Return the numbers of those that are refused."""
         refused = [n for n, sent in enumerate(_decode(body)) if not self._accept(sent, sender)]
         return encode(refused) if refused else b""
@@ -404,7 +404,7 @@ class MessageBus:
         )
 
     async def _handle(
-        self, subscriber: MessageSubscriber, sent: MessageEnvelope, sender: NodeId, _: Incoming
+        self, subscriber: MessageSubscriber, sent: MessageEnvelope, sender: NodeId, _: IncomingCall
     ) -> bytes:
         """Run a handler."""
         name, value = sent.subscription, bytes(sent.value)
@@ -412,7 +412,7 @@ class MessageBus:
             _array_2 + value + encode(sent.topic) if subscriber.takes_topic else (_array_1 + value)
         )
         deadline = self._clock.now() + subscriber.timeout
-        incoming = Incoming(
+        incoming = IncomingCall(
             name, arguments, sender, deadline, 1, NO_METADATA, 0, sent.span, is_own=True
         )
         failure: str | None = (

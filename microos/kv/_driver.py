@@ -27,12 +27,12 @@ from microos._base.alarm import Alarm
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
-from microos._cluster.calls.driver import TOGETHER_FROM
+from microos._cluster.calls.driver import BATCH_THRESHOLD
 from microos._cluster.calls.outgoing import Outcome
-from microos._cluster.calls.peer import Later
-from microos._cluster.combiner import Combiner
+from microos._cluster.calls.peer import DeferredResponder
+from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
-from microos._cluster.shutdown.handover import Backlog
+from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import QueueStatistics, names_of
 from microos._telemetry.durations import Durations
 from microos.errors import (
@@ -119,7 +119,7 @@ class StoreDriver:
         """By operation: the task that waits for it; None while that is not parked yet."""
         self._results: dict[int, object] = {}
         """Of completed operations, until their tasks run."""
-        self._later: dict[int, Later] = {}
+        self._later: dict[int, DeferredResponder] = {}
         self._handle = 0
         self._pumping = False
         self._reported: tuple[int, int] = (0, 0)
@@ -137,7 +137,7 @@ class StoreDriver:
         """Operations have begun whose requests are still to be sent."""
         self._alarm = Alarm(self._clock, self._deadline, self._wake)
         runtime = kernel.runtime
-        self.updates: Combiner[bytes | None] = Combiner(
+        self.updates: UpdateCombiner[bytes | None] = UpdateCombiner(
             "kv.updates", runtime.clock, runtime.random("kv.updates"), kernel.tasks.spawn
         )
         self._capacity = WeightedSemaphore("kv.operations", self._clock, limits.KV_OPERATIONS_MAX)
@@ -220,7 +220,7 @@ class StoreDriver:
             return self._kernel.ring.current()[0].number > 0
         return self._core is not None and self._core.ring.number > 0 and not self.under_replicated
 
-    def _handover_backlog(self) -> Backlog | None:
+    def _handover_backlog(self) -> HandoverBacklog | None:
         self.core.anti_entropy.shorten_grace(self._clock.now())
         self._alarm.moved()
         return handover_backlog(self._kernel, self.core)
@@ -279,7 +279,7 @@ class StoreDriver:
                 # Hot path: the task is parked and rescheduled, without an event or a channel.
                 number = begin(core, self._clock.now())
                 waiting[number] = None
-                if len(waiting) < TOGETHER_FROM or core.has_results:
+                if len(waiting) < BATCH_THRESHOLD or core.has_results:
                     self._pump(core)
                 else:
                     self._begun.set()
@@ -375,7 +375,7 @@ class StoreDriver:
     async def pause(self, seconds: float) -> None:
         await self._clock.sleep_until(self._clock.now() + seconds)
 
-    def _request(self, body: bytes, sender: NodeId, later: Later) -> bytes | None:
+    def _request(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes | None:
         """Answer a request of another node.
 
         Raises:

@@ -25,9 +25,9 @@ from microos._base.clock import Clock
 from microos._base.codec import Decoder
 from microos._base.hashing import xxh3
 from microos._base.types import unpacked
-from microos._cluster.consensus.queries import Query
+from microos._cluster.consensus.queries import MemberQuery
 from microos._cluster.kernel import Kernel
-from microos._cluster.shutdown.handover import Backlog
+from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._telemetry.metric_registry import Family, Sample
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.kv._durable_machine import (
@@ -139,13 +139,13 @@ class DurableStore:
         self._watchers: dict[int, dict[trio.Event, None]] = {}
         """By the hash of a name."""
         self._is_polling = False
-        self._reads = Query(
+        self._reads = MemberQuery(
             kernel, "microos.kv.durable", _decode_request, _decode_response, self._read
         )
-        self._updates = Query(
+        self._updates = MemberQuery(
             kernel, "microos.kv.turn", _decode_name, _decode_entry, self._in_turn, wait=TURN_WAIT
         )
-        self._polls = Query(
+        self._polls = MemberQuery(
             kernel,
             "microos.kv.changes",
             _decode_revision,
@@ -162,7 +162,7 @@ class DurableStore:
             kernel.tasks.on_start(self._tick)
             kernel.shutdown.add_handover("durable buckets", self._unclaimed)
 
-    def _unclaimed(self) -> Backlog | None:
+    def _unclaimed(self) -> HandoverBacklog | None:
         """Return the keys if they disappear with the last nodes, which have no data directory."""
         kernel, count = self._kernel, len(self.machine)
         if (
@@ -171,7 +171,7 @@ class DurableStore:
             or kernel.members.staying()
         ):
             return None
-        return Backlog(remaining=count, description=f"{count} keys", has_recipient=False)
+        return HandoverBacklog(remaining=count, description=f"{count} keys", has_recipient=False)
 
     # What buckets use. All deadlines are in seconds on the node's clock.
 

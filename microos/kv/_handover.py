@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from microos._base import limits
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import NO_ADVERT, advert_of
-from microos._cluster.shutdown.handover import Backlog
+from microos._cluster.shutdown.handover import HandoverBacklog
 from microos.ring.core import StoreCore
 from microos.ring.planner import REMOVALS, View
 from microos.ring.quorum import sources_needed
@@ -66,7 +66,7 @@ def draining_owners(ring: Ring, views: Iterable[View]) -> list[Owner]:
     ]
 
 
-def handover_backlog(kernel: Kernel, core: StoreCore) -> Backlog | None:
+def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     """Return the slots that a stopping node still owns, or whose entries the owners may lack."""
     ring, views, store = core.ring, kernel.members.adverts.views(), core.replica.store
     # Nodes that have just joined count too, even before gossip has delivered their advert.
@@ -92,7 +92,7 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> Backlog | None:
         if all(sum(owner in live for owner in row) >= sources_needed(len(row)) for row in rows):
             return None
     down = [owner for owner in ring.holdings if not core.is_up(owner)]
-    return Backlog(
+    return HandoverBacklog(
         remaining=slots,
         description=description,
         has_recipient=bool(recipients),

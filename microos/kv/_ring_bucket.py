@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from microos._base import limits
 from microos._base.handle import Executor
 from microos._base.types import Version
-from microos._security.access import Access
+from microos._security.access import Authorizer
 from microos.errors import MicroosError, RejectedError
 from microos.kv._bucket import Bucket, BucketOptions, batches
 from microos.kv._driver import StoreDriver
@@ -32,7 +32,7 @@ class RingBucket(Bucket[T]):
         self,
         options: BucketOptions,
         driver: StoreDriver,
-        access: Access,
+        access: Authorizer,
         durable: DurableNames,
         *,
         evict: bool,

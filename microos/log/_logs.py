@@ -15,7 +15,7 @@ import msgspec
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos.config._config import Config
 from microos.discovery._discovery import Discovery, nodes_with
@@ -116,7 +116,7 @@ class Logs(Handle):
             level_number(level)
         await self._levels.set(logger, level, seconds, timeout)
 
-    async def _answer(self, call: Incoming) -> bytes:
+    async def _answer(self, call: IncomingCall) -> bytes:
         try:
             return encode(recent.read(_decode_query(call.body), self._name))
         except ValueError as error:

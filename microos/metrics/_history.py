@@ -16,7 +16,7 @@ import msgspec
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.metric import OVERFLOW
@@ -184,7 +184,7 @@ class History(Handle):
             self._names[name] = None
         return name
 
-    async def _answer(self, call: Incoming) -> bytes:
+    async def _answer(self, call: IncomingCall) -> bytes:
         query = _decode_query(call.body)
         if query.period not in PERIODS:
             raise RejectedError(f"this node has no history of {query.period} s, only of {PERIODS}")

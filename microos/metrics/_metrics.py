@@ -22,7 +22,7 @@ from microos._base.exceptions import by_name
 from microos._base.handle import Handle
 from microos._base.types import BootId
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry import process_metrics
@@ -211,7 +211,7 @@ class Metrics(Handle):
                 for name in self._counters:
                     nursery.start_soon(self._exchange, name, HAND_OVER_TIMEOUT)
 
-    async def _answer(self, call: Incoming) -> bytes:
+    async def _answer(self, call: IncomingCall) -> bytes:
         question = _decode_counted(call.body)
         self._learn(question)
         return encode_in_order(self._counted(question.name))

@@ -19,10 +19,10 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health, health_of
-from microos._security.access import Refused
+from microos._security.access import AccessDenied
 from microos._telemetry import process_metrics as process
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric_registry import Family
@@ -142,7 +142,7 @@ class FoundUsage(msgspec.Struct, frozen=True):
     """Names of the nodes that did not answer."""
 
 
-class Refusal(Refused, frozen=True):
+class Refusal(AccessDenied, frozen=True):
     """Something that nodes have refused, or would have if the rules were enforced."""
 
     count: int
@@ -250,10 +250,10 @@ class Monitor(Handle):
             timeout: Nodes that answer later are named in `missing` [s].
         """
         answers, missing = await call_all(
-            self._kernel, REFUSALS, b"", list[tuple[Refused, tuple[int, float]]], timeout
+            self._kernel, REFUSALS, b"", list[tuple[AccessDenied, tuple[int, float]]], timeout
         )
-        counts: Counter[Refused] = Counter()
-        times: dict[Refused, float] = {}
+        counts: Counter[AccessDenied] = Counter()
+        times: dict[AccessDenied, float] = {}
         for found in answers.values():
             for refused, (count, last) in found:
                 counts[refused] += count
@@ -285,13 +285,13 @@ class Monitor(Handle):
             reason = self._kernel.readiness.missing_data() or "; ".join(failed)
         return Readiness(reason, checks)
 
-    async def _answer_checks(self, call: Incoming) -> bytes:
+    async def _answer_checks(self, call: IncomingCall) -> bytes:
         return encode(self._checks.results())
 
-    async def _answer_refusals(self, call: Incoming) -> bytes:
+    async def _answer_refusals(self, call: IncomingCall) -> bytes:
         return encode(list(self._kernel.access_control.refusals.items()))
 
-    async def _answer_usage(self, call: Incoming) -> bytes:
+    async def _answer_usage(self, call: IncomingCall) -> bytes:
         kernel, free, size = self._kernel, 0.0, 0.0
         if kernel.settings.data_dir is not None:
             with suppress(OSError):

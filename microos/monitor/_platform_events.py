@@ -34,7 +34,7 @@ import trio
 
 from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
-from microos._cluster.notes import Ready
+from microos._cluster.notes import NodeReady
 from microos._telemetry.span_recorder import OWN
 from microos.config._messages import Changed
 from microos.errors import MicroosError
@@ -96,7 +96,7 @@ class PlatformEvents:
         self._numbers = count(1)
         """Of own facts."""
         kernel.members.on_change(self._members_changed)
-        kernel.telemetry.follow(Ready, self._joined)
+        kernel.telemetry.follow(NodeReady, self._joined)
         kernel.telemetry.follow(BecameLeader, self._leads)
         kernel.telemetry.follow(BreakerMoved, self._breaker_moved)
         kernel.telemetry.follow(Changed, self._config_changed)
@@ -160,7 +160,7 @@ class PlatformEvents:
 
     # Facts about this node.
 
-    def _joined(self, _: Ready) -> None:
+    def _joined(self, _: NodeReady) -> None:
         self._ready.set()
         member = next(m for m in self._kernel.members.all() if m.node == self._kernel.node)
         self._add("member.joined", self._name, _about(member))

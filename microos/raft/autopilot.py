@@ -44,7 +44,7 @@ import msgspec
 from microos._base.types import Index, NodeId, region_of
 from microos.raft.bootstrap import voters_for
 from microos.raft.entry import Change, Configuration
-from microos.raft.sessions import LEVEL
+from microos.raft.sessions import CLUSTER_VERSION
 
 LAG_MAX = 1000
 """A node counts as caught up if it is at most this many entries behind the commit index."""
@@ -73,7 +73,7 @@ class MemberView(msgspec.Struct, frozen=True):
     host: str = ""
     writable: bool = True
     """Whether the node can write to its disk."""
-    level: int = LEVEL
+    level: int = CLUSTER_VERSION
     """The newest feature level that it supports."""
     linked: bool = True
     """Whether the leader has a link to it."""
@@ -189,7 +189,9 @@ def _is_cut_off(view: View) -> bool:
     return led >= view.dead_after and any(map(is_unreachable, view.configuration.members()))
 
 
-def common_level(configuration: Configuration, members: Mapping[NodeId, MemberView]) -> int:
+def common_cluster_version(
+    configuration: Configuration, members: Mapping[NodeId, MemberView]
+) -> int:
     """Return the newest feature level that all members of the group and all live nodes support."""
     alive = [node for node, member in members.items() if member.state == "alive"]
     nodes = dict.fromkeys((*configuration.members(), *alive))

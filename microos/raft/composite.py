@@ -40,7 +40,7 @@ from microos.raft.sessions import (
     Expire,
     FrozenSession,
     Open,
-    RaiseLevel,
+    RaiseClusterVersion,
     SessionEnded,
     SessionInfo,
     Sessions,
@@ -178,7 +178,7 @@ class Machines:
     ) -> bytes:
         """Apply `Open` or a command of the leader itself. They need no session."""
         body = _system_command(command.body) if command.machine == SYSTEM else None
-        if not isinstance(body, Open | Expire | Checkpoint | RaiseLevel):
+        if not isinstance(body, Open | Expire | Checkpoint | RaiseClusterVersion):
             return refused(
                 "RejectedError", "bad_request", "expected a command within a session; open one"
             )
@@ -217,7 +217,7 @@ class Machines:
                 result, system_events = self._sessions.end(sessions)
             case Checkpoint():
                 result, system_events = self._sessions.checkpoint(body)
-            case RaiseLevel(level):
+            case RaiseClusterVersion(level):
                 self.level = max(self.level, level)
                 result, system_events = Ended(()), ()
         events.extend((SYSTEM, event) for event in system_events)

@@ -30,7 +30,7 @@ from microos.errors import RemoteProtocolError
 from microos.raft.entry import Command, Stamp, decode_command
 from microos.raft.machine import Refused, refused
 
-LEVEL = 1
+CLUSTER_VERSION = 1
 """The newest feature level that this version supports.
 
 Raise it with any change that adds a command, a message or a field that older nodes must understand.
@@ -72,7 +72,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """[s]; None if the session has sent a keep-alive again, which restores its full ttl."""
 
 
-class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class RaiseClusterVersion(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Raises the feature level of the cluster, because all members support it.
 
     Commands of that level follow in the log. A member that does not support it ends here, so it
@@ -82,21 +82,23 @@ class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag=5):
     level: Annotated[int, msgspec.Meta(ge=1)]
 
 
-SystemCommand = Open | Close | Expire | Checkpoint | RaiseLevel
+SystemCommand = Open | Close | Expire | Checkpoint | RaiseClusterVersion
 decode_system_command: Decoder[SystemCommand] = Decoder(SystemCommand)
 
 
 def is_reserved(data: bytes) -> bool:
     """Return whether only the leader itself may append this encoded command.
 
-    `Expire` and `Checkpoint` follow from the deadlines that the leader has measured, `RaiseLevel`
+    `Expire` and `Checkpoint` follow from the deadlines that the leader has measured, `RaiseClusterVersion`
     from the versions of all members.
     """
     try:
         command = decode_command(data)
         if command.machine:
             return False
-        return isinstance(decode_system_command(command.body), Expire | Checkpoint | RaiseLevel)
+        return isinstance(
+            decode_system_command(command.body), Expire | Checkpoint | RaiseClusterVersion
+        )
     except RemoteProtocolError:
         return False
 

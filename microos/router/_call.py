@@ -22,7 +22,7 @@ from typing import Any
 
 from microos._base.handle import Executor
 from microos._base.types import Random
-from microos._cluster.calls.outgoing import CallerStreams, Waiter
+from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor
 from microos._telemetry.durations import Durations
@@ -92,9 +92,9 @@ class Caller:
         self.has_middleware = bool(of_kind("call", middleware) or self._attempt_middleware)
         self._timeout = timeout
         self._executor = executor
-        self._hedgeable: dict[Waiter, Hedgeable] = {}
+        self._hedgeable: dict[OutcomeWaiter, Hedgeable] = {}
         """Requests in flight that may be hedged, oldest first."""
-        self._hedges: dict[Waiter, Hedges] = {}
+        self._hedges: dict[OutcomeWaiter, Hedges] = {}
         """Of the late requests."""
         self._is_check_scheduled = False
         self._durations = Durations(
@@ -346,7 +346,7 @@ class Caller:
         attempt: Attempt,
     ) -> Answer:
         """Send the request; hedge it if it is late."""
-        waiter = Waiter()
+        waiter = OutcomeWaiter()
         cancel = post_request(self._kernel, call, body, attempt, waiter.settle)
         self._hedgeable[waiter] = Hedgeable(call, body, endpoint, tries, attempt, cancel)
         if not self._is_check_scheduled:

@@ -20,7 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from microos._base.callbacks import do_nothing
-from microos._cluster.calls.outgoing import Outcome, Waiter
+from microos._cluster.calls.outgoing import Outcome, OutcomeWaiter
 from microos._cluster.kernel import Kernel
 from microos._telemetry.span_recorder import CANCELLED
 from microos.errors import MicroosError
@@ -70,7 +70,7 @@ class Hedges:
         waiter: Wakes the task that waits for the outcome of the request.
     """
 
-    def __init__(self, request: Hedgeable, waiter: Waiter, kernel: Kernel) -> None:
+    def __init__(self, request: Hedgeable, waiter: OutcomeWaiter, kernel: Kernel) -> None:
         self._request = request
         self._waiter = waiter
         self._kernel = kernel
@@ -153,7 +153,7 @@ class Hedges:
         if not self._defers_to_others(self._request.attempt, error):
             raise error
         self._request.attempt.failed(error, self._clock.now())
-        self._waiter = Waiter()
+        self._waiter = OutcomeWaiter()
         return await self._waiter.wait(do_nothing)
 
     def end(self) -> None:

@@ -29,7 +29,7 @@ from microos._base.arguments import require_text
 from microos._base.codec import encode
 from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos.config._config import Config
 from microos.errors import MicroosError
@@ -144,7 +144,7 @@ class Routes(Handle):
         alive = [m.node for m in members if m.state is State.ALIVE and not m.is_client]
         return min(alive, default="") == self._kernel.node
 
-    async def _answer(self, call: Incoming) -> bytes:
+    async def _answer(self, call: IncomingCall) -> bytes:
         return encode(self._router._outcomes())
 
     async def _compare(self) -> None:

@@ -23,7 +23,7 @@ from math import inf
 import msgspec
 
 from microos._base.clock import Clock
-from microos._cluster.calls.incoming import Handler, Incoming
+from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos.errors import OverloadedError
 from microos.rpc.messages import Reply
 
@@ -83,7 +83,7 @@ class RateLimiter:
     def protect(self, handler: Handler) -> Handler:
         """Return a handler that refuses the calls above the limit, or lets them wait."""
 
-        async def answer(call: Incoming) -> bytes | Reply:
+        async def answer(call: IncomingCall) -> bytes | Reply:
             turn = self.turn(self._clock.now(), call.deadline)
             if turn is not None:
                 await self._clock.sleep_until(turn)
@@ -131,7 +131,7 @@ class LoadLimiter:
     def protect(self, handler: Handler) -> Handler:
         """Return a handler that refuses calls while too many run."""
 
-        async def answer(call: Incoming) -> bytes | Reply:
+        async def answer(call: IncomingCall) -> bytes | Reply:
             if self._running >= self.limit:
                 raise OverloadedError(
                     f"{call.endpoint} was not started: {self._running} calls of "

@@ -36,11 +36,11 @@ from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.contexts import in_context
 from microos._base.exceptions import about_request, without_groups
-from microos._cluster.calls.incoming import NO_METADATA, Handler, Incoming
+from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.activity import activity_context
 from microos._portal.proxy import Adapter, OwnLoop
-from microos._security.access import LEEWAY, Access, Identity
+from microos._security.access import LEEWAY, Authorizer, Identity
 from microos._telemetry.log_record import text_of
 from microos._values.errors import without_pydantic_input
 from microos.errors import (
@@ -128,7 +128,7 @@ def serve_endpoints(
     entropy: Callable[[int], bytes],
     middleware: Sequence[Middleware] = (),
     settings: RpcSettings,
-    access: Access,
+    access: Authorizer,
     instances: Callable[[str], int] = lambda service: 1,
 ) -> dict[str, Handler]:
     """Return a function for each endpoint of these services that answers its calls, by name.
@@ -179,7 +179,7 @@ def _bind(
     middleware: Sequence[Middleware],
     clock: Clock,
     idle: float,
-    access: Access,
+    access: Authorizer,
 ) -> Handler:
     """Return the function that answers the calls of an endpoint.
 
@@ -235,7 +235,7 @@ def _bind(
             ),
         )
 
-    async def run_in_steps(call: Call, incoming: Incoming) -> bytes:
+    async def run_in_steps(call: Call, incoming: IncomingCall) -> bytes:
         """Serve a call that has streams or middleware."""
         is_json, streams = bool(incoming.flags & JSON), incoming.streams
         arguments = await decode(incoming)
@@ -266,7 +266,7 @@ def _bind(
         body: bytes = await adapter.run_function(partial(endpoint.result, value, is_json=is_json))
         return body
 
-    async def run_while_valid(call: Call, incoming: Incoming, identity: Identity) -> bytes:
+    async def run_while_valid(call: Call, incoming: IncomingCall, identity: Identity) -> bytes:
         """Answer a call that may last longer than the token of its account."""
         left = identity.expires + LEEWAY - clock.wall()
         with clock.timeout_at(clock.now() + left) as scope:
@@ -278,7 +278,7 @@ def _bind(
         message = f"{name}: the token has expired or was revoked; call again with a new one"
         raise about_request(UnauthorizedError(message, reason="unauthenticated"))
 
-    async def answer(incoming: Incoming) -> bytes | Reply:
+    async def answer(incoming: IncomingCall) -> bytes | Reply:
         identity = None
         is_checked = needs_scope or access.mode != "off" or not access.is_known
         if (incoming.token or is_checked) and not incoming.is_own:
@@ -376,21 +376,21 @@ def _bind_function(
 # These functions run in the application's thread. Each has a twin for `def` handlers.
 
 
-async def _serve_async(endpoint: Endpoint, incoming: Incoming) -> bytes:
+async def _serve_async(endpoint: Endpoint, incoming: IncomingCall) -> bytes:
     value = await endpoint.handler(*_arguments(endpoint, incoming))
     return endpoint.result(value, is_json=bool(incoming.flags & JSON))
 
 
-def _serve(endpoint: Endpoint, incoming: Incoming) -> bytes:
+def _serve(endpoint: Endpoint, incoming: IncomingCall) -> bytes:
     value = endpoint.handler(*_arguments(endpoint, incoming))
     return endpoint.result(value, is_json=bool(incoming.flags & JSON))
 
 
-async def _arguments_async(endpoint: Endpoint, incoming: Incoming) -> tuple[Any, ...]:
+async def _arguments_async(endpoint: Endpoint, incoming: IncomingCall) -> tuple[Any, ...]:
     return _arguments(endpoint, incoming)
 
 
-def _arguments(endpoint: Endpoint, incoming: Incoming) -> tuple[Any, ...]:
+def _arguments(endpoint: Endpoint, incoming: IncomingCall) -> tuple[Any, ...]:
     if incoming.on_start is not None:
         incoming.on_start()
     return endpoint.arguments(incoming.body, is_json=bool(incoming.flags & JSON))

@@ -36,7 +36,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.handle import Handle, any_thread
 from microos._base.types import FencingToken, SessionId
 from microos._base.watch import Watch, Watches
-from microos._cluster.consensus.session import Session
+from microos._cluster.consensus.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.leases import ShutdownPhase
 from microos._cluster.statistics import QueueStatistics
@@ -82,7 +82,7 @@ class Lease(Handle):
     token: FencingToken
     """Fencing token. Greater than the token of every earlier grant in the cluster."""
 
-    def __init__(self, name: str, title: str, token: FencingToken, session: Session) -> None:
+    def __init__(self, name: str, title: str, token: FencingToken, session: NodeSession) -> None:
         self.name = name
         self._title = title
         self.token = token
@@ -302,7 +302,7 @@ class Lock(Handle):
         self._owner = next(sync._owners)  # Unique even if several threads ask.
         self._scope = trio.CancelScope()
         self._stop_watching: Callable[[], None] = do_nothing
-        self._session: Session | None = None
+        self._session: NodeSession | None = None
         self._token: FencingToken | None = None
         self._asked = False
         """Whether the log may contain this owner, as the holder or in the queue."""
@@ -419,7 +419,7 @@ class Lock(Handle):
                 # This node was cut off for longer than the ttl. Join the queue again.
 
     async def _acquire_in(
-        self, session: Session, phase: ShutdownPhase, latest_answer: float, deadline: float
+        self, session: NodeSession, phase: ShutdownPhase, latest_answer: float, deadline: float
     ) -> Lease:
         """Acquire the lock in a session.
 
@@ -450,7 +450,7 @@ class Lock(Handle):
             stop_watching()
         return Lease(self._name, self._title, self._token, session)
 
-    async def _ask(self, session: Session, deadline: float) -> None:
+    async def _ask(self, session: NodeSession, deadline: float) -> None:
         """Request the lock; return once it is granted or this owner is in the queue."""
         time = int(self._clock.wall() * 1e6)
         waits, node = self._wait > 0, self._sync._node
@@ -476,7 +476,7 @@ class Lock(Handle):
                 f"{self._title} is taken; pass wait=SECONDS to wait for it", reason="taken"
             )
 
-    async def _wait_for_turn(self, session: Session, deadline: float) -> None:
+    async def _wait_for_turn(self, session: NodeSession, deadline: float) -> None:
         """Wait in the queue until the lock is granted, the deadline passes or the session ends.
 
         Raises:
@@ -494,7 +494,7 @@ class Lock(Handle):
                 with self._clock.timeout_at(deadline):
                     await self._kernel.log.barrier(timeout=session.ttl)
 
-    def _not_granted(self, session: Session) -> MicroosError:
+    def _not_granted(self, session: NodeSession) -> MicroosError:
         if session.lost:
             return UnavailableError(
                 f"{self._title} was not acquired: this node's session ended while waiting; "
@@ -512,7 +512,7 @@ class Lock(Handle):
             reason="deadline",
         )
 
-    def _forget(self, session: Session) -> None:
+    def _forget(self, session: NodeSession) -> None:
         self._sync._locks.pop((session.id, self._owner), None)
 
     # Releasing.
@@ -523,7 +523,9 @@ class Lock(Handle):
         command = ReleaseLock(self._namespace, self._name, self._owner, lease.token)
         return self._start_release(lease._session, command)
 
-    def _start_release(self, session: Session, command: ReleaseLock | CancelAcquire) -> trio.Event:
+    def _start_release(
+        self, session: NodeSession, command: ReleaseLock | CancelAcquire
+    ) -> trio.Event:
         done = trio.Event()
         self._kernel.shutdown.leases.expect_release(done)
 
@@ -537,7 +539,9 @@ class Lock(Handle):
         self._kernel.tasks.spawn(release)
         return done
 
-    async def _submit_release(self, session: Session, command: ReleaseLock | CancelAcquire) -> None:
+    async def _submit_release(
+        self, session: NodeSession, command: ReleaseLock | CancelAcquire
+    ) -> None:
         """Submit a command until it is committed or the session has ended, which frees its locks.
 
         A node whose disk is full or hangs does not see that an entry is committed. So the leader

@@ -28,9 +28,9 @@ from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
 from microos._base.types import NodeId
 from microos._cluster.calls.broadcast import call_all
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
-from microos._cluster.calls.peer import Later
+from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._telemetry.background_sender import BackgroundSender
@@ -267,7 +267,7 @@ class Traces(Handle):
         with self._recorder.span(OWN, "delete"):
             await self._bucket.delete(id, timeout=timeout)
 
-    async def _forget(self, call: Incoming) -> bytes:
+    async def _forget(self, call: IncomingCall) -> bytes:
         id = _decode_id(call.body)
         self._listed.pop(id, None)
         self._recorder.forget(id)
@@ -277,11 +277,11 @@ class Traces(Handle):
         answers, missing = await call_all(self._kernel, SPANS, encode(ids), list[Span], timeout)
         return [span for spans in answers.values() for span in spans], missing
 
-    async def _answer_spans(self, call: Incoming) -> bytes:
+    async def _answer_spans(self, call: IncomingCall) -> bytes:
         ids = dict.fromkeys(_decode_ids(call.body))
         return encode(self._recorder.read(ids))
 
-    async def _answer_search(self, call: Incoming) -> bytes:
+    async def _answer_search(self, call: IncomingCall) -> bytes:
         query = _decode_query(call.body)
         oldest = self._clock.wall() - self._ttl
         stored = [trace for trace in self._listed.values() if trace.time >= oldest]
@@ -353,7 +353,7 @@ class Traces(Handle):
                     deadline = self._clock.now() + TIMEOUT
                     await self._kernel.calls.attempt(node, KEEP, encode(traces), deadline)
 
-    def _keep(self, body: bytes, sender: NodeId, _: Later) -> bytes:
+    def _keep(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         at = self._clock.now() + SETTLE
         for id, spans in _decode_keep(body).items():
             if id in self._due or len(self._due) < limits.TRACES_WAITING:
@@ -408,7 +408,7 @@ class Traces(Handle):
         for node in self._owners_of(trace.id):
             self._kernel.calls.post(node, LIST, encode(trace), deadline, do_nothing)
 
-    def _list(self, body: bytes, sender: NodeId, _: Later) -> bytes:
+    def _list(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         trace = _decode_summary(body)
         oldest = self._clock.wall() - self._ttl
         self._listed[trace.id] = trace

@@ -15,7 +15,7 @@ from typing import TypeVar
 import trio
 
 from microos._node.node import Node
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import MicroosError
 from microos.kv._bucket import Bucket
 from microos.settings import Settings
@@ -24,7 +24,7 @@ from tests.sim.scenario import Cluster
 
 T = TypeVar("T")
 
-SETTINGS = Settings.local(secret=key_text(b"a" * 32))
+SETTINGS = Settings.local(secret=format_key(b"a" * 32))
 """Tokens need a secret."""
 
 PACKAGES = (

@@ -16,9 +16,9 @@ from microos._base.codec import encode
 from microos._base.hashing import label_hash
 from microos._base.types import Address, Incarnation, NodeId, parse_address
 from microos._cluster.admission import admission, credentials
-from microos._cluster.admission.credentials import obtain
+from microos._cluster.admission.credentials import obtain_credentials
 from microos._cluster.consensus import observer as client
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.local_node import open_local_node
 from microos._cluster.membership.ring_membership import STATE_RING, RingAdvert
@@ -27,7 +27,7 @@ from microos._net.handshake import CHUNK, Bye, Connection, link_frame
 from microos._net.tls import Tls
 from microos._net.wire import FLAG_CONTROL, pack_preface
 from microos._security.join_token import parse_token
-from microos._security.keyring import Keyring, key_text
+from microos._security.keyring import Keyring, format_key
 from microos._storage.disk import Disk
 from microos._storage.memory import MemoryDisk
 from microos.config._secrets import FIELD
@@ -97,7 +97,9 @@ async def ask(cluster: Cluster, token: str, disk: MemoryDisk | None = None) -> s
     )
     settings = Settings.local(join_token=token)._with_token()
     try:
-        await obtain(runtime, settings, NodeId("ff" * 16), "stranger", Address("10.0.9.9", 1))
+        await obtain_credentials(
+            runtime, settings, NodeId("ff" * 16), "stranger", Address("10.0.9.9", 1)
+        )
     except (UnauthorizedError, UnavailableError) as error:
         return error.reason
     return ""
@@ -236,7 +238,7 @@ def test_a_machine_whose_admission_was_not_answered_joins_after_its_token_has_en
         await found(cluster)
         await join(cluster, 1)
         token, disk = await cluster[0].auth.cluster.create_join_token(), MemoryDisk()
-        answered = credentials.ask_for_admission
+        answered = credentials.request_admission
 
         async def unanswered(*args: Any) -> None:
             await answered(*args)
@@ -269,9 +271,9 @@ def test_new_keys_are_saved_once_the_disk_has_room(monkeypatch: pytest.MonkeyPat
         monkeypatch.setattr(admission, "write_small", write)
         is_full = True
         await cluster[0].auth.cluster.rotate_keys()
-        await cluster.sleep(2 * admission.LOOK_INTERVAL)
+        await cluster.sleep(2 * admission.POLL_INTERVAL)
         is_full = False
-        await cluster.sleep(2 * admission.LOOK_INTERVAL)
+        await cluster.sleep(2 * admission.POLL_INTERVAL)
 
         assert cluster[0]._kernel.admission is not None
         assert saved == [encode(cluster[0]._kernel.admission.keys.credentials)]
@@ -360,7 +362,7 @@ def test_a_stranger_with_an_expired_token_does_not_fill_the_log() -> None:
         token = await cluster[0].auth.cluster.create_join_token(lifetime=1.0)
         await cluster.sleep(2.0)
         group = cluster[0]._kernel.log.group
-        assert isinstance(group, Group)
+        assert isinstance(group, MemberGroup)
         before = group.machines.applied
 
         assert [await ask(cluster, token) for _ in range(5)] == ["token_expired"] * 5
@@ -384,7 +386,7 @@ def test_a_machine_returns_after_members_and_key_have_changed() -> None:
             lambda: "n3" in cluster[0].statistics().voters, 60.0, "n3 was a voter"
         )
         leading = cluster[cluster.leader()]._kernel.log.group
-        assert isinstance(leading, Group)
+        assert isinstance(leading, MemberGroup)
         leading.consensus.transfer(NodeId(cluster[3].id))
         await cluster.wait_until(
             lambda: cluster[3].statistics().role == "leader", 5.0, "n3 was the leader"
@@ -427,7 +429,7 @@ def test_no_call_fails_while_keys_are_replaced_and_machines_join_and_are_exclude
 
 
 def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
-    secret = key_text(b"a" * 32)
+    secret = format_key(b"a" * 32)
 
     async def assert_cannot_open(host: Any, old: Any, problem: str, **changes: Any) -> None:
         """Open a copy of the data directory of machine `old` in the runtime of a running node."""
@@ -758,7 +760,7 @@ def test_no_member_can_pose_as_another() -> None:
         assert leader.id != thief.node
         await cluster[2].config.set("limits", 1)
         async with cluster[1].sync.lock("ledger", ttl=30.0) as lease:
-            assert isinstance(thief.log.group, Group)
+            assert isinstance(thief.log.group, MemberGroup)
             sessions = thief.log.group.machines.sessions().items()
             own = next(id for id, info in sessions if info.node == thief.node)
             others = [id for id, info in sessions if info.node == cluster[1].id]

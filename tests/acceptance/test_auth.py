@@ -16,7 +16,7 @@ from microos._cluster.consensus.log import ReplicatedLog
 from microos._net.links import Links
 from microos._node.node import Node
 from microos._security.access import acting_as
-from microos._security.keyring import Keyring, key_text
+from microos._security.keyring import Keyring, format_key
 from microos._telemetry.log_record import record_of
 from microos.auth import _issuer as issuer
 from microos.auth import _passwords as passwords
@@ -39,7 +39,7 @@ from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-SETTINGS = Settings.local(secret=key_text(b"a" * 32))
+SETTINGS = Settings.local(secret=format_key(b"a" * 32))
 REDIRECT = "https://shop.example/back"
 VERIFIER = "v" * 43
 
@@ -577,7 +577,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(Links, "send_each", send_each)
     monkeypatch.setattr(Keyring, "seal", seal_datagram)
     places: dict[str, bytes] = {}
-    secrets: list[str] = ["correct horse", "battery staple", key_text(b"a" * 32)]
+    secrets: list[str] = ["correct horse", "battery staple", format_key(b"a" * 32)]
     keys: list[bytes] = [b"a" * 32]
 
     async def scenario(cluster: Cluster) -> None:
@@ -610,7 +610,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
 
         machine, keyring = a.auth._machine, a._kernel.keyring
         assert keyring is not None
-        keys.extend(keyring.open_value(key.sealed) for key in machine.keys.values())
+        keys.extend(keyring.decrypt_value(key.sealed) for key in machine.keys.values())
         for member in cluster.machines:
             files = member.platter.seen()
             assert any(name.endswith(".snap") for name in files)

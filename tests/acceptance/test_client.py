@@ -15,8 +15,8 @@ import trio
 import microos
 from microos._base.types import Index, NodeId, Term
 from microos._cluster.consensus import streamer
-from microos._cluster.consensus.feed import Applied, Chunk
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.feed import FeedEntries, FeedSnapshotChunk
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.streamer import StateStreamer
 from microos.gossip.members import State, listed_members
@@ -171,14 +171,16 @@ def test_a_client_does_not_need_to_reach_the_leader(seed: int) -> None:
     run_cluster(scenario, 6, seed=seed, first=5)
 
 
-def absurd(kind: str, group: Group, cluster: bytes) -> Iterator[Chunk | Applied]:
+def absurd(
+    kind: str, group: MemberGroup, cluster: bytes
+) -> Iterator[FeedSnapshotChunk | FeedEntries]:
     """Yield what a faulty member sends to a client."""
     machines = group.machines
     *chunks, last = machines.freeze()
 
-    def entry(offset: int, time: int) -> Applied:
+    def entry(offset: int, time: int) -> FeedEntries:
         index = Index(machines.applied + offset)
-        return Applied(NodeId(""), (Entry(Term(1), index, time, Kind.COMMAND, b"x"),))
+        return FeedEntries(NodeId(""), (Entry(Term(1), index, time, Kind.COMMAND, b"x"),))
 
     if kind == "entries first":
         yield entry(1, 1 << 60)
@@ -186,8 +188,8 @@ def absurd(kind: str, group: Group, cluster: bytes) -> Iterator[Chunk | Applied]
     if kind == "damaged":
         last = b"\xc1"
     for data in chunks:
-        yield Chunk(cluster, machines.epoch, machines.applied, data, False)
-    yield Chunk(cluster, machines.epoch, machines.applied, last, True)
+        yield FeedSnapshotChunk(cluster, machines.epoch, machines.applied, data, False)
+    yield FeedSnapshotChunk(cluster, machines.epoch, machines.applied, last, True)
     yield entry(5, 1 << 60) if kind == "gap" else entry(1, 0)
 
 
@@ -196,7 +198,9 @@ def test_a_client_survives_a_faulty_member(kind: str, monkeypatch: pytest.Monkey
     normal = StateStreamer._next
     faulty: list[str] = []
 
-    def send(self: StateStreamer, group: Group, position: Index, leader: NodeId) -> Iterator[Any]:
+    def send(
+        self: StateStreamer, group: MemberGroup, position: Index, leader: NodeId
+    ) -> Iterator[Any]:
         if faulty:
             return normal(self, group, position, leader)
         faulty.append(kind)
@@ -217,7 +221,7 @@ def test_a_client_survives_a_faulty_member(kind: str, monkeypatch: pytest.Monkey
 def record_copies(monkeypatch: pytest.MonkeyPatch, copies: list[Index]) -> None:
     """Add the index of each copy of the state that is made for clients from now on."""
 
-    class Snapshot(streamer._Snapshot):
+    class Snapshot(streamer._SharedSnapshot):
         def __init__(self, machines: Machines, members_only: Collection[int]) -> None:
             super().__init__(machines, members_only)
             copies.append(self.index)

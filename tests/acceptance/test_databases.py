@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.db import _backend as backend
 from microos.db._backend import RowQuery
 from microos.errors import (
@@ -288,7 +288,7 @@ def test_a_password_is_changed_without_a_restart_and_never_shown(server: Server)
             lambda: [s.health for s in cluster[1].db.all()] == ["critical"], 30.0, "it is critical"
         )
 
-    run_cluster(scenario, 2, seed=5, settings=Settings.local(secret=key_text(bytes(32))))
+    run_cluster(scenario, 2, seed=5, settings=Settings.local(secret=format_key(bytes(32))))
 
 
 def test_a_topic_at_its_quota_does_not_delay_the_events_of_others(

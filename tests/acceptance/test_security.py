@@ -17,7 +17,7 @@ from microos._base.types import Address, parse_address
 from microos._net.links import FOREIGN_INTERVAL
 from microos._net.notes import Foreign
 from microos._net.wire import Datagram
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import SettingsError, UnauthorizedError
 from microos.settings import _KINDS, Settings
 from microos.testing._sim.machine import PORT
@@ -28,7 +28,7 @@ from tests.sim.scenario import Cluster, run_cluster
 
 ROOT = Path(__file__).parents[2] / "microos"
 
-A, B = key_text(b"a" * 32), key_text(b"b" * 32)
+A, B = format_key(b"a" * 32), format_key(b"b" * 32)
 
 
 def sealed(*secrets: str) -> Settings:

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from microos._node.node import Node
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import MicroosError
 from microos.gossip.members import State
 from microos.ring.ring import seed_of, slot_of
@@ -388,7 +388,7 @@ A, B = b"a" * 32, b"b" * 32
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("secret", [key_text(A), None], ids=["sealed", "plain"])
+@pytest.mark.parametrize("secret", [format_key(A), None], ids=["sealed", "plain"])
 def test_encrypted_calls_and_store_operations_reveal_no_data(secret: str | None) -> None:
     work = Work(1)
     words = [b"work.again", b"tenant-of-a-call", b"secret-bucket", b"secret-key", b"secret-value"]
@@ -436,7 +436,7 @@ def test_key_rotation_under_load_fails_no_call() -> None:
             await cluster.sleep(1.0)
             stop.set()
 
-    settings = Settings.local(secret=key_text(A))
+    settings = Settings.local(secret=format_key(A))
     cluster = run_cluster(scenario, 5, seed=6, settings=settings, services=work)
 
     assert calls.errors == []

@@ -10,7 +10,7 @@ from microos._admin.output import plain
 from microos._admin.registry import Caller, operations
 from microos._base.clock import Clock, SystemClock
 from microos._base.codec import encode_in_order
-from microos._security.access import Access
+from microos._security.access import Authorizer
 from microos.rpc import messages as rpc
 
 
@@ -81,5 +81,7 @@ def decoded(message: ControlMessage) -> Item | Answer | Failure | End | Beat:
 
 async def invoke(node: Any, operation: str, /, clock: Clock | None = None, **arguments: Any) -> Any:
     """Run an admin operation without a connection or a policy, and return its result as JSON."""
-    caller = Caller(cast(Any, node), clock or SystemClock(), Access("", lambda denial: None), 5.0)
+    caller = Caller(
+        cast(Any, node), clock or SystemClock(), Authorizer("", lambda denial: None), 5.0
+    )
     return plain(await operations()[operation].invoke(caller, arguments))

@@ -34,7 +34,7 @@ from microos._net.links import Links
 from microos._net.network import Listener, Network
 from microos._net.system import LocalListener
 from microos._net.tls import Tls
-from microos._security.access import Access
+from microos._security.access import Authorizer
 from microos._security.keyring import Keyring
 from microos.config._config import ConfigItem
 from microos.config._layers import ConfigSource
@@ -339,7 +339,7 @@ class FakeNode:
         self.logs = FakeLogs()
         self.calls: list[tuple[str, bool, tuple[Any, ...], float, Selection | None]] = []
         self.published: list[tuple[str, Any]] = []
-        self.access = Access("", lambda refused: None)
+        self.access = Authorizer("", lambda refused: None)
         self.server = ControlConnections(cast(Any, self), SystemClock(), self.access)
         self.life: list[str] = []
         self.state: dict[str, object] = {}

@@ -18,7 +18,7 @@ from microos.event._events import GroupInfo
 from microos.kv._durable import DurableUsage
 from microos.log._recent import Line, recent
 from microos.monitor._monitor import ServiceHealth, Usage
-from microos.raft.sessions import LEVEL
+from microos.raft.sessions import CLUSTER_VERSION
 from tests.acceptance.test_kv import ready
 from tests.admin.nodes import FakeNode
 from tests.sim.scenario import Cluster, run_cluster
@@ -85,7 +85,7 @@ DAMAGES: dict[str, Damage] = {
     "warning: the connection between b and c fails": used("c", unheard=("b",)),
     "warning: z (host-z:1) has the same label": own(other_clusters=("z (host-z:1)",)),
     "warning: new features are refused, because c": own(
-        level_held_by=("c",), feature_level=LEVEL - 1
+        version_held_by=("c",), cluster_version=CLUSTER_VERSION - 1
     ),
     "warning: a has opened 900 of at most 1024": used("a", open_files=900),
     "warning: the store is nearly full: a uses 95%": lambda seen: replace(seen, memory=0.95),
@@ -123,7 +123,7 @@ def only_finding(*changes: Damage) -> Finding:
 
 
 def test_a_replaced_node_is_not_mistaken_for_an_older_version() -> None:
-    assert not findings(own(level_held_by=("c",), feature_level=LEVEL)(HEALTHY))
+    assert not findings(own(version_held_by=("c",), cluster_version=CLUSTER_VERSION)(HEALTHY))
 
 
 def test_durable_buckets_on_voters_without_a_data_directory_are_critical() -> None:
@@ -198,7 +198,8 @@ def test_the_missing_voter_is_named() -> None:
 
 def test_a_lost_node_is_not_said_to_run_an_older_version() -> None:
     found = only_finding(
-        changed("d", state="dead", usage=None), own(level_held_by=("d",), feature_level=LEVEL - 1)
+        changed("d", state="dead", usage=None),
+        own(version_held_by=("d",), cluster_version=CLUSTER_VERSION - 1),
     )
 
     assert found.problem == "d is dead and has copies of keys"

@@ -9,13 +9,13 @@ import trio
 
 from microos._admin.registry import Caller, operations
 from microos._base.clock import SystemClock
-from microos._security.access import ADMIN, Access, Identity, command_scope
+from microos._security.access import ADMIN, Authorizer, Identity, command_scope
 from microos.errors import NoQuorumError, UnauthorizedError
 from microos.router._routes import NAMESPACE
 from tests.admin.nodes import FakeNode
 
 
-def authorize(access: Access, operation: str, token: str = "", **arguments: Any) -> None:
+def authorize(access: Authorizer, operation: str, token: str = "", **arguments: Any) -> None:
     caller = Caller(cast(Any, FakeNode()), SystemClock(), access, 1.0, token)
     trio.run(caller.authorize, operations()[operation], arguments)
 
@@ -39,7 +39,7 @@ def test_the_state_of_a_node_needs_no_token_even_without_a_quorum() -> None:
     async def learn(timeout: float) -> None:
         raise NoQuorumError("there is no quorum")
 
-    access = Access("shop", lambda refused: None)
+    access = Authorizer("shop", lambda refused: None)
     access.replace([], "enforce")
     access.is_known, access.learn = False, learn
 
@@ -55,7 +55,7 @@ def test_documents_of_other_commands_need_more_than_the_scope_of_config() -> Non
     async def verify(token: str) -> Identity:
         return Identity("ann", frozenset(["config:write"]))
 
-    access = Access("shop", lambda refused: None)
+    access = Authorizer("shop", lambda refused: None)
     access.replace([], "enforce")
     access.verify = verify
 

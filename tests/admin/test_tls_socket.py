@@ -14,7 +14,7 @@ import trio
 from microos._admin.client import Client
 from microos._base import limits
 from microos._net.system import SystemNetwork
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import MicroosError, SettingsError, UnauthorizedError, UnavailableError
 from tests.admin.nodes import FakeNode, serving
 
@@ -27,7 +27,7 @@ async def against(
     user: Callable[[Client], T],
     *,
     key: bytes | None = A,
-    secret: str | None = key_text(A),
+    secret: str | None = format_key(A),
     cluster: str = "local",
 ) -> T:
     """Serve a node, and run `user` with a blocking client in a thread."""
@@ -54,7 +54,7 @@ async def test_a_client_with_the_secret_is_served() -> None:
         return client.call("config.get", path="limits")["value"]
 
     assert await against(user) == document
-    assert await against(user, secret=f"{key_text(A)},{key_text(B)}") == document
+    assert await against(user, secret=f"{format_key(A)},{format_key(B)}") == document
 
 
 async def test_another_thread_can_cancel_a_stream() -> None:
@@ -71,7 +71,9 @@ async def test_another_thread_can_cancel_a_stream() -> None:
 
 
 @pytest.mark.parametrize(
-    ("secret", "cluster"), [(key_text(B), "local"), (key_text(A), "other")], ids=["key", "label"]
+    ("secret", "cluster"),
+    [(format_key(B), "local"), (format_key(A), "other")],
+    ids=["key", "label"],
 )
 async def test_a_client_with_another_secret_is_refused(secret: str, cluster: str) -> None:
     with pytest.raises(

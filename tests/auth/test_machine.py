@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
-from microos._security.access import About, Rule
+from microos._security.access import AuditContext, Rule
 from microos.auth._machine import (
     ACCESS_LIFETIME,
     CODE_LIFETIME,
@@ -46,7 +46,7 @@ from microos.auth._messages import (
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
 
-ABOUT = About(0, "ann", "n0")
+ABOUT = AuditContext(0, "ann", "n0")
 NAMES = ("ann", "web", "billing")
 PAUSES = (0, 1, 300, ACCESS_LIFETIME, 10 * 24 * 3600)
 """Between two commands [s]."""

@@ -12,12 +12,12 @@ from microos._security.access import (
     ADMIN,
     ANY_ACCOUNT,
     ANYONE,
-    Access,
+    AccessDenied,
+    AccessPolicy,
     Actor,
+    Authorizer,
     Identity,
     Mode,
-    Policy,
-    Refused,
     Rule,
     acting_as,
     actor,
@@ -101,8 +101,8 @@ def refusal(
     public: bool = False,
 ) -> str:
     """Return the reason of the error for a call of the service `shop`; empty if it is allowed."""
-    refused: list[Refused] = []
-    access = Access("", refused.append)
+    refused: list[AccessDenied] = []
+    access = Authorizer("", refused.append)
     access.replace(rules, mode)
     try:
         access.check(resource, "shop", identity, scope=scope, public=public)
@@ -131,7 +131,7 @@ def test_a_declared_scope_is_needed_in_every_mode_and_rules_only_restrict_it(mod
 
 
 def test_no_rule_keeps_an_administrator_from_changing_the_rules() -> None:
-    access = Access("", lambda _: None)
+    access = Authorizer("", lambda _: None)
     access.replace([deny("microos.*", priority=9)], "enforce")
     admin = Identity("root", frozenset({ADMIN}))
 
@@ -142,7 +142,7 @@ def test_no_rule_keeps_an_administrator_from_changing_the_rules() -> None:
 
 
 def test_calls_carry_the_token_of_the_user_or_of_the_service() -> None:
-    access = Access("shop", lambda _: None)
+    access = Authorizer("shop", lambda _: None)
     access.own = Identity("shop", frozenset(), token="own")
     ann = Identity("ann", frozenset(), audience=frozenset({"orders"}), token="ann")
 
@@ -220,7 +220,7 @@ ASKED = st.tuples(
 def test_decisions_equal_those_of_a_naive_model(
     rules: list[Rule], asked: list[tuple[str, str, set[str] | None]]
 ) -> None:
-    policy = Policy(rules)
+    policy = AccessPolicy(rules)
     for resource, source, scopes in [*asked, *asked]:  # The second time from the cache.
         held = None if scopes is None else frozenset(scopes)
         found = policy.decide(resource, source, held)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.auth import _passwords as passwords
 from microos.auth import _secrets as secrets
 from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE, GuessLimiter, network_of
@@ -53,7 +53,7 @@ def test_secrets_cannot_be_guessed_with_commands(monkeypatch: pytest.MonkeyPatch
         await attempt("right")
         assert found == ["rate_limit", ""]
 
-    run_cluster(scenario, 1, seed=1, settings=Settings.local(secret=key_text(b"a" * 32)))
+    run_cluster(scenario, 1, seed=1, settings=Settings.local(secret=format_key(b"a" * 32)))
 
 
 def test_long_names_of_unknown_accounts_are_not_kept() -> None:

@@ -52,7 +52,7 @@ class Issuer:
     def signed(self, header: dict[str, Any] | None = None, **claims: Any) -> str:
         """Return a token with other claims or another header, signed with the right key."""
         head, body, _ = self.token().split(".")
-        seed = KEYRING.open_value(self.key.sealed)
+        seed = KEYRING.decrypt_value(self.key.sealed)
         private = {"kty": "OKP", "crv": "Ed25519", "x": text(self.key.public), "d": text(seed)}
         return str(
             jose().jwt.encode(

@@ -25,7 +25,7 @@ from time import monotonic
 import msgspec
 import trio
 
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import UnavailableError
 from tests.chaos.history import Recorder
 from tests.chaos.plan import MEMBERS, NODES, Fault
@@ -219,7 +219,7 @@ class Cluster:
         self.nursery = nursery
         self.history = folder / "history.jsonl"
         self.recorder = recorder
-        self.secret = key_text(os.urandom(32))
+        self.secret = format_key(os.urandom(32))
         self.store = 1
         self._folder = folder
         self._network = Network()

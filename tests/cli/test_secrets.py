@@ -10,7 +10,7 @@ from microos._cli.commands import run
 from microos._cli.daemon import main
 from microos._cli.secrets import read_secret
 from microos._net.system import SystemNetwork
-from microos._security.keyring import key_id, key_text, parse_keys
+from microos._security.keyring import format_key, key_id, parse_keys
 from microos.errors import SettingsError
 from tests.admin.nodes import FakeNode, serving
 from tests.cli.test_commands import microos
@@ -18,7 +18,7 @@ from tests.cli.test_commands import microos
 A, B = b"a" * 32, b"b" * 32
 
 
-def secret_file(folder: Path, text: str = key_text(A) + "\n", mode: int = 0o600) -> str:
+def secret_file(folder: Path, text: str = format_key(A) + "\n", mode: int = 0o600) -> str:
     path = folder / "secret"
     path.write_text(text)
     path.chmod(mode)
@@ -26,7 +26,7 @@ def secret_file(folder: Path, text: str = key_text(A) + "\n", mode: int = 0o600)
 
 
 def test_a_private_file_is_read(tmp_path: Path) -> None:
-    assert read_secret(secret_file(tmp_path)) == key_text(A)
+    assert read_secret(secret_file(tmp_path)) == format_key(A)
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o666])
@@ -58,7 +58,7 @@ def test_a_node_reads_its_secret_from_a_file_and_does_not_print_it(
 
     shown = capsys.readouterr().out
     assert "# secret is set, and hidden" in shown
-    assert key_text(A) not in shown
+    assert format_key(A) not in shown
 
 
 def test_an_invalid_secret_is_reported_without_showing_it(
@@ -79,12 +79,12 @@ async def test_the_secret_comes_from_the_option_or_the_environment(tmp_path: Pat
     async with serving(FakeNode(), SystemNetwork(), key=A) as address:
         command = ("services", "--json", "--node", str(address))
         from_file = await microos(*command, "--secret-file", secret_file(tmp_path))
-        from_variable = await microos(*command, MICROOS_SECRET=key_text(A))
+        from_variable = await microos(*command, MICROOS_SECRET=format_key(A))
         without = await microos(*command)
-        wrong = await microos(*command, MICROOS_SECRET=key_text(B))
+        wrong = await microos(*command, MICROOS_SECRET=format_key(B))
 
     assert from_file.stdout == from_variable.stdout != b""
     assert (from_file.returncode, from_variable.returncode) == (0, 0)
     assert (without.returncode, wrong.returncode) == (5, 5)
     assert b"pass --secret-file FILE or set MICROOS_SECRET" in without.stderr
-    assert key_text(B).encode() not in wrong.stderr
+    assert format_key(B).encode() not in wrong.stderr

@@ -12,7 +12,13 @@ import pytest
 import trio
 
 from microos._base.types import Address
-from microos._cluster.notes import DiskFull, DiskWritable, NotReady, OtherCluster, Ready
+from microos._cluster.notes import (
+    DiskFull,
+    DiskWritable,
+    NodeNotReady,
+    NodeReady,
+    OtherClusterRejected,
+)
 from microos._net.notes import SameIdentity
 from microos._node.open import open_in_runtime
 from microos._telemetry.log_record import record_of
@@ -31,7 +37,7 @@ def logged(cluster: Cluster, number: int, since: float = 0.0) -> list[str]:
     return [
         note.what.why
         for note in cluster.notes
-        if note.node == number and note.at >= since and isinstance(note.what, NotReady)
+        if note.node == number and note.at >= since and isinstance(note.what, NodeNotReady)
     ]
 
 
@@ -127,7 +133,7 @@ def test_a_node_that_starts_does_not_log_old_changes_as_news() -> None:
         for number in (1, 4):
             notes = [note for note in cluster.notes if note.node == number and note.at >= begun]
             kinds = [type(note.what) for note in notes]
-            early = notes[: kinds.index(Ready)]
+            early = notes[: kinds.index(NodeReady)]
             records = [record_of(note.source, note.what) for note in early]
             assert {record.event for record in records if record is not None} <= {
                 "node.opened",
@@ -217,7 +223,7 @@ def test_a_second_cluster_is_reported_by_both_or_not_created(seed: int) -> None:
         named = [
             (note.node, {note.what.ours, note.what.theirs})
             for note in cluster.notes
-            if isinstance(note.what, OtherCluster)
+            if isinstance(note.what, OtherClusterRejected)
         ]
         if not boots_last:
             assert clusters[1] == old

@@ -12,7 +12,7 @@ import trio.testing
 
 from microos._base import limits
 from microos._base.clock import SystemClock
-from microos._cluster.combiner import APPLY_MAX, CONFLICT_BACKOFF, GRACE, Combiner
+from microos._cluster.combiner import APPLY_MAX, CONFLICT_BACKOFF, GRACE, UpdateCombiner
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -87,14 +87,16 @@ class SeenError(Exception):
     """Raised by an update function."""
 
 
-def combiner(nursery: trio.Nursery, interval: float = 0.0) -> Combiner[State]:
+def combiner(nursery: trio.Nursery, interval: float = 0.0) -> UpdateCombiner[State]:
     def spawn(task: Callable[[], Awaitable[None]]) -> None:
         nursery.start_soon(task)
 
-    return Combiner("updates", SystemClock(), Random(1), spawn, interval)
+    return UpdateCombiner("updates", SystemClock(), Random(1), spawn, interval)
 
 
-async def call(updates: Combiner[State], register: Register, one: Call, chance: Random) -> None:
+async def call(
+    updates: UpdateCombiner[State], register: Register, one: Call, chance: Random
+) -> None:
     raises = chance.random() < 0.1
 
     def change(state: State) -> State:
@@ -179,7 +181,7 @@ async def test_the_interval_joins_single_updates_and_does_not_delay_callers_that
 ) -> None:
     register = Register(Random(1), faults=False)
 
-    async def update(updates: Combiner[State], times: int, begins: float = 0.0) -> None:
+    async def update(updates: UpdateCombiner[State], times: int, begins: float = 0.0) -> None:
         await trio.sleep_until(begins)
         for _ in range(times):
             await updates.update("k", register, lambda state: (*state, len(state)), 5.0)
@@ -204,7 +206,7 @@ async def test_a_value_that_is_refused_costs_only_its_own_caller(
 ) -> None:
     register = Register(Random(1), faults=False)
 
-    async def too_large(updates: Combiner[State]) -> None:
+    async def too_large(updates: UpdateCombiner[State]) -> None:
         with pytest.raises(LimitError):
             await updates.update("k", register, lambda state: (*state, TOO_LARGE), 5.0)
 
@@ -247,7 +249,7 @@ async def test_a_function_sees_the_context_of_its_caller_and_a_refusal_writes_no
     def change(state: State) -> State:
         raise SeenError(caller.get())
 
-    async def refused(updates: Combiner[State], name: str) -> None:
+    async def refused(updates: UpdateCombiner[State], name: str) -> None:
         caller.set(name)
         with pytest.raises(SeenError, match=name):
             await updates.update("k", register, change, 5.0)

@@ -8,13 +8,13 @@ import pytest
 
 from microos._cluster.consensus import driver as consensus
 from microos.errors import UnavailableError
-from microos.raft.sessions import LEVEL
+from microos.raft.sessions import CLUSTER_VERSION
 from tests.cluster.load import disturb
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-NEXT_LEVEL = LEVEL + 1
+NEXT_LEVEL = CLUSTER_VERSION + 1
 
 
 def install_next_version(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,22 +34,22 @@ def test_a_rolling_upgrade_enables_new_features_with_the_last_node(
         disturb(cluster)
         install_next_version(monkeypatch)
         for number in range(3):
-            assert cluster[number].statistics().feature_level == LEVEL
+            assert cluster[number].statistics().cluster_version == CLUSTER_VERSION
             with pytest.raises(UnavailableError, match=f"upgrade these nodes first: .*n{number}"):
-                cluster[number]._kernel.log.require_level(NEXT_LEVEL, "a new feature")
+                cluster[number]._kernel.log.require_cluster_version(NEXT_LEVEL, "a new feature")
             await cluster.stop(number)
             cluster.start(number)
             await cluster.machines[number].opened.wait()
             await cluster.ready()
             older = [f"n{other}" for other in range(number + 1, 3)]
-            assert sorted(cluster[number].statistics().level_held_by) == older
+            assert sorted(cluster[number].statistics().version_held_by) == older
 
         await cluster.wait_until(
-            lambda: all(node.statistics().feature_level == NEXT_LEVEL for node in cluster.nodes),
+            lambda: all(node.statistics().cluster_version == NEXT_LEVEL for node in cluster.nodes),
             5.0,
             "the level was raised",
         )
-        cluster[0]._kernel.log.require_level(NEXT_LEVEL, "a new feature")
+        cluster[0]._kernel.log.require_cluster_version(NEXT_LEVEL, "a new feature")
 
     run_cluster(scenario, 3, seed=seed)
 
@@ -60,10 +60,12 @@ def test_a_node_that_is_too_old_for_the_log_ends_and_says_so(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(
-            lambda: cluster[0].statistics().feature_level == NEXT_LEVEL, 5.0, "the level was raised"
+            lambda: cluster[0].statistics().cluster_version == NEXT_LEVEL,
+            5.0,
+            "the level was raised",
         )
         cluster.crash(0)
-        monkeypatch.setattr(consensus, "LEVEL", LEVEL)
+        monkeypatch.setattr(consensus, "LEVEL", CLUSTER_VERSION)
         cluster.start(0)
         await cluster.machines[0].opened.wait()
 

@@ -13,13 +13,13 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._base.types import Address, BootId, Incarnation, Index, NodeId, Revision, Term, packed
-from microos._cluster.calls.incoming import Incoming
-from microos._cluster.calls.streams import ItemsWanted
-from microos._cluster.consensus.driver import SnapshotRefused
-from microos._cluster.consensus.group import Group
-from microos._cluster.consensus.session_expiry import KeepAlive, KeepAliveAnswer
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.calls.streams import PullRequest
+from microos._cluster.consensus.driver import SnapshotRestoreFailed
+from microos._cluster.consensus.group import MemberGroup
+from microos._cluster.consensus.session_expiry import KeepAliveRequest, KeepAliveResponse
 from microos._cluster.consensus.sessions import SUBMIT
-from microos._cluster.consensus.snapshots import Got, Offer, Piece
+from microos._cluster.consensus.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
 from microos._cluster.formation.epochs import CONFIRM
 from microos._cluster.formation.join import STATE_CLUSTER
 from microos._cluster.membership.driver import CHANGE_INTERVAL, MANY_MEMBERS
@@ -50,15 +50,15 @@ from tests.sim.scenario import Cluster, run_cluster
 CHANNELS: dict[Channel, Any] = {
     Channel.GOSSIP: LinkMessage,
     Channel.RAFT: Message,
-    Channel.SESSION: KeepAlive | KeepAliveAnswer,
-    Channel.SNAPSHOT: Offer | Piece | Got,
+    Channel.SESSION: KeepAliveRequest | KeepAliveResponse,
+    Channel.SNAPSHOT: SnapshotOffer | SnapshotPiece | SnapshotAck,
 }
 BODIES: list[Any] = [
     AnyRequest,
     Many,
     Report,
     Command,
-    ItemsWanted,
+    PullRequest,
     EventRequest,
     LogQuery,
     TraceQuery,
@@ -76,7 +76,7 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
         await cluster.ready()
         async with cluster[0].sync.lock("press"):
             owner, group = cluster[0]._kernel, cluster[0]._kernel.log.group
-            assert isinstance(group, Group)
+            assert isinstance(group, MemberGroup)
             leader = next(node._kernel for node in cluster.nodes if node.id == group.leader)
             others = [node._kernel for node in cluster.nodes if node is not cluster[0]]
             faulty = next(other for other in others if other is not leader)
@@ -96,18 +96,18 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
                 leader.transport._frame(Channel.RAFT, faulty.node, faulty.local.boot, proposal)
 
             # Neither can it keep one alive, or say that it has ended.
-            answers: list[KeepAliveAnswer] = []
-            assert isinstance(faulty.log.group, Group)
+            answers: list[KeepAliveResponse] = []
+            assert isinstance(faulty.log.group, MemberGroup)
             faulty.log.group.sessions._answered = lambda answer, _: answers.append(answer)  # type: ignore[assignment, method-assign]
-            keep_alive = encode(KeepAlive(1, sessions))
+            keep_alive = encode(KeepAliveRequest(1, sessions))
             leader.transport._frame(Channel.SESSION, faulty.node, faulty.local.boot, keep_alive)
             group.sessions._sent[7] = 0.0, leader.node
-            answer = encode(KeepAliveAnswer(7, (), sessions))
+            answer = encode(KeepAliveResponse(7, (), sessions))
             owner.transport._frame(Channel.SESSION, faulty.node, faulty.local.boot, answer)
 
             await cluster.sleep(1.0)  # This would be cancelled.
             assert {*sessions} <= {*group.machines.sessions()}
-            assert answers[0] == KeepAliveAnswer(1, (), ())
+            assert answers[0] == KeepAliveResponse(1, (), ())
 
     run_cluster(scenario, nodes=3)
 
@@ -117,7 +117,7 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
         await cluster.ready()
         assert await cluster[0].config.set("orders", 1) == 1
         group = cluster[0]._kernel.log.group
-        assert isinstance(group, Group)
+        assert isinstance(group, MemberGroup)
         voters = group.machines.configuration.voters
         faulty = next(node for node in cluster.nodes if node.id not in voters)
         with pytest.raises(RejectedError, match="does not vote"):
@@ -128,7 +128,7 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
             bootstrap.Cluster(cluster[0]._kernel.local.files.identity.cluster, 2, voters)
         )
 
-        async def confirm(call: Incoming) -> bytes:
+        async def confirm(call: IncomingCall) -> bytes:
             return claim
 
         faulty._kernel.calls._handlers[CONFIRM] = confirm
@@ -163,7 +163,7 @@ def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> Non
         leader = next(n for n in cluster.nodes if groups[0] and n.id == groups[0].leader)
         follower = next(node for node in cluster.nodes if node is not leader)
         group = follower._kernel.log.group
-        assert isinstance(group, Group)
+        assert isinstance(group, MemberGroup)
         machines, term = group.machines, group.consensus.raft.term
         configuration = Configuration() if fault == "configuration" else machines.configuration
         mark = SnapshotMark(Index(machines.applied + 100), term, configuration, machines.time)
@@ -173,15 +173,15 @@ def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> Non
             invalid = encode((ConfigMachine.number, ConfigMachine.version, b"nonsense"))
             chunks = [*machines.freeze(without=[ConfigMachine.number]), invalid]
         data = encode_snapshot(mark, chunks)
-        offer = Offer(7, Snapshot(term, mark), len(data), xxh3(data))
+        offer = SnapshotOffer(7, Snapshot(term, mark), len(data), xxh3(data))
         with pytest.raises(RemoteProtocolError):
-            for message in (offer, Piece(7, 0, data)):
+            for message in (offer, SnapshotPiece(7, 0, data)):
                 follower._kernel.transport._frame(
                     Channel.SNAPSHOT, NodeId(leader.id), leader._kernel.local.boot, encode(message)
                 )
         await cluster.sleep(1.0)
         await follower.config.set("shop", 1)
-        refused = [n.what.node for n in cluster.notes if isinstance(n.what, SnapshotRefused)]
+        refused = [n.what.node for n in cluster.notes if isinstance(n.what, SnapshotRestoreFailed)]
         assert refused == ([] if fault == "configuration" else [leader.id])
 
     run_cluster(scenario, nodes=3)

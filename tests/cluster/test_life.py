@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from microos._base.codec import encode
 from microos._base.types import Address
-from microos._cluster.consensus.driver import Consensus
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.driver import RaftDriver
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.requests import PendingCommand
 from microos._cluster.consensus.sessions import SUBMIT
-from microos._cluster.notes import Quarantined, StorageFailed
+from microos._cluster.notes import LogQuarantined, StorageFailed
 from microos._net.notes import Foreign
 from microos._node.open import open_in_runtime
 from microos.config._config import ConfigItem
@@ -57,9 +57,9 @@ class Steps(trio.abc.Instrument):
 
 
 def test_other_tasks_run_while_a_node_applies_a_long_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    steps, turns, turn = Steps(), Counter[tuple[Consensus, int]](), Consensus.turn
+    steps, turns, turn = Steps(), Counter[tuple[RaftDriver, int]](), RaftDriver.turn
 
-    def counted(consensus: Consensus) -> None:
+    def counted(consensus: RaftDriver) -> None:
         turns[consensus, steps.count] += 1
         turn(consensus)
 
@@ -69,7 +69,7 @@ def test_other_tasks_run_while_a_node_applies_a_long_log(monkeypatch: pytest.Mon
         for _ in range(50):
             await cluster[0].config.set("document", "x" * 500)
         trio.lowlevel.add_instrument(steps)
-        monkeypatch.setattr(Consensus, "turn", counted)
+        monkeypatch.setattr(RaftDriver, "turn", counted)
         cluster.heal()
         await cluster.wait_until(lambda: cluster[2].config.read("document").version == 50, 30.0)
 
@@ -215,7 +215,7 @@ def test_a_damaged_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
         await cluster.wait_until(lambda: back.node is not None, 5.0, "it opened")
         assert cluster[victim].id != before
         assert "set aside" in cluster[victim].statistics().reason
-        quarantined = [n.what for n in cluster.notes if isinstance(n.what, Quarantined)]
+        quarantined = [n.what for n in cluster.notes if isinstance(n.what, LogQuarantined)]
         assert len(quarantined) == 1
         assert any(name.startswith("quarantine-1-wal-") for name in platter.seen())
         await cluster.ready(60.0)
@@ -595,7 +595,7 @@ def test_an_answered_command_does_not_wake_the_node_again() -> None:
         await cluster.ready()
         node = cluster[0]._kernel
         group = node.log.group
-        assert isinstance(group, Group)
+        assert isinstance(group, MemberGroup)
         # The task that waits for the answer has not run yet.
         group.consensus.requests.commands[0, 0] = PendingCommand(b"", lambda: None, result=b"")
         assert group.consensus.deadline > node.runtime.clock.now()

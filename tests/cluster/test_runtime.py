@@ -7,7 +7,7 @@ import logging
 import pytest
 
 import microos
-from microos._cluster.notes import Ready
+from microos._cluster.notes import NodeReady
 from microos.settings import Settings
 
 
@@ -37,4 +37,4 @@ async def test_without_an_observer_the_standard_library_logs(
     async with microos.open(settings=Settings.local()) as node:
         await node.wait_ready(30.0)
 
-    assert f"node.{Ready.__name__.lower()}" in caplog.messages
+    assert f"node.{NodeReady.__name__.lower()}" in caplog.messages

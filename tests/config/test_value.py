@@ -17,7 +17,7 @@ from microos._base.clock import SystemClock
 from microos._base.types import Index, SessionId, Term
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.kernel import Kernel
-from microos._security.access import Access
+from microos._security.access import Authorizer
 from microos._security.keyring import Keyring
 from microos.config._config import Config, ConfigItem
 from microos.config._machine import ConfigMachine
@@ -47,7 +47,7 @@ class OneNode:
         # Not shared by tests: a `SystemClock` is bound to the first event loop that reads it.
         self.runtime = SimpleNamespace(clock=SystemClock(), random=Random, entropy=urandom)
         self.recorder = new_recorder()
-        self.access = Access("", lambda refused: None)
+        self.access = Authorizer("", lambda refused: None)
         self.spawn = nursery.start_soon
         self._index = 0
         # This object plays all the parts of the kernel.

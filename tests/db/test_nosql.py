@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.db import _cassandra as cassandra_module
 from microos.db import _service as service
 from microos.db._backend import DatabaseBackend, open_backend
@@ -120,7 +120,7 @@ def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
         assert [text for text in told if "/pw" in text or "%2Fpw" in text] == []
 
     try:
-        run_cluster(scenario, 3, seed=1, settings=Settings.local(secret=key_text(bytes(32))))
+        run_cluster(scenario, 3, seed=1, settings=Settings.local(secret=format_key(bytes(32))))
     finally:
         relay.stop()
 

@@ -19,7 +19,7 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.db import _service as service
 from microos.db._backend import NEVER, DatabaseBackend, RowWrite, StoredRow, open_backend
 from microos.db._database import Database
@@ -322,7 +322,7 @@ def test_nodes_keep_using_a_server_through_a_new_password_a_crash_and_an_outage(
         told = [*errors, *map(repr, cluster.notes), repr(node.members()), repr(node.db.all())]
         assert [text for text in told if "/pw" in text or "%2Fpw" in text] == []
 
-    settings = Settings.local(secret=key_text(bytes(32)))
+    settings = Settings.local(secret=format_key(bytes(32)))
     with stack:
         run_cluster(scenario, 3, seed=1, settings=settings, within=300.0)
 

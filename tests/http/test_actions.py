@@ -20,13 +20,13 @@ import pytest
 import microos
 from microos import blocking
 from microos._base.limits import KEY_SIZE
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import ConflictError, OverloadedError, UncertainError
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-SECRET = key_text(bytes(range(KEY_SIZE)))
+SECRET = format_key(bytes(range(KEY_SIZE)))
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
 SECONDS = 8

@@ -28,7 +28,7 @@ import microos.trace
 from microos import blocking
 from microos._base.limits import KEY_SIZE
 from microos._security.access import Identity, acting_as
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.auth import current_identity
 from microos.http._authentication import (
     AsgiAuthMiddleware,
@@ -59,7 +59,7 @@ def answer() -> Iterator[str]:
 @pytest.fixture(scope="module")
 def tokens() -> Iterator[dict[str, Headers]]:
     """Headers with tokens of ann, who may take items, and of bob, who may not."""
-    settings = microos.Settings.local(secret=key_text(bytes(KEY_SIZE)))
+    settings = microos.Settings.local(secret=format_key(bytes(KEY_SIZE)))
     with blocking.open(stock, settings=settings) as node:
         found: dict[str, Headers] = {"nobody": {}, "forged": {"Authorization": "Bearer a.b.c"}}
         for name, scopes in (("ann", ["stock:write"]), ("bob", ["stock:read"])):

@@ -15,7 +15,7 @@ from microos import blocking
 from microos._admin import json_edits, registry
 from microos._admin.registry import operation, operations
 from microos._base.limits import KEY_SIZE
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.http import create_app
 from microos.http._endpoint import bindings
 
@@ -45,7 +45,7 @@ async def count(node: Any, last: int) -> AsyncIterator[int]:
 @pytest.fixture(scope="module")
 def connect() -> Iterator[Connect]:
     """Returns a client of a new application, with these scopes or else the token of the node."""
-    with blocking.open(settings=microos.Settings.local(secret=key_text(bytes(KEY_SIZE)))) as node:
+    with blocking.open(settings=microos.Settings.local(secret=format_key(bytes(KEY_SIZE)))) as node:
         node.wait_ready()
         secret = node.auth.accounts.create("ann", scopes=["admin", "kv:read", "kv:write"])
 

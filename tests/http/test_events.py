@@ -25,7 +25,7 @@ from microos._admin import registry
 from microos._admin.operations.event import publish_batch
 from microos._base.limits import KEY_SIZE
 from microos._portal.proxy import handle_of
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.http import create_app
 from microos.http._application import BODY_MAX
 from microos.http._endpoint import ApiRequest, HttpCaller, OperationEndpoint, StreamReader
@@ -41,7 +41,7 @@ JSON = JSONFormat()
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[blocking.Node]:
-    settings = microos.Settings.local(name="shop-1", secret=key_text(bytes(KEY_SIZE)))
+    settings = microos.Settings.local(name="shop-1", secret=format_key(bytes(KEY_SIZE)))
     with blocking.open(settings=settings) as node:
         node.wait_ready()
         yield node

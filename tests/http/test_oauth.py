@@ -27,7 +27,7 @@ import microos
 from microos import blocking
 from microos._admin.registry import operations
 from microos._base.limits import KEY_SIZE
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.auth._secrets import WRONG_MAX, WRONG_PAUSE
 from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import OverloadedError
@@ -99,7 +99,7 @@ class Server:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    key, folder = key_text(bytes(KEY_SIZE)), tmp_path_factory.mktemp("oauth")
+    key, folder = format_key(bytes(KEY_SIZE)), tmp_path_factory.mktemp("oauth")
     with Processes(folder, MICROOS_SECRET=key) as nodes:
         nodes.form(3, "--http", "127.0.0.1:0")
         settings = microos.Settings.local(cluster=CLUSTER, secret=key)
@@ -216,7 +216,9 @@ def test_each_node_is_an_issuer_whose_tokens_all_nodes_accept(server: Server) ->
 
 @pytest.mark.parametrize("configured", ["", "https://login.example/auth"])
 def test_the_issuer_of_a_mounted_server_is_its_public_url(configured: str) -> None:
-    settings = microos.Settings.local(secret=key_text(bytes(KEY_SIZE)), auth={"issuer": configured})
+    settings = microos.Settings.local(
+        secret=format_key(bytes(KEY_SIZE)), auth={"issuer": configured}
+    )
     with blocking.open(settings=settings) as node:
         secret = node.auth.accounts.create("billing")
         client = TestClient(Starlette(routes=[Mount("/oauth", create_app(node))]))

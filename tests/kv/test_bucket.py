@@ -24,9 +24,9 @@ import trio.testing
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import Version
-from microos._cluster.combiner import Combiner
+from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
-from microos._security.access import Access
+from microos._security.access import Authorizer
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -69,7 +69,7 @@ class Local:
         )
         if formed:
             self.core.receive(formed_ring(), self.now)
-        self.updates: Combiner[bytes | None] = Combiner(
+        self.updates: UpdateCombiner[bytes | None] = UpdateCombiner(
             "kv.updates",
             SystemClock(),
             random.Random(1),
@@ -106,7 +106,7 @@ class Local:
 
     def kv(self) -> Kv:
         runtime = SimpleNamespace(clock=SimpleNamespace(now=lambda: self.now))
-        kernel = SimpleNamespace(access=Access("", lambda refused: None), runtime=runtime)
+        kernel = SimpleNamespace(access=Authorizer("", lambda refused: None), runtime=runtime)
         durable = cast(Any, SimpleNamespace(declared=DurableNames()))
         return Kv(cast(Kernel, kernel), cast(StoreDriver, self), durable, LossMachine(), 5.0)
 

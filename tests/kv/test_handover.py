@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from microos._cluster.notes import Draining, HandoverIncomplete, InMemoryDataDropped
+from microos._cluster.notes import HandoverIncomplete, InMemoryDataDropped, NodeDraining
 from microos.errors import LimitError, NoQuorumError
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
@@ -68,7 +68,7 @@ def test_old_nodes_that_stop_together_wait_for_new_ones_that_are_not_ready(in_me
     settings = SLOW.replace(shutdown={"stall_timeout": 6.0})
     cluster = run_cluster(scenario, 6, first=0, settings=settings)
 
-    assert max(note.seconds for note in noted(cluster, Draining)) > 15.0
+    assert max(note.seconds for note in noted(cluster, NodeDraining)) > 15.0
     assert not noted(cluster, HandoverIncomplete) + noted(cluster, InMemoryDataDropped)
 
 

@@ -24,7 +24,7 @@ from microos._net import certificates
 from microos._net.network import Stream
 from microos._net.tls import ALPN, Session, Tls, _pem_file
 from microos._net.tls_stream import SealedStream, seal
-from microos._security.keyring import Keyring, SealError
+from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RemoteProtocolError
 from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules
@@ -72,7 +72,7 @@ async def handshake(dialler: Session, acceptor: Session, *, head_size: int = 0) 
         try:
             head = await stream.receive_some(size) if size else b""
             results[name] = await seal(stream, session, SystemClock(), head)
-        except (SealError, trio.BrokenResourceError) as error:
+        except (DecryptionError, trio.BrokenResourceError) as error:
             results[name] = error
             await stream.aclose()
 
@@ -90,7 +90,7 @@ async def connected() -> tuple[SealedStream, SealedStream]:
 
 
 def reason_of(result: SealedStream | BaseException) -> str:
-    assert isinstance(result, SealError), result
+    assert isinstance(result, DecryptionError), result
     return result.reason
 
 
@@ -204,7 +204,7 @@ def _handshake_without_checks(session: Session) -> bool:
     except ssl.SSLWantReadError:
         return False
     except ssl.SSLError as error:
-        raise SealError(str(error)) from error
+        raise DecryptionError(str(error)) from error
     return True
 
 
@@ -319,7 +319,7 @@ def test_certificate_names_round_trip(label: str, name: str, node: str) -> None:
 def test_certificate_must_name_exactly_one_node_of_this_cluster(
     names: list[tuple[str, str]],
 ) -> None:
-    with pytest.raises(SealError) as caught:
+    with pytest.raises(DecryptionError) as caught:
         certificates.node_of(names, "shop")
 
     assert caught.value.reason == "unauthenticated"
@@ -458,7 +458,7 @@ def test_invalid_handshake_raises_only_seal_error(data: bytes, server: bool) -> 
         session.feed(data[at : at + 7])
         try:
             assert not session.do_handshake()
-        except SealError:
+        except DecryptionError:
             session.data_to_send()
             break
 
@@ -496,7 +496,7 @@ def test_damaged_handshake_raises_only_seal_error(flight: int, place: int, flip:
         one, other = number % 2, 1 - number % 2
         try:
             done[one] = done[one] or sides[one].do_handshake()
-        except SealError:
+        except DecryptionError:
             return
         data = bytearray(sides[one].data_to_send())
         if number == flight and data:

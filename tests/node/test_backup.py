@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.config._config import ConfigVersion
 from microos.errors import RejectedError, UncertainError
 from microos.settings import Settings
@@ -13,7 +13,7 @@ from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-SECRET = key_text(bytes(range(32)))
+SECRET = format_key(bytes(range(32)))
 
 
 async def token_of(cluster: Cluster, number: int) -> int:

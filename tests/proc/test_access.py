@@ -13,13 +13,13 @@ from microos._admin.client import Client
 from microos._admin.registry import operations
 from microos._base.limits import KEY_SIZE
 from microos._cli.commands import run
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import RejectedError, UnauthorizedError
 from tests.proc.processes import CLUSTER, Process, Processes
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-SECRET = key_text(bytes(range(KEY_SIZE)))
+SECRET = format_key(bytes(range(KEY_SIZE)))
 
 Microos = Callable[..., str]
 
@@ -153,7 +153,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
 
     # The password of the only administrator is lost.
     assert "without the cluster secret" in microos("account recover ann")
-    wrong = key_text(bytes(KEY_SIZE))
+    wrong = format_key(bytes(KEY_SIZE))
     assert microos("account recover ann", secret=wrong).startswith("5 ")
     new = microos("account recover ann", secret=SECRET)
     ann = microos("token issue ann", new)

@@ -9,13 +9,13 @@ import pytest
 
 import microos
 from microos import blocking
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import UnauthorizedError
 from tests.proc.processes import CLUSTER, Processes, eventually, persistently
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-SECRET = key_text(b"a" * 32)
+SECRET = format_key(b"a" * 32)
 
 
 def test_tokens_are_issued_and_revoked_after_the_leader_was_killed(tmp_path: Path) -> None:

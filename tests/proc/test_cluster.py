@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from microos._base.limits import KEY_SIZE
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import NoQuorumError, RejectedError, UnavailableError
 from tests.proc.processes import Process, Processes, eventually, persistently, set_version
 
@@ -110,7 +110,7 @@ def test_node_bound_to_all_addresses_is_reached_at_the_advertised_one(
     nodes: Processes, tmp_path: Path
 ) -> None:
     secret = tmp_path / "secret"
-    secret.write_text(key_text(bytes(range(KEY_SIZE))))
+    secret.write_text(format_key(bytes(range(KEY_SIZE))))
     secret.chmod(0o600)
     first, second = nodes.make(2, "--secret-file", str(secret), "--preset", "local")
     port = first.address.rpartition(":")[2]

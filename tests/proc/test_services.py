@@ -19,7 +19,7 @@ import pytest
 
 from microos import errors
 from microos._base import limits
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.errors import LimitError
 from tests.proc.processes import (
     TIMEOUT,
@@ -178,7 +178,7 @@ def test_calls_reach_a_node_after_a_restart_even_if_it_was_stopped(
 
 
 def test_key_rotation_fails_no_call(tmp_path: Path, workers: Workers) -> None:
-    old, new = key_text(b"a" * 32), key_text(b"b" * 32)
+    old, new = format_key(b"a" * 32), format_key(b"b" * 32)
     secret = tmp_path / "secret"
     secret.write_text(old)
     secret.chmod(0o600)

@@ -17,7 +17,7 @@ import pytest
 from click.shell_completion import ShellComplete
 
 from microos._cli.commands import cli
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from tests.cli import terminal
 from tests.cli.terminal import Ended
 from tests.proc.processes import CLUSTER, Process, Processes, eventually, free_port
@@ -25,7 +25,7 @@ from tests.proc.processes import CLUSTER, Process, Processes, eventually, free_p
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
 SHOP = Path(__file__).parents[2] / "examples" / "shop.py"
-SECRET = key_text(bytes(32))
+SECRET = format_key(bytes(32))
 SERVICES = {
     "orders": ["archive", "find", "place"],
     "payments": ["charge"],

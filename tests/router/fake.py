@@ -15,7 +15,7 @@ from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.kernel import Kernel
 from microos._cluster.runtime import Runtime
-from microos._security.access import Access
+from microos._security.access import Authorizer
 from microos._telemetry.metric_registry import Registry
 from microos.discovery._discovery import Discovery
 from microos.discovery._record import ServiceRecord
@@ -106,10 +106,10 @@ class FakeKernel:
         self.metrics = Registry()
         self.recorder = new_recorder()
         self.health = FakeHealth()
-        self.access = Access("", lambda refused: None)
+        self.access = Authorizer("", lambda refused: None)
         self.node = node(0)
         self.settings = Settings()
-        self.access = Access("", lambda refused: None)
+        self.access = Authorizer("", lambda refused: None)
         self.reason = str
         self.sent: list[Sent] = []
         self.notes: list[object] = []

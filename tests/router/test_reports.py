@@ -16,7 +16,7 @@ from microos._base.codec import encode
 from microos._cluster.membership.health import (
     STATE_HEALTH,
     HealthAdvert,
-    OwnHealth,
+    HealthAnnouncer,
     health_of,
     name_hash,
 )
@@ -86,7 +86,7 @@ class Caller:
         membership: Any = SimpleNamespace(ask=partial(world.do, process))
         kernel = SimpleNamespace(
             runtime=SimpleNamespace(clock=clock, random=lambda consumer: random),
-            members=SimpleNamespace(health=OwnHealth(membership, clock)),
+            members=SimpleNamespace(health=HealthAnnouncer(membership, clock)),
         )
         self.reports = FailureReports(cast(Any, kernel))
         self.pools: dict[str, Pool] = {}

@@ -12,7 +12,14 @@ from hypothesis import strategies as st
 from microos._base import limits
 from microos._base.types import BootId
 from microos._net import wire
-from microos._security.keyring import Keyring, Replays, SealError, key_id, key_text, parse_keys
+from microos._security.keyring import (
+    DecryptionError,
+    Keyring,
+    ReplayWindows,
+    format_key,
+    key_id,
+    parse_keys,
+)
 from microos.errors import RemoteProtocolError
 
 A, B, C = (bytes([number]) * 32 for number in (1, 2, 3))
@@ -29,7 +36,7 @@ def keyring(*keys: bytes, label: str = "shop") -> Keyring:
 def reason_of(opener: Keyring, sealer: Keyring, *, sender: int = 7, head: bytes = HEAD) -> str:
     """Return the reason why `opener` rejects a payload of `sealer`."""
     sealed = sealer.seal(BootId(7), 1, HEAD, b"payload")
-    with pytest.raises(SealError) as caught:
+    with pytest.raises(DecryptionError) as caught:
         opener.open(sealer.sealing, BootId(sender), 1, head, sealed)
     opener.check()
     return caught.value.reason
@@ -39,8 +46,8 @@ def reason_of(opener: Keyring, sealer: Keyring, *, sender: int = 7, head: bytes 
 
 
 def test_keys_are_parsed_from_base64_and_hex() -> None:
-    assert parse_keys(key_text(A)) == parse_keys(A.hex()) == (A,)
-    assert parse_keys(f" {key_text(B)} ,\n{A.hex().upper()}\n") == (B, A)
+    assert parse_keys(format_key(A)) == parse_keys(A.hex()) == (A,)
+    assert parse_keys(f" {format_key(B)} ,\n{A.hex().upper()}\n") == (B, A)
 
 
 @given(st.text(max_size=43))
@@ -62,7 +69,7 @@ def test_keys_with_equal_ids_are_rejected() -> None:
             break
 
     with pytest.raises(ValueError, match="keys 1 and 3 have the same id"):
-        parse_keys(",".join(map(key_text, (other, A, key))))
+        parse_keys(",".join(map(format_key, (other, A, key))))
 
 
 # Sealing.
@@ -102,9 +109,9 @@ def test_plain_and_sealed_nodes_reject_each_other() -> None:
     plain = wire.pack_datagram(5, BootId(7), 1, b"x")
     sealed = wire.pack_datagram(5, BootId(7), 1, b"x", keyring())
 
-    with pytest.raises(SealError) as at_sealed:
+    with pytest.raises(DecryptionError) as at_sealed:
         wire.unpack_datagram(plain, 5, keyring())
-    with pytest.raises(SealError) as at_plain:
+    with pytest.raises(DecryptionError) as at_plain:
         wire.unpack_datagram(sealed, 5)
 
     assert (at_sealed.value.reason, at_plain.value.reason) == ("plain", "sealed")
@@ -122,7 +129,7 @@ def test_another_key_with_the_same_id_does_not_open() -> None:
     ring = keyring(A)
     sealed = ring.seal(BootId(7), 1, HEAD, b"payload")
     ring.replace((twin,))
-    with pytest.raises(SealError):
+    with pytest.raises(DecryptionError):
         ring.open(key_id(A), BootId(7), 1, HEAD, sealed)
 
 
@@ -146,7 +153,7 @@ def test_replaced_keys_apply_to_the_next_packet() -> None:
     assert ring.open(key_id(A), BootId(7), 1, HEAD, before) == b"before"
     assert keyring(B).open(key_id(B), BootId(7), 2, HEAD, after) == b"after"
     ring.replace((B,))
-    with pytest.raises(SealError, match="expected a key of"):
+    with pytest.raises(DecryptionError, match="expected a key of"):
         ring.open(key_id(A), BootId(7), 1, HEAD, before)
 
 
@@ -155,7 +162,7 @@ def test_only_authenticated_senders_are_remembered_up_to_a_limit() -> None:
     sealed = sealer.seal(BootId(1), 1, HEAD, b"x")
 
     for boot in range(2, 100):
-        with pytest.raises(SealError):
+        with pytest.raises(DecryptionError):
             ring.open(ring.sealing, BootId(boot), 1, HEAD, sealed)
     assert len(ring._ciphers) == 0
     ring.open(ring.sealing, BootId(1), 1, HEAD, sealed)
@@ -198,7 +205,7 @@ def test_authorities_depend_on_keys_and_label() -> None:
 def test_replay_window_matches_a_set_of_accepted_counters(
     packets: list[tuple[BootId, int]], recent: int
 ) -> None:
-    replays = Replays()
+    replays = ReplayWindows()
     taken: dict[BootId, set[int]] = {}
     begun: dict[BootId, int] = {}
 
@@ -218,7 +225,7 @@ def test_replay_window_matches_a_set_of_accepted_counters(
 
 
 def test_the_least_recent_sender_is_removed_first() -> None:
-    replays = Replays()
+    replays = ReplayWindows()
 
     for boot in range(1, limits.SENDERS_MAX + 2):
         replays.begin(BootId(boot), 1, 0)
@@ -229,4 +236,4 @@ def test_the_least_recent_sender_is_removed_first() -> None:
 
 
 def test_key_text_is_base64() -> None:
-    assert base64.b64decode(key_text(C)) == C
+    assert base64.b64decode(format_key(C)) == C

@@ -9,9 +9,9 @@ from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 from microos._base.clock import SystemClock
 from microos._base.types import NodeId
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._portal.proxy import OwnLoop
-from microos._security.access import Access
+from microos._security.access import Authorizer
 from microos.rpc.messages import Reply
 from microos.service._current import closed, opened
 from microos.service._remote import contract_of
@@ -36,7 +36,7 @@ class Contract(Protocol):
     def decode(self, body: bytes) -> Any: ...
 
 
-class Sent(Incoming, frozen=True):
+class Sent(IncomingCall, frozen=True):
     """An incoming call, with defaults."""
 
     caller: NodeId = NodeId("ca11e4")
@@ -64,7 +64,7 @@ class Node:
             middleware=middleware,
             clock=SystemClock(),
             settings=RpcSettings(remote_traceback=remote_traceback),
-            access=Access("", lambda refused: None),
+            access=Authorizer("", lambda refused: None),
         )
 
     def _observe(self, source: str, note: object) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.driver import CallDriver
 from microos.errors import RemoteProtocolError
 from microos.testing._sim.world import MILLISECOND, SECOND
 from tests.sim.heap_clock import HeapAlarm
@@ -153,7 +153,7 @@ class Stream:
         side.gate(lambda: self.close(side))
 
 
-class HeapCalls(Calls):
+class HeapCalls(CallDriver):
     """All calls of one boot of one node, on the event heap."""
 
     def __init__(self, host: Host, exchange: Exchange) -> None:

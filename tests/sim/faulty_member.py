@@ -17,12 +17,12 @@ from typing import Any
 
 from microos._base.codec import encode
 from microos._base.types import Address, Index, NodeId, Term
-from microos._cluster.calls.driver import Calls
-from microos._cluster.calls.peer import Inline, Later
-from microos._cluster.calls.streams import ItemsWanted
-from microos._cluster.consensus.session_expiry import KeepAlive, KeepAliveAnswer
-from microos._cluster.consensus.snapshots import Got, Offer, Piece
-from microos._cluster.membership.driver import Membership
+from microos._cluster.calls.driver import CallDriver
+from microos._cluster.calls.peer import DeferredResponder, InlineHandler
+from microos._cluster.calls.streams import PullRequest
+from microos._cluster.consensus.session_expiry import KeepAliveRequest, KeepAliveResponse
+from microos._cluster.consensus.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
+from microos._cluster.membership.driver import GossipDriver
 from microos._net.wire import Channel
 from microos.event._transient import MessageEnvelope
 from microos.gossip.members import Member
@@ -47,15 +47,15 @@ UNKNOWN_ID = 1 << 40
 CHANNELS: dict[Channel, Any] = {
     Channel.GOSSIP: LinkMessage,
     Channel.RAFT: Message,
-    Channel.SESSION: KeepAlive | KeepAliveAnswer,
-    Channel.SNAPSHOT: Offer | Piece | Got,
+    Channel.SESSION: KeepAliveRequest | KeepAliveResponse,
+    Channel.SNAPSHOT: SnapshotOffer | SnapshotPiece | SnapshotAck,
     Channel.RPC: Frame,
 }
 BODIES: Sequence[Any] = (
     AnyRequest,
     Many,
     Report,
-    ItemsWanted,
+    PullRequest,
     list[MessageEnvelope],
     list[str],
     int,
@@ -94,8 +94,8 @@ class FaultyMember:
         others: Sequence[NodeId],
         send: Callable[[NodeId, Channel, bytes], object],
         *,
-        membership: Membership | None,
-        calls: Calls | None,
+        membership: GossipDriver | None,
+        calls: CallDriver | None,
         raft: Raft | None,
         core: StoreCore | None,
         slot: int,
@@ -151,10 +151,10 @@ class FaultyMember:
         known = [*self._calls._inline, *self._calls._handlers]
         return [endpoint for endpoint in known if endpoint.startswith("microos.")]
 
-    def _wrong(self, answer: Inline) -> Inline:
+    def _wrong(self, answer: InlineHandler) -> InlineHandler:
         """Return a handler that answers with another kind of message at times."""
 
-        def answer_wrongly(body: bytes, sender: NodeId, later: Later) -> bytes | None:
+        def answer_wrongly(body: bytes, sender: NodeId, later: DeferredResponder) -> bytes | None:
             right = answer(body, sender, later)
             if right is None or not self.is_active or self._random.random() < 0.7:
                 return right

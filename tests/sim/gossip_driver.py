@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Protocol
 
 from microos._base.types import Address, NodeId
-from microos._cluster.membership.driver import Membership
+from microos._cluster.membership.driver import GossipDriver
 from microos._net.notes import DialResult
 from microos._net.wire import Channel
 from microos.gossip.core import Gossip
@@ -44,7 +44,7 @@ class Group(Protocol):
     def is_silent(self, address: Address) -> bool: ...
 
 
-class GossipDriver(Membership):
+class GossipDriver(GossipDriver):
     """One boot of one member."""
 
     def __init__(self, host: Host, group: Group, settings: GossipSettings) -> None:

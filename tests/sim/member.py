@@ -13,8 +13,8 @@ from math import inf
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos._cluster.consensus.command_guard import CommandGuard
-from microos._cluster.consensus.driver import Consensus
-from microos._cluster.consensus.requests import PendingCommand, PendingRead
+from microos._cluster.consensus.driver import RaftDriver
+from microos._cluster.consensus.requests import PendingBarrier, PendingCommand
 from microos._cluster.consensus.snapshots import ReceivedSnapshot
 from microos._cluster.consensus.storage import RaftStorage
 from microos._net.wire import Channel
@@ -280,7 +280,7 @@ class Member:
         self.host.cluster.restart(self.host.number)
 
 
-class HeapConsensus(Consensus):
+class HeapConsensus(RaftDriver):
     """The driver of a node, scheduled by the event heap."""
 
     member: Member
@@ -298,7 +298,7 @@ class HeapConsensus(Consensus):
 
     async def barrier(self, deadline: float) -> Index:
         done = Parked()
-        read = PendingRead(done.resume)
+        read = PendingBarrier(done.resume)
         self.requests.request_read(read)
         self._clock.call_at(deadline, done.resume)
         await done

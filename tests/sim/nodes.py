@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from microos._base.types import FencingToken, NodeId
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.notes import HandoverIncomplete, InternalError
 from microos._node.node import Node
 from microos._node.open import open_in_runtime
@@ -403,7 +403,7 @@ class NodesWorld(Layer):
         if leader is not None and target is not None:
             node = self.machines[leader].node
             group = node._kernel.log.group if node is not None else None
-            assert isinstance(group, Group)
+            assert isinstance(group, MemberGroup)
             if not self.machines[to].is_client:
                 group.consensus.transfer(NodeId(target.id))
 

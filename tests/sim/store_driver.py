@@ -16,10 +16,10 @@ import msgspec
 
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import Calls
-from microos._cluster.calls.peer import Later
+from microos._cluster.calls.driver import CallDriver
+from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
-from microos._cluster.membership.ring_ownership import NUMBER, REPORT, Proposer
+from microos._cluster.membership.ring_ownership import NUMBER, REPORT, OwnershipProposer
 from microos._telemetry.metric_registry import Registry
 from microos.kv._driver import StoreDriver
 from microos.ring.core import StoreCore
@@ -47,7 +47,7 @@ class _HeapKernel:
     def __init__(
         self,
         member: Member,
-        calls: Calls,
+        calls: CallDriver,
         views: Views,
         copies_are_whole: Callable[[int], None],
     ) -> None:
@@ -87,7 +87,7 @@ class HeapStoreDriver(StoreDriver):
     def __init__(
         self,
         member: Member,
-        calls: Calls,
+        calls: CallDriver,
         machine: SharingMachine,
         rings: Rings,
         settings: KvSettings,
@@ -99,7 +99,7 @@ class HeapStoreDriver(StoreDriver):
         kernel = _HeapKernel(member, calls, views, report_whole)
         super().__init__(cast(Kernel, kernel), settings, participates=True)
         self._alarm = HeapAlarm(host.clock, self._deadline, self._wake)
-        self.proposer: Proposer | None = None
+        self.proposer: OwnershipProposer | None = None
         self._host = host
         self._world = host.world
         self._machine = machine
@@ -165,7 +165,7 @@ class HeapStoreDriver(StoreDriver):
         if self._world.executed & 127 == 0 and not self._pumping:
             core.check()
 
-    def _take_report(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+    def _take_report(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         return b"\xc0" if self.proposer is None else self.proposer.reported(body, sender, later)
 
     def _later_on(self, delay: int, fn: Callable[[], None]) -> None:
@@ -173,7 +173,7 @@ class HeapStoreDriver(StoreDriver):
         self._world.after(delay, lambda: gate(fn))
 
 
-class HeapProposer(Proposer):
+class HeapProposer(OwnershipProposer):
     """The proposals of a node for the ring; its planner runs at regular times.
 
     Args:

@@ -42,7 +42,7 @@ COMMANDS: dict[int, Any] = {
     4: groups.Command,
     5: epochs.Command,
     6: accounts.Command,
-    7: registry.Command,
+    7: registry.RegistryCommand,
     8: durable.Command,
     9: durable.Declare,
     10: losses.Command,
@@ -60,7 +60,7 @@ def new_machines() -> Machines:
             GroupMachine(),
             OwnershipMachine(),
             AuthMachine(),
-            registry.Registry(),
+            registry.MemberRegistry(),
             durable.DurableMachine(),
             durable.DurableNames(),
             losses.LossMachine(),
@@ -81,7 +81,7 @@ def generator(rng: random.Random, machines: Machines) -> Nonsense:
     ring, auth = machines._machines[5], machines._machines[6]
     assert isinstance(ring, OwnershipMachine) and isinstance(auth, AuthMachine)
     known = machines._machines[7]
-    assert isinstance(known, registry.Registry)
+    assert isinstance(known, registry.MemberRegistry)
     digest_of_secret = one_of(b"1" * 32, b"2" * 32)
     nonsense = Nonsense(
         rng,

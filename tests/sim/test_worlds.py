@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from microos._cluster.consensus.driver import Consensus
+from microos._cluster.consensus.driver import RaftDriver
 from microos.raft.entry import Persist, Persisted
 from tests.sim import seed_runner
 from tests.sim.__main__ import main
@@ -141,13 +141,13 @@ def test_plan_of_all_applied_faults_replays_a_world_with_triggers() -> None:
 
 def break_durability(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let members report every batch as durable before it is written."""
-    original = Consensus._persist
+    original = RaftDriver._persist
 
-    def report_early(self: Consensus, persist: Persist) -> None:
+    def report_early(self: RaftDriver, persist: Persist) -> None:
         original(self, persist)
         self.inbox.post(Persisted(persist.token))
 
-    monkeypatch.setattr(Consensus, "_persist", report_early)
+    monkeypatch.setattr(RaftDriver, "_persist", report_early)
 
 
 @pytest.mark.sim

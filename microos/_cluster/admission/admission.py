@@ -29,17 +29,22 @@ import trio
 from microos._base.codec import encode
 from microos._base.limits import KEY_SIZE, KEYS_MAX
 from microos._base.types import Address, NodeId, parse_address
-from microos._cluster.admission.credentials import FILE, REFUSALS, admission_tls, ask_for_admission
+from microos._cluster.admission.credentials import (
+    FILE,
+    REJECTIONS,
+    admission_tls,
+    request_admission,
+)
 from microos._cluster.admission.keys import ClusterKeys, encrypt_secrets
 from microos._cluster.admission.registry import (
-    Forget,
-    Found,
-    Join,
-    Offer,
-    Registry,
-    Rotate,
+    CreateJoinToken,
+    MemberRegistry,
+    RegisterFirstMember,
+    RegisterMember,
+    RemoveMembers,
+    RotateTrafficKey,
 )
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
@@ -54,7 +59,7 @@ from microos._net.handshake import (
     Registered,
 )
 from microos._net.tls_stream import Sealer
-from microos._security.access import About, Access
+from microos._security.access import AuditContext, Authorizer
 from microos._security.join_token import SECRET_SIZE, JoinToken
 from microos._security.keyring import key_id
 from microos._storage.files import write_small
@@ -72,18 +77,18 @@ KEY_LIFETIME = 24 * 3600.0
 """The traffic key is replaced after this time [s]."""
 
 
-LOOK_INTERVAL = 2.0
+POLL_INTERVAL = 2.0
 """How often a node checks whether it must replace or request the traffic key [s]."""
 
 
 COMMIT_TIMEOUT = 1.5
 """Longest wait of the node that admits it for the log [s]. The handshake ends a little later."""
 
-GONE_AFTER = 600.0
+REMOVE_AFTER = 600.0
 """Seconds of absence after which a node without a data directory needs a new token."""
 
 
-class Excluded(msgspec.Struct, frozen=True):
+class MemberRevoked(msgspec.Struct, frozen=True):
     """A member was excluded."""
 
     _logged_as = ("warning", "excluded")
@@ -99,7 +104,7 @@ class Admission:
         self,
         local: LocalNode,
         keys: ClusterKeys,
-        access: Access,
+        access: Authorizer,
         transport: NodeTransport,
         directory: MemberDirectory,
         log: ReplicatedLog,
@@ -136,12 +141,12 @@ class Admission:
         self.keys.apply_registry()
         for member in self.keys.members.values():
             if member.revoked and member.node == self._node:
-                self.keys.fault = REFUSALS["revoked"]
+                self.keys.fault = REJECTIONS["revoked"]
             elif member.revoked:
                 self._shut_out(member.node)
                 if member.node not in self._excluded:
                     self._excluded[member.node] = None
-                    self._runtime.observe("cluster", Excluded(member.node, member.name))
+                    self._runtime.observe("cluster", MemberRevoked(member.node, member.name))
         self._must_save = True
         self._awake.set()
         if self.keys.secrets.version > version:
@@ -168,10 +173,10 @@ class Admission:
             await self._register()
         secret = self._runtime.entropy(SECRET_SIZE)
         digest = hashlib.sha256(secret).digest()
-        offer = Offer(
+        offer = CreateJoinToken(
             self._about(), digest, tuple(sorted(set(services))), int(lifetime * 1_000_000), uses
         )
-        await self._log.execute(Registry, offer, timeout=timeout)
+        await self._log.execute(MemberRegistry, offer, timeout=timeout)
         return str(
             JoinToken(self._label, str(self._me.address), self.keys.own_key.public[:32], secret)
         )
@@ -227,9 +232,11 @@ class Admission:
             }
             number = self.registry.key_number + 1
             joined = encrypt_secrets(secrets, key, self._label, self._runtime.entropy(12))
-            command = Rotate(self._about(), number, copies, joined, excluded)
+            command = RotateTrafficKey(self._about(), number, copies, joined, excluded)
             try:
-                await self._log.execute(Registry, command, timeout=deadline - self._clock.now())
+                await self._log.execute(
+                    MemberRegistry, command, timeout=deadline - self._clock.now()
+                )
                 return
             except ConflictError as error:
                 if error.reason != "version" or self._clock.now() >= deadline:
@@ -244,9 +251,9 @@ class Admission:
             if key_id(key) not in ids:
                 return key
 
-    def _about(self) -> About:
+    def _about(self) -> AuditContext:
         """Return who sends a command now, for the audit."""
-        return About(int(self._clock.wall() * 1000), self._access.actor(), self._me.name)
+        return AuditContext(int(self._clock.wall() * 1000), self._access.actor(), self._me.name)
 
     # Admission of others.
 
@@ -280,7 +287,9 @@ class Admission:
                     return Bye("revoked" if former else "unregistered")
             try:
                 await self._log.execute(
-                    Registry, Join(self._about(), ask.token, member), timeout=COMMIT_TIMEOUT
+                    MemberRegistry,
+                    RegisterMember(self._about(), ask.token, member),
+                    timeout=COMMIT_TIMEOUT,
                 )
             except UnauthorizedError as error:
                 return Bye(error.reason)
@@ -311,7 +320,7 @@ class Admission:
                     gone := self.registry.remaining().keys() & self._gone()
                 ):
                     await self._log.execute(
-                        Registry, Forget(tuple(sorted(gone))), timeout=COMMIT_TIMEOUT
+                        MemberRegistry, RemoveMembers(tuple(sorted(gone))), timeout=COMMIT_TIMEOUT
                     )
                 elif not (had_leader or self._hears_leader()):
                     await self._ask_members()
@@ -321,7 +330,7 @@ class Admission:
             me = self.keys.members.get(self._node)
             if had_leader and me is not None and not me.revoked:
                 self.keys.fault = ""  # A member that did not know this node yet has refused it.
-            with self._clock.timeout_at(self._clock.now() + LOOK_INTERVAL):
+            with self._clock.timeout_at(self._clock.now() + POLL_INTERVAL):
                 await self._awake.wait()
 
     def _keeps_majority(self, nodes: Collection[NodeId]) -> bool:
@@ -332,11 +341,15 @@ class Admission:
     def _hears_leader(self) -> bool:
         # `leader` stays set for a while, even if the leader no longer accepts this node's key.
         log = self._log
-        return log.group.consensus.hears_leader if isinstance(log.group, Group) else log.has_leader
+        return (
+            log.group.consensus.hears_leader
+            if isinstance(log.group, MemberGroup)
+            else log.has_leader
+        )
 
     def _gone(self) -> set[NodeId]:
         """Return the nodes without a data directory that have been dead or away for long."""
-        members, limit = self._directory, self._clock.now() - GONE_AFTER
+        members, limit = self._directory, self._clock.now() - REMOVE_AFTER
         views = members.adverts.group()
         return {
             member.node
@@ -379,7 +392,9 @@ class Admission:
 
         me, key = self._me, self.keys.credentials.cluster.traffic
         copy = sealed_for(me.key, key, self._runtime.entropy(32))
-        await self._log.execute(Registry, Found(self._about(), me, copy), timeout=COMMIT_TIMEOUT)
+        await self._log.execute(
+            MemberRegistry, RegisterFirstMember(self._about(), me, copy), timeout=COMMIT_TIMEOUT
+        )
 
     async def _ask_members(self) -> None:
         """Get the present traffic key, because this node may have missed its replacement."""
@@ -389,14 +404,14 @@ class Admission:
         )
         for address in dict.fromkeys([*self._addresses(), *former]):
             try:
-                cluster = await ask_for_admission(
+                cluster = await request_admission(
                     self._runtime,
                     address,
                     self._label,
                     self.keys.credentials.private,
                     Admit(self._me),
                     trusted,
-                    LOOK_INTERVAL / 2,
+                    POLL_INTERVAL / 2,
                 )
             except UnauthorizedError as error:
                 # `unauthenticated`: this node does not know the other one, which may be new.

@@ -40,7 +40,7 @@ FILE = "member"
 JOIN_TIMEOUT = 5.0
 """Longest wait of a new machine for its admission [s]."""
 
-REFUSALS = {
+REJECTIONS = {
     "token_unknown": "this cluster does not know the join token, or has forgotten it",
     "token_expired": "the join token has expired",
     "token_used": "the join token was used before",
@@ -53,7 +53,7 @@ REFUSALS = {
 """Why a machine is not admitted, by the reason that it receives."""
 
 
-class Credentials(msgspec.Struct, frozen=True, array_like=True):
+class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
     """The keys of a member: the content of the file `member`."""
 
     private: bytes
@@ -62,7 +62,7 @@ class Credentials(msgspec.Struct, frozen=True, array_like=True):
     """The keys of the cluster. Number 0: the node was not admitted yet."""
 
 
-class Admitting(msgspec.Struct, frozen=True):
+class AdmissionRequested(msgspec.Struct, frozen=True):
     """This machine asks a node of the cluster for its admission."""
 
     _logged_as = ("info", "admitting")
@@ -70,10 +70,10 @@ class Admitting(msgspec.Struct, frozen=True):
     address: str
 
 
-_decode_credentials: Decoder[Credentials] = Decoder(Credentials)
+_decode_credentials: Decoder[MemberCredentials] = Decoder(MemberCredentials)
 
 
-async def obtain(
+async def obtain_credentials(
     runtime: Runtime,
     settings: Settings,
     node: NodeId,
@@ -81,7 +81,7 @@ async def obtain(
     address: Address,
     *,
     is_member: bool = False,
-) -> Credentials | None:
+) -> MemberCredentials | None:
     """Return the keys of this node: from its file, for its join token, or for a new cluster.
 
     Args:
@@ -96,7 +96,7 @@ async def obtain(
         UnavailableError: The node that has created the token does not answer.
     """
     data = await read_small(runtime.disk, FILE)
-    saved = Credentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
+    saved = MemberCredentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
     if saved.cluster.number:
         if settings.secret is not None and not settings._uses_tokens:
             raise _mode_mismatch("with join tokens", "remove the secret")
@@ -115,8 +115,8 @@ async def obtain(
         cluster = Admitted(secrets, 1, runtime.entropy(32), 0, (me,))
     else:
         token = parse_token(settings.join_token)
-        runtime.observe("node", Admitting(token.address))
-        cluster = await ask_for_admission(
+        runtime.observe("node", AdmissionRequested(token.address))
+        cluster = await request_admission(
             runtime,
             parse_address(token.address),
             settings.cluster,
@@ -125,7 +125,7 @@ async def obtain(
             {token.key},
             JOIN_TIMEOUT,
         )
-    credentials = Credentials(saved.private, cluster)
+    credentials = MemberCredentials(saved.private, cluster)
     await write_small(runtime.disk, FILE, encode(credentials))
     return credentials
 
@@ -138,7 +138,7 @@ def _mode_mismatch(mode: str, remedy: str) -> StorageError:
     )
 
 
-async def ask_for_admission(
+async def request_admission(
     runtime: Runtime,
     address: Address,
     label: str,
@@ -184,8 +184,8 @@ async def ask_for_admission(
     match answer:
         case Admitted(secrets) if len(set(map(key_id, secrets))) == len(secrets):
             return answer
-        case Bye(reason) if reason in REFUSALS:
-            raise UnauthorizedError(f"{address}: {REFUSALS[reason]}", reason=reason)
+        case Bye(reason) if reason in REJECTIONS:
+            raise UnauthorizedError(f"{address}: {REJECTIONS[reason]}", reason=reason)
     raise UnavailableError(f"the node at {address} cannot admit this machine now; try again")
 
 

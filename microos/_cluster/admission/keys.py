@@ -13,24 +13,24 @@ import msgspec
 from microos._base.limits import KEY_SIZE, KEYS_MAX
 from microos._base.types import NodeId
 from microos._cluster.access_control import AccessControl
-from microos._cluster.admission.credentials import Credentials
-from microos._cluster.admission.registry import Registry
+from microos._cluster.admission.credentials import MemberCredentials
+from microos._cluster.admission.registry import MemberRegistry
 from microos._cluster.local_node import LocalNode
 from microos._net.handshake import Admitted, Hello, Registered
-from microos._security.access import Refused as Denial
-from microos._security.keyring import Keyring, SealError, key_id
+from microos._security.access import AccessDenied as Denial
+from microos._security.keyring import DecryptionError, Keyring, key_id
 
 SWITCH_AFTER = 0.5
 """A node that learns a new traffic key begins to use it after this time [s]. Until then, the others
 learn it as well."""
 
-OLD_KEY_KEPT = 1.5
+OLD_KEY_RETENTION = 1.5
 """It accepts the previous key for this time [s]."""
 
 
 def encrypt_secrets(secrets: Iterable[bytes], traffic: bytes, label: str, nonce: bytes) -> bytes:
     """Return the secrets of stored values, sealed with the traffic key."""
-    return Keyring((traffic,), label).seal_value(b"".join(secrets), nonce)
+    return Keyring((traffic,), label).encrypt_value(b"".join(secrets), nonce)
 
 
 def _decrypt_secrets(sealed: bytes, traffic: bytes, label: str) -> tuple[bytes, ...]:
@@ -39,11 +39,11 @@ def _decrypt_secrets(sealed: bytes, traffic: bytes, label: str) -> tuple[bytes, 
     Raises:
         SealError: A faulty member has sealed something else.
     """
-    data = Keyring((traffic,), label).open_value(sealed)
+    data = Keyring((traffic,), label).decrypt_value(sealed)
     secrets = tuple(data[at : at + KEY_SIZE] for at in range(0, len(data), KEY_SIZE))
     is_whole = 0 < len(data) == len(secrets) * KEY_SIZE <= KEYS_MAX * KEY_SIZE
     if not is_whole or len(set(map(key_id, secrets))) != len(secrets):
-        raise SealError("expected some secrets of stored values, found other data")
+        raise DecryptionError("expected some secrets of stored values, found other data")
     return secrets
 
 
@@ -51,7 +51,7 @@ class ClusterKeys:
     """The keys as one node currently knows them."""
 
     def __init__(
-        self, local: LocalNode, credentials: Credentials, access_control: AccessControl
+        self, local: LocalNode, credentials: MemberCredentials, access_control: AccessControl
     ) -> None:
         from microos._net.certificates import MemberKey
 
@@ -62,7 +62,7 @@ class ClusterKeys:
         self._access_control = access_control
         self.credentials = credentials
         self.own_key = MemberKey(credentials.private)
-        self.registry = Registry()
+        self.registry = MemberRegistry()
         self.traffic = Keyring((credentials.cluster.traffic,), label)
         """Encrypts datagrams, and signs this node's certificate."""
         self.secrets = Keyring(credentials.cluster.secrets, label)
@@ -124,14 +124,14 @@ class ClusterKeys:
             try:
                 key = self.own_key.open(registry.copies[self._node])
                 if len(key) != KEY_SIZE:
-                    raise SealError(f"expected a key of {KEY_SIZE} bytes, found {len(key)}")
+                    raise DecryptionError(f"expected a key of {KEY_SIZE} bytes, found {len(key)}")
                 secrets = _decrypt_secrets(registry.secrets, key, self._label)
                 self._replace_key(
                     msgspec.structs.replace(
                         present, number=registry.key_number, traffic=key, secrets=secrets
                     )
                 )
-            except SealError:
+            except DecryptionError:
                 self._runtime.counters["admission.unreadable_key"] += 1
         self._learn_members()
 
@@ -166,4 +166,4 @@ class ClusterKeys:
 
         now = self._clock.now()
         self._clock.call_at(now + SWITCH_AFTER, lambda: use(new, old))
-        self._clock.call_at(now + OLD_KEY_KEPT, lambda: use(new))
+        self._clock.call_at(now + OLD_KEY_RETENTION, lambda: use(new))

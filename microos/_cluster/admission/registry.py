@@ -22,7 +22,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import NodeId, SessionId, packed
 from microos._net.handshake import Registered, is_sound
-from microos._security.access import About
+from microos._security.access import AuditContext
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 from microos.raft.entry import Stamp
@@ -40,7 +40,7 @@ _Secrets = Annotated[bytes, msgspec.Meta(max_length=limits.KIB)]
 _Copies = Annotated[dict[NodeId, bytes], msgspec.Meta(max_length=limits.REGISTERED_MAX)]
 
 
-class Token(msgspec.Struct, frozen=True, array_like=True):
+class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True):
     """A join token."""
 
     digest: _Digest
@@ -56,19 +56,19 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
         return self.uses > 0 and now < self.ends
 
 
-class Found(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class RegisterFirstMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Register the first member."""
 
-    about: About
+    about: AuditContext
     member: Registered
     sealed: bytes
     """The traffic key, sealed for this member."""
 
 
-class Offer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class CreateJoinToken(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Create a join token."""
 
-    about: About
+    about: AuditContext
     digest: _Digest
     services: _Services
     lifetime: _Count
@@ -76,21 +76,21 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     uses: _Count
 
 
-class Join(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class RegisterMember(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Register a member that knows the secret of a join token.
 
     Without a secret, it is a member that has got a new id, because its log was damaged.
     """
 
-    about: About
+    about: AuditContext
     secret: Annotated[bytes, msgspec.Meta(max_length=64)]
     member: Registered
 
 
-class Rotate(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class RotateTrafficKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Replace the traffic key, and exclude a member. That ends all join tokens."""
 
-    about: About
+    about: AuditContext
     number: int
     """Of the new key. It must be the next one."""
     copies: _Copies
@@ -100,26 +100,28 @@ class Rotate(msgspec.Struct, frozen=True, array_like=True, tag=4):
     excluded: str = ""
 
 
-class Forget(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class RemoveMembers(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Remove members that cannot return, because their keys were only in memory."""
 
     nodes: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=limits.REGISTERED_MAX)]
 
 
-Command = Found | Offer | Join | Rotate | Forget
+RegistryCommand = (
+    RegisterFirstMember | CreateJoinToken | RegisterMember | RotateTrafficKey | RemoveMembers
+)
 
 
-class Done(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class RegistryCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The command was applied."""
 
 
-class Changed(msgspec.Struct, frozen=True):
+class RegistryChanged(msgspec.Struct, frozen=True):
     """Members or the traffic key have changed."""
 
 
-class _State(msgspec.Struct, frozen=True, array_like=True):
+class _RegistryState(msgspec.Struct, frozen=True, array_like=True):
     members: tuple[Registered, ...] = ()
-    tokens: tuple[Token, ...] = ()
+    tokens: tuple[JoinTokenRecord, ...] = ()
     number: int = 0
     time: int = 0
     copies: dict[NodeId, bytes] = {}
@@ -128,7 +130,7 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
 
 
-class Registry(TypedMachine[Command, Done, _State]):
+class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _RegistryState]):
     """The members, the tokens and the sealed copies of the traffic key."""
 
     number = NUMBER
@@ -137,7 +139,7 @@ class Registry(TypedMachine[Command, Done, _State]):
     def __init__(self) -> None:
         self.members: dict[NodeId, Registered] = {}
         """Those that were excluded remain, so that they are refused by name."""
-        self.tokens: dict[bytes, Token] = {}
+        self.tokens: dict[bytes, JoinTokenRecord] = {}
         """By digest. Used and expired ones remain for a while, for the same reason."""
         self.key_number = 0
         """Counts the traffic keys from 1; 0 until the first member is registered."""
@@ -169,80 +171,80 @@ class Registry(TypedMachine[Command, Done, _State]):
         return msgspec.structs.replace(outcome, excluded=excluded)
 
     def execute(
-        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
-    ) -> Done:
-        """Apply one command. Cost: O(members) for `Rotate`."""
+        self, command: RegistryCommand, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> RegistryCommandApplied:
+        """Apply one command. Cost: O(members) for `RotateTrafficKey`."""
         self.time, self._revision = stamp.time, packed(stamp.epoch, stamp.index)
         self._apply(command, stamp.time)
         self.changes += 1
-        events.append(Changed())
-        return Done()
+        events.append(RegistryChanged())
+        return RegistryCommandApplied()
 
-    def _apply(self, command: Command, now: int) -> None:
+    def _apply(self, command: RegistryCommand, now: int) -> None:
         match command:
-            case Found(about, member, sealed):
+            case RegisterFirstMember(about, member, sealed):
                 if self.members:
                     return
                 self._add(member, about)
-                self.key_number, self.key_time = 1, _seconds(about)
+                self.key_number, self.key_time = 1, _unix_time(about)
                 self.copies[member.node] = sealed
-            case Offer() if not self.members:
+            case CreateJoinToken() if not self.members:
                 raise RejectedError("the cluster has no members yet")
-            case Offer(about, digest, services, lifetime, uses):
+            case CreateJoinToken(about, digest, services, lifetime, uses):
                 if len(self.tokens) >= limits.JOIN_TOKENS_MAX:
                     ended = (d for d, token in self.tokens.items() if not token.is_valid(now))
                     del self.tokens[next(ended, next(iter(self.tokens)))]
-                self.tokens[digest] = Token(digest, services, now + lifetime, uses)
+                self.tokens[digest] = JoinTokenRecord(digest, services, now + lifetime, uses)
                 self._log(about, "create join token", ", ".join(services))
-            case Join(about, b"", member):
+            case RegisterMember(about, b"", member):
                 former = [m for m in self.members.values() if m.key == member.key]
                 if not former or any(m.revoked for m in former):
-                    raise _refused("unregistered", f"node {member.node} is not a member")
+                    raise _denial("unregistered", f"node {member.node} is not a member")
                 self._add(msgspec.structs.replace(former[0], node=member.node), about)
-            case Join():
+            case RegisterMember():
                 self._join(command, now)
-            case Rotate():
+            case RotateTrafficKey():
                 self._rotate(command)
-            case Forget(nodes):
+            case RemoveMembers(nodes):
                 remaining = self.remaining()
                 for node in nodes:
                     if remaining.pop(node, None) is not None:
                         del self.members[node]
                         self.copies.pop(node, None)
 
-    def _join(self, command: Join, now: int) -> None:
+    def _join(self, command: RegisterMember, now: int) -> None:
         digest, member = hashlib.sha256(command.secret).digest(), command.member
         token, known = self.tokens.get(digest), self.members.get(member.node)
         if known is not None and known.revoked:
-            raise _refused("revoked", f"node {member.node} was excluded")
+            raise _denial("revoked", f"node {member.node} was excluded")
         if known is not None and (known.key, known.token) == (member.key, digest):
             return  # The node has repeated its request.
         if token is None:
-            raise _refused("token_unknown", "this cluster does not know the join token")
+            raise _denial("token_unknown", "this cluster does not know the join token")
         if token.ends <= now:
-            raise _refused("token_expired", "the join token has expired")
+            raise _denial("token_expired", "the join token has expired")
         if not token.uses:
-            raise _refused("token_used", "the join token was used before")
+            raise _denial("token_used", "the join token was used before")
         member = msgspec.structs.replace(member, services=token.services, token=digest)
         self._add(member, command.about)
         self.tokens[digest] = msgspec.structs.replace(token, uses=token.uses - 1)
         self._log(command.about, "admit machine", member.name, str(member.address))
 
-    def _add(self, member: Registered, about: About) -> None:
+    def _add(self, member: Registered, about: AuditContext) -> None:
         if member.node in self.members:
-            raise _refused("identity", f"node {member.node} is registered with another key")
+            raise _denial("identity", f"node {member.node} is registered with another key")
         if not is_sound(member.address):
             raise RejectedError("expected a valid address")
-        member = msgspec.structs.replace(member, since=_seconds(about), revoked=0)
+        member = msgspec.structs.replace(member, since=_unix_time(about), revoked=0)
         present = [*self.members.values(), member]
         while len(present) > limits.REGISTERED_MAX or len(encode(present)) > limits.REGISTERED_SIZE:
             oldest = min(present, key=lambda each: each.revoked or inf)
             if not oldest.revoked:
-                raise _refused("full", f"{len(self.members)} members are registered")
+                raise _denial("full", f"{len(self.members)} members are registered")
             present.remove(oldest)
         self.members = {each.node: each for each in present}
 
-    def _rotate(self, command: Rotate) -> None:
+    def _rotate(self, command: RotateTrafficKey) -> None:
         remaining = self.remaining(without=command.excluded)
         if command.excluded not in ("", *self.members):
             raise ConflictError(f"{command.excluded} is not a member", reason="absent")
@@ -259,21 +261,21 @@ class Registry(TypedMachine[Command, Done, _State]):
             self._log(about, "replace keys")
         for node, member in self.members.items():
             if not (member.revoked or node in remaining):
-                self.members[node] = msgspec.structs.replace(member, revoked=_seconds(about))
-        self.key_number, self.key_time = command.number, _seconds(about)
+                self.members[node] = msgspec.structs.replace(member, revoked=_unix_time(about))
+        self.key_number, self.key_time = command.number, _unix_time(about)
         self.copies, self.secrets = command.copies, command.secrets
 
-    def _log(self, about: About, action: str, target: str = "", details: str = "") -> None:
+    def _log(self, about: AuditContext, action: str, target: str = "", details: str = "") -> None:
         self.audit.append(about.record(self._revision, action, target, details))
 
     # Snapshots and invariants.
 
-    def dump(self) -> _State:
+    def dump(self) -> _RegistryState:
         members, tokens = tuple(self.members.values()), tuple(self.tokens.values())
         key = self.key_number, self.key_time, self.copies, self.secrets
-        return _State(members, tokens, *key, self.changes, self.audit.snapshot())
+        return _RegistryState(members, tokens, *key, self.changes, self.audit.snapshot())
 
-    def load(self, state: _State) -> None:
+    def load(self, state: _RegistryState) -> None:
         self.members = {member.node: member for member in state.members}
         self.tokens = {token.digest: token for token in state.tokens}
         self.key_number, self.key_time = state.number, state.time
@@ -291,10 +293,10 @@ class Registry(TypedMachine[Command, Done, _State]):
         assert all(token.uses >= 0 for token in self.tokens.values())
 
 
-def _refused(reason: str, message: str) -> UnauthorizedError:
+def _denial(reason: str, message: str) -> UnauthorizedError:
     return UnauthorizedError(message, reason=reason)
 
 
-def _seconds(about: About) -> int:
+def _unix_time(about: AuditContext) -> int:
     """Return the time of a command [s since 1970], at least 1."""
     return max(1, about.time // 1000)

@@ -13,9 +13,9 @@ from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.calls import streams as items
 from microos._cluster.calls.incoming import HandlerStreams
-from microos._cluster.calls.outgoing import CallerStreams, Outcome, Waiter
-from microos._cluster.calls.peer import CallPeer, Later
-from microos._cluster.calls.streams import ItemReceiver, ItemsWanted
+from microos._cluster.calls.outgoing import CallerStreams, Outcome, OutcomeWaiter
+from microos._cluster.calls.peer import CallPeer, DeferredResponder
+from microos._cluster.calls.streams import ItemReceiver, PullRequest
 from microos.errors import MicroosError, RejectedError
 from microos.rpc.messages import INTERNAL, Answer
 
@@ -44,7 +44,7 @@ class CallStreams:
         Args:
             post: `Calls.post` with its arguments, except `done` and `begun`.
         """
-        waiter = Waiter()
+        waiter = OutcomeWaiter()
         disconnect: Callable[[], None] = do_nothing
         cancel: Callable[[], None] = do_nothing
 
@@ -107,9 +107,9 @@ class CallStreams:
 
         return HandlerStreams(results, connect)
 
-    def send_items(self, body: bytes, node: NodeId, later: Later) -> bytes | None:
+    def send_items(self, body: bytes, node: NodeId, later: DeferredResponder) -> bytes | None:
         """Answer a request for the next items of a stream that this node sends."""
-        wanted = items.decode_wanted(body)
+        wanted = items.decode_pull_request(body)
         sender = later.peer.streams.get((wanted.from_caller, wanted.call))
         if sender is None:
             raise RejectedError(f"call {wanted.call} has ended, or is no stream", reason="ended")
@@ -126,6 +126,6 @@ class CallStreams:
         done: Callable[[Outcome], None],
     ) -> Callable[[], None]:
         """Ask the other end of a call for the next items of a stream."""
-        body = encode(ItemsWanted(call, from_caller, position))
+        body = encode(PullRequest(call, from_caller, position))
         deadline = self._clock.now() + timeout
         return self._post(peer.node, endpoint, body, deadline, done, peer=peer)

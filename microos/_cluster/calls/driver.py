@@ -34,9 +34,9 @@ from microos._cluster.calls import streams as items
 from microos._cluster.calls.call_streams import CallStreams
 from microos._cluster.calls.handlers import HandlerRunner
 from microos._cluster.calls.incoming import Handler
-from microos._cluster.calls.outgoing import CallerStreams, FailIfPeerDead, Outcome, Waiter
-from microos._cluster.calls.peer import CallPeer, Inline, Later, PendingCall
-from microos._cluster.calls.task_pool import Workers
+from microos._cluster.calls.outgoing import CallerStreams, FailIfPeerDead, Outcome, OutcomeWaiter
+from microos._cluster.calls.peer import CallPeer, DeferredResponder, InlineHandler, PendingCall
+from microos._cluster.calls.task_pool import TaskPool
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import actor
 from microos.errors import (
@@ -58,14 +58,14 @@ Send = Callable[[NodeId, Sequence[bytes]], int]
 """Hands frames to the links; returns how many of them were accepted."""
 
 
-TOGETHER_FROM = 4
+BATCH_THRESHOLD = 4
 """With fewer calls in flight than this, none waits for the end of the loop's turn."""
 
-TOGETHER_MAX = 16
+BATCH_SIZE_MAX = 16
 """This many gathered calls are sent at once, so that the other end is not idle."""
 
 
-class Calls:
+class CallDriver:
     """All calls of one node, both ways.
 
     Args:
@@ -94,7 +94,7 @@ class Calls:
         self._arriving = ArrivingTotal()
         self._peers: dict[NodeId, CallPeer] = {}
         self._handlers: dict[str, Handler] = {}
-        self._inline: dict[str, Inline] = {}
+        self._inline: dict[str, InlineHandler] = {}
         self._streams = CallStreams(clock, self.post, self._pump)
         nobody = CallPeer(NodeId(""), self._ids, self._arriving)
         self.handlers = HandlerRunner(clock, self._streams, self._pump_soon, on_error, nobody)
@@ -133,7 +133,7 @@ class Calls:
         if while_draining:
             self.handlers.undrained[endpoint] = None
 
-    def serve_inline(self, endpoint: str, handler: Inline) -> None:
+    def serve_inline(self, endpoint: str, handler: InlineHandler) -> None:
         """Let `handler` answer requests of microos itself at once: it must be fast and not wait."""
         assert endpoint not in self._inline
         self._inline[endpoint] = handler
@@ -246,7 +246,7 @@ class Calls:
                 fail_if_peer_dead=fail_if_peer_dead,
             )
             return self._streams.attempt(endpoint, streams, post)
-        waiter = Waiter()
+        waiter = OutcomeWaiter()
         cancel = self.post(
             node,
             endpoint,
@@ -440,14 +440,14 @@ class Calls:
                     scope.cancel()
                 reader = peer.readers.pop(event.id, None)
                 if reader is not None:
-                    reader.end(_caller_gone(event.id))  # The handler may be shielded.
+                    reader.end(_caller_disconnected(event.id))  # The handler may be shielded.
 
     def _pump_soon(self, peer: CallPeer) -> None:
         """Pump at once, or under load once at the end of this turn of the loop."""
         peer.gathered += 1
         # A call that is answered here is no longer in `scopes`, but counts until the answer leaves.
         in_flight = len(peer.waiting) + len(peer.scopes) + peer.gathered
-        if in_flight <= TOGETHER_FROM or peer.gathered >= TOGETHER_MAX:
+        if in_flight <= BATCH_THRESHOLD or peer.gathered >= BATCH_SIZE_MAX:
             self._pump(peer)
         elif peer.gathered == 1:
             self._gathered[peer] = None
@@ -495,7 +495,7 @@ class Calls:
                 peer.deferred[call.id] = call
                 return
             try:
-                body = inline(call.body, peer.node, Later(self._pump, peer, call.id))
+                body = inline(call.body, peer.node, DeferredResponder(self._pump, peer, call.id))
             except RemoteProtocolError as error:
                 peer.connection.fail(call.id, RejectedError(str(error)), None)
             except MicroosError as error:
@@ -522,7 +522,7 @@ class Calls:
     async def run(self) -> None:
         """Enforce deadlines and run handlers, until cancelled."""
         async with trio.open_nursery() as nursery:
-            self.handlers.workers = Workers(nursery, partial(self._on_error, "calls"))
+            self.handlers.workers = TaskPool(nursery, partial(self._on_error, "calls"))
             nursery.start_soon(self._pump_gathered)
             try:
                 await self._alarm.run()
@@ -574,7 +574,7 @@ class Calls:
             assert not peer.pumping
 
 
-def _caller_gone(id: int) -> UncertainError:
+def _caller_disconnected(id: int) -> UncertainError:
     return UncertainError(
         f"call {id} was cancelled, so its stream has ended", reason="connection_lost"
     )

@@ -12,10 +12,10 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.handle import call_depth
 from microos._cluster.calls.call_streams import CallStreams
-from microos._cluster.calls.incoming import NO_METADATA, Handler, Incoming
+from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.peer import CallPeer
 from microos._cluster.calls.streams import ItemSender
-from microos._cluster.calls.task_pool import Workers
+from microos._cluster.calls.task_pool import TaskPool
 from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.rpc.effects import CallArrived
 from microos.rpc.messages import COMMAND, DEPTH_SHIFT, STREAMS, Load, Reply
@@ -42,7 +42,7 @@ class HandlerRunner:
     def __post_init__(self) -> None:
         self._running: dict[str, int] = {}
         """The number of running handlers of each service."""
-        self.workers: Workers | None = None
+        self.workers: TaskPool | None = None
         """None unless the node is running."""
         self.undrained: dict[str, None] = {}
         """The endpoints that a stopping node keeps serving."""
@@ -109,7 +109,7 @@ class HandlerRunner:
         failure: MicroosError | None = None
         try:
             result = await handler(
-                Incoming(
+                IncomingCall(
                     call.endpoint,
                     call.body,
                     peer.node,

@@ -15,7 +15,7 @@ from microos.rpc.messages import Reply
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
 
-class Incoming(msgspec.Struct, frozen=True):
+class IncomingCall(msgspec.Struct, frozen=True):
     """A call, as its handler receives it."""
 
     endpoint: str
@@ -50,4 +50,4 @@ class HandlerStreams(msgspec.Struct, frozen=True):
     """Lets a receiver read what the caller sends."""
 
 
-Handler = Callable[[Incoming], Awaitable[bytes | Reply]]
+Handler = Callable[[IncomingCall], Awaitable[bytes | Reply]]

@@ -40,7 +40,7 @@ class CallerStreams(msgspec.Struct, frozen=True):
         return any(end is not None and end.has_begun for end in (self.arguments, self.results))
 
 
-class Waiter:
+class OutcomeWaiter:
     """Lets one task wait for one outcome. Pass `settle` to `post` as `done`.
 
     Hot path: the task is parked and rescheduled, without an event or a channel.

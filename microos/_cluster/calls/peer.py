@@ -55,7 +55,7 @@ class CallPeer:
         """Number of calls and answers that wait for the next pump."""
 
 
-class Later:
+class DeferredResponder:
     """Answers a request that an inline handler could not answer at once."""
 
     __slots__ = ("_id", "_pump", "peer")
@@ -70,5 +70,5 @@ class Later:
         self._pump(self.peer)
 
 
-Inline = Callable[[bytes, NodeId, Later], bytes | None]
+InlineHandler = Callable[[bytes, NodeId, DeferredResponder], bytes | None]
 """Takes (body, caller, how to answer later); returns the answer, or None if it comes later."""

@@ -48,12 +48,12 @@ from microos.rpc.messages import ITEMS, Answer, Count, Failure, Id
 T = TypeVar("T")
 
 ENDPOINT = ITEMS
-"""Answers `ItemsWanted` with `Items`, on every node."""
+"""Answers `PullRequest` with `ItemBatch`, on every node."""
 
 INTERNAL_ENDPOINT = f"{ITEMS}.internal"
 """The same for the cluster's own streams, so that their items have a lane of their own."""
 
-ASK_TIMEOUT = Backoff(10.0, 320.0)
+PULL_TIMEOUT = Backoff(10.0, 320.0)
 """Longest wait for items before a consumer repeats its request, which may have been lost. It
 doubles each time, because a long item may need longer on a slow link [s]."""
 
@@ -61,7 +61,7 @@ RETRY = 0.05
 """Pause before a consumer asks again because its request has failed [s]."""
 
 
-class ItemsWanted(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class PullRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Ask for the items of a stream from `position` on. All earlier ones have arrived."""
 
     call: Id
@@ -71,7 +71,7 @@ class ItemsWanted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     position: Count
 
 
-class Items(msgspec.Struct, frozen=True, array_like=True):
+class ItemBatch(msgspec.Struct, frozen=True, array_like=True):
     """The next items of a stream. Its end counts as one more item."""
 
     items: Annotated[list[msgspec.Raw], msgspec.Meta(max_length=limits.STREAM_BATCH_ITEMS)]
@@ -80,9 +80,9 @@ class Items(msgspec.Struct, frozen=True, array_like=True):
     """Why the stream has ended, if its producer has failed."""
 
 
-decode_wanted: Decoder[ItemsWanted] = Decoder(ItemsWanted)
-_decode_items: Decoder[Items] = Decoder(Items)
-_array_head = Struct(">BI")
+decode_pull_request: Decoder[PullRequest] = Decoder(PullRequest)
+_decode_items: Decoder[ItemBatch] = Decoder(ItemBatch)
+_array_header = Struct(">BI")
 ARRAY32 = 0xDD
 """The type of an array with a length of 32 bits, in MessagePack."""
 
@@ -200,12 +200,12 @@ class ItemSender:
         return self._packed()
 
     def _packed(self) -> bytes:
-        items = _array_head.pack(ARRAY32, len(self._sent)) + b"".join(self._sent)
+        items = _array_header.pack(ARRAY32, len(self._sent)) + b"".join(self._sent)
         failure = self._failure if self._end_is_sent else None
         return encode((msgspec.Raw(items), self._end_is_sent, failure))
 
 
-class Ask(Protocol):
+class PullFunction(Protocol):
     """Asks for the items from a position on; returns the function that cancels the request."""
 
     def __call__(
@@ -244,7 +244,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._at_caller = at_caller
 
         self._timeouts = 0
-        self._ask: Ask | None = None
+        self._ask: PullFunction | None = None
         """None unless the main call is in flight."""
         self._end_call: Callable[[MicroosError], None] = do_nothing
         self._is_asking = False
@@ -270,7 +270,7 @@ class ItemReceiver(Handle, Generic[T]):
         """Whether an item has arrived."""
         return self._batch is not None or self._position > 0
 
-    def connect(self, ask: Ask, end_call: Callable[[MicroosError], None]) -> None:
+    def connect(self, ask: PullFunction, end_call: Callable[[MicroosError], None]) -> None:
         """Begin to ask for items.
 
         Args:
@@ -382,7 +382,7 @@ class ItemReceiver(Handle, Generic[T]):
         if self._ask is not None:
             self._cancel_request = do_nothing
             self._is_asking = True
-            cancel = self._ask(self._position, ASK_TIMEOUT.delay(self._timeouts), self._received)
+            cancel = self._ask(self._position, PULL_TIMEOUT.delay(self._timeouts), self._received)
             if self._is_asking:
                 self._cancel_request = cancel
 

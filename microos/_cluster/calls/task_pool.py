@@ -24,7 +24,7 @@ Job = Callable[..., Coroutine[Any, Any, None]]
 """Its first argument is a scope that cancels this job only, until it returns."""
 
 
-class Workers:
+class TaskPool:
     """The tasks of one nursery that run jobs.
 
     Args:

@@ -15,18 +15,18 @@ import trio
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._cluster.consensus.driver import Consensus
+from microos._cluster.consensus.driver import RaftDriver
 from microos.gossip.members import State
 from microos.raft.autopilot import (
     MemberView,
     ProgressView,
     Transfer,
     View,
-    common_level,
+    common_cluster_version,
     due,
 )
 from microos.raft.entry import Change, Command
-from microos.raft.sessions import RaiseLevel
+from microos.raft.sessions import RaiseClusterVersion
 from microos.settings import RaftSettings
 
 STATES: dict[State, Literal["alive", "suspect", "dead", "left"]] = {
@@ -44,7 +44,7 @@ class AutopilotDriver:
     clock: Clock
     settings: RaftSettings
     node: NodeId
-    consensus: Consensus
+    consensus: RaftDriver
     members: Callable[[], dict[NodeId, MemberView]]
 
     def __post_init__(self) -> None:
@@ -79,10 +79,10 @@ class AutopilotDriver:
             case Transfer(to):
                 self.consensus.transfer(to)
             case None if not view.pending and view.own_term_committed:
-                level = common_level(view.configuration, view.members)
+                level = common_cluster_version(view.configuration, view.members)
                 if level > self.consensus.level:
                     self.consensus.requests.propose_as_leader(
-                        Command(0, 0, 0, 0, encode(RaiseLevel(level)))
+                        Command(0, 0, 0, 0, encode(RaiseClusterVersion(level)))
                     )
         return view.pending or change is not None
 

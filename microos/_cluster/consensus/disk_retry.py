@@ -11,7 +11,7 @@ from microos.errors import StorageError
 
 T = TypeVar("T")
 
-PAUSE = 1.0
+RETRY_DELAY = 1.0
 """Between two tries on a full disk [s]."""
 
 
@@ -39,4 +39,4 @@ async def retry_while_full(
             if was_full:
                 on_note(DiskWritable())
             return result
-        await clock.sleep_until(clock.now() + PAUSE)
+        await clock.sleep_until(clock.now() + RETRY_DELAY)

@@ -64,7 +64,7 @@ from microos.raft.messages import (
     pack_for_epoch,
 )
 from microos.raft.notes import BecameLeader, LeaderChanged, Note
-from microos.raft.sessions import LEVEL
+from microos.raft.sessions import CLUSTER_VERSION
 from microos.settings import RaftSettings
 
 CALLER_STEPS = 3
@@ -72,7 +72,7 @@ CALLER_STEPS = 3
 that gets a lock and releases it again needs three."""
 
 
-class SnapshotRefused(msgspec.Struct, frozen=True):
+class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
     """This node cannot restore a snapshot that its leader has sent. It keeps its own state."""
 
     _logged_as = ("warning", "snapshot_refused")
@@ -81,7 +81,7 @@ class SnapshotRefused(msgspec.Struct, frozen=True):
     why: str
 
 
-class Consensus:
+class RaftDriver:
     """Runs the turns of one member's Raft core, and carries out their effects.
 
     Args:
@@ -147,7 +147,7 @@ class Consensus:
         try:
             self._machines.check_snapshot(snapshot.message.mark, snapshot.chunks)
         except RemoteProtocolError as error:
-            self._runtime.observe("node", SnapshotRefused(snapshot.sender, str(error)))
+            self._runtime.observe("node", SnapshotRestoreFailed(snapshot.sender, str(error)))
             raise
         if self.storage.status == "ok":
             self._arrived[snapshot.message.mark] = snapshot.chunks
@@ -348,7 +348,7 @@ class Consensus:
                 self._has_answered = True
             for machine, event in done.events:
                 self._on_event(machine, event)
-            if self._machines.level > LEVEL:
+            if self._machines.level > CLUSTER_VERSION:
                 self._check_level()
                 return
         self.inbox.pass_on(Applied(entries[-1].index))
@@ -358,11 +358,11 @@ class Consensus:
     def _check_level(self) -> None:
         """End this member if the next commands may be newer than this version of microos."""
         level = self._machines.level
-        if level > LEVEL:
+        if level > CLUSTER_VERSION:
             self._end(
                 UnavailableError(
                     f"the cluster uses feature level {level}, and this version of microos supports "
-                    f"{LEVEL}; upgrade this node"
+                    f"{CLUSTER_VERSION}; upgrade this node"
                 )
             )
 
@@ -383,7 +383,7 @@ class Consensus:
     def _end(self, error: Exception) -> None:
         """End this member: it must not promise anything more."""
         why = str(error)
-        if self._machines.level <= LEVEL:
+        if self._machines.level <= CLUSTER_VERSION:
             why = f"the storage has failed; repair it and restart the node: {why}"
         self.storage.set_status("failed", why)
         self.requests.wake_all()

@@ -11,10 +11,10 @@ from microos._base.types import Index, NodeId
 from microos.raft.entry import Entry, SnapshotMark
 
 FEED = "microos.feed"
-"""Endpoint of members: answers `Follow` with a stream of `Chunk` and `Applied`."""
+"""Endpoint of members: answers `FeedRequest` with a stream of `FeedSnapshotChunk` and `FeedEntries`."""
 
 COMMIT = "microos.commit"
-"""Endpoint of members: commits a command of a client, and answers with `Committed`."""
+"""Endpoint of members: commits a command of a client, and answers with `CommitResponse`."""
 
 BARRIER = "microos.barrier"
 """Endpoint of members: the index up to which everything is committed now (read index)."""
@@ -34,7 +34,7 @@ _Epoch = Annotated[int, msgspec.Meta(ge=0)]
 _Position = Annotated[Index, msgspec.Meta(ge=0)]
 
 
-class Follow(msgspec.Struct, frozen=True, array_like=True):
+class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
     """The position of a client: the stream continues there if the member has the next entries."""
 
     cluster: _Cluster = b""
@@ -45,7 +45,7 @@ class Follow(msgspec.Struct, frozen=True, array_like=True):
     """The group has taken this node. It gets the state of all machines, and the stream ends."""
 
 
-class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class FeedSnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """A part of a snapshot."""
 
     cluster: _Cluster
@@ -57,7 +57,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """With the last chunk of the state of all machines."""
 
 
-class Applied(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class FeedEntries(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The next entries, which the member has applied."""
 
     leader: NodeId
@@ -65,7 +65,7 @@ class Applied(msgspec.Struct, frozen=True, array_like=True, tag=2):
     entries: tuple[Entry, ...]
 
 
-class Committed(msgspec.Struct, frozen=True, array_like=True):
+class CommitResponse(msgspec.Struct, frozen=True, array_like=True):
     """The answer of `COMMIT`."""
 
     index: Index
@@ -73,7 +73,7 @@ class Committed(msgspec.Struct, frozen=True, array_like=True):
     result: bytes
 
 
-Feed = Chunk | Applied
-decode_committed: Decoder[Committed] = Decoder(Committed)
-decode_follow: Decoder[Follow] = Decoder(Follow)
+FeedResponse = FeedSnapshotChunk | FeedEntries
+decode_commit_response: Decoder[CommitResponse] = Decoder(CommitResponse)
+decode_feed_request: Decoder[FeedRequest] = Decoder(FeedRequest)
 decode_index: Decoder[Index] = Decoder(_Position)

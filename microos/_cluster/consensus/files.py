@@ -19,7 +19,7 @@ import trio
 
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.notes import Quarantined
+from microos._cluster.notes import LogQuarantined
 from microos._cluster.runtime import Runtime
 from microos._storage.files import (
     DamagedError,
@@ -74,7 +74,7 @@ _decode_cluster: Decoder[Cluster] = Decoder(Cluster)
 _decode_remembered: Decoder[MemberFile] = Decoder(MemberFile)
 
 
-class Files:
+class NodeFiles:
     """The files of one node."""
 
     def __init__(self, runtime: Runtime, identity: Identity) -> None:
@@ -133,7 +133,7 @@ class Files:
             )
             await save_identity(self._disk, self.identity)
             self.quarantined = str(error)
-            self._runtime.observe("node", Quarantined(number, str(error)))
+            self._runtime.observe("node", LogQuarantined(number, str(error)))
             return await self._open_log(cluster)
 
     async def join(self, cluster: Cluster) -> OpenLog:

@@ -16,20 +16,20 @@ import trio
 from microos._base import limits
 from microos._base.types import Index, NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.autopilot import AutopilotDriver
 from microos._cluster.consensus.command_guard import CommandGuard
-from microos._cluster.consensus.driver import Consensus
+from microos._cluster.consensus.driver import RaftDriver
 from microos._cluster.consensus.files import OpenLog
-from microos._cluster.consensus.majority import why_undecided
+from microos._cluster.consensus.majority import explain_unavailability
 from microos._cluster.consensus.parts import GroupParts
-from microos._cluster.consensus.sessions import Sessions
-from microos._cluster.consensus.snapshots import Snapshots
+from microos._cluster.consensus.sessions import SessionManager
+from microos._cluster.consensus.snapshots import SnapshotTransfers
 from microos._cluster.consensus.storage import RaftStorage, Storage
 from microos._cluster.local_node import LocalNode
 from microos._cluster.notes import DiskFull, DiskWritable
 from microos._cluster.statistics import QueueStatistics
-from microos._security.access import Refused
+from microos._security.access import AccessDenied
 from microos.errors import NoQuorumError
 from microos.raft.composite import Machines
 from microos.raft.core import Raft
@@ -47,7 +47,7 @@ class RaftStatus(NamedTuple):
     last_index: int
 
 
-class Group:
+class MemberGroup:
     """The Raft group, on a node that holds the log.
 
     Args:
@@ -62,7 +62,7 @@ class Group:
         log: OpenLog,
         machines: Machines,
         caught_up: trio.Event,
-        sessions: Sessions | None = None,
+        sessions: SessionManager | None = None,
     ) -> None:
         local, send = parts.local, parts.transport.links.send
         runtime, settings = local.runtime, local.settings.raft
@@ -72,7 +72,7 @@ class Group:
         self._settings = settings
         self._node = local.node_id
         self.machines = machines
-        self.snapshots = Snapshots(
+        self.snapshots = SnapshotTransfers(
             clock=runtime.clock,
             random=runtime.random("snapshots"),
             disk=runtime.disk,
@@ -83,9 +83,9 @@ class Group:
         self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
         on_foreign = self._foreign_command if local.credentials is not None else None
         self._guard = CommandGuard(runtime, machines, on_foreign, parts.members.adverts.lacks_log)
-        self.consensus: Consensus = self._create_consensus(log)
+        self.consensus: RaftDriver = self._create_consensus(log)
         self._requests = self.consensus.requests
-        self.sessions = sessions or Sessions(parts, self._requests, machines)
+        self.sessions = sessions or SessionManager(parts, self._requests, machines)
         self.sessions.move(self._requests, machines)
         self._autopilot = AutopilotDriver(
             clock=runtime.clock,
@@ -95,7 +95,7 @@ class Group:
             members=parts.members.adverts.group,
         )
 
-    def _create_consensus(self, log: OpenLog) -> Consensus:
+    def _create_consensus(self, log: OpenLog) -> RaftDriver:
         parts, runtime, settings = self._parts, self._parts.local.runtime, self._settings
         raft = _restore_core(parts.local, log, self.machines)
         storage = RaftStorage(
@@ -107,7 +107,7 @@ class Group:
             on_status=self._storage_changed,
             save_files=parts.machines.save_files,
         )
-        return Consensus(
+        return RaftDriver(
             runtime,
             settings,
             raft,
@@ -183,7 +183,7 @@ class Group:
         finally:
             self._reads.release()
 
-    async def submit_for_another(self, call: Incoming) -> bytes:
+    async def submit_for_another(self, call: IncomingCall) -> bytes:
         """Commit the encoded command in the body of another node's call."""
         command = self._guard.decode_forwarded(call.body, call.caller)
         return await self._requests.submit(command, call.deadline)
@@ -216,12 +216,14 @@ class Group:
     def _why_undecided(self, leader: NodeId | None, configuration: Configuration) -> str:
         members, other = self._parts.members, leader if leader != self._node else None
         views = members.adverts.group()
-        return why_undecided(other, configuration, members.all(), views, members.former)
+        return explain_unavailability(other, configuration, members.all(), views, members.former)
 
     def _foreign_command(self, sender: NodeId) -> None:
         name = self._parts.members.gossip.name_of(sender)
         why = "the node has sent a command in the session of another one"
-        self._parts.access_control.report_refusal(Refused("cluster.session", "", name, why, True))
+        self._parts.access_control.report_refusal(
+            AccessDenied("cluster.session", "", name, why, True)
+        )
 
 
 def _restore_core(local: LocalNode, log: OpenLog, machines: Machines) -> Raft:

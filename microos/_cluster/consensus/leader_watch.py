@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from microos._cluster.consensus.driver import Consensus
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.driver import RaftDriver
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
@@ -36,10 +36,10 @@ class LeaderWatch:
         group = self._log.group
         if not self._local.settings.raft.evidence or self._members.is_departing:
             return
-        if isinstance(group, Group) and group.leader == lost.node and not lost.clean:
+        if isinstance(group, MemberGroup) and group.leader == lost.node and not lost.clean:
             self._tasks.spawn(lambda: self._redial(group.consensus, lost))
 
-    async def _redial(self, consensus: Consensus, lost: LinkLost) -> None:
+    async def _redial(self, consensus: RaftDriver, lost: LinkLost) -> None:
         address = self._members.gossip.address_of(lost.node)
         if address is None:
             return

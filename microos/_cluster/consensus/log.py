@@ -1,7 +1,7 @@
 """The replicated log as features use it, whatever this node's role in the Raft group is.
 
 The group behind it changes over time (`role.py`): there is none until the node knows its cluster,
-then a `Group` on a node that holds the log, or a `ClientGroup` on a client or an observer.
+then a `MemberGroup` on a node that holds the log, or a `ClientGroup` on a client or an observer.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import trio
 
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.observer import ClientGroup
-from microos._cluster.consensus.session import Session
+from microos._cluster.consensus.session import NodeSession
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.statistics import names_of
@@ -57,7 +57,7 @@ class ReplicatedLog:
         )
         self._volatile: tuple[object, object, list[str]] = None, None, []
         """The latest result of `volatile_majority`, after the inputs that it was computed from."""
-        self.group: Group | ClientGroup | None = None
+        self.group: MemberGroup | ClientGroup | None = None
         self.joined = trio.Event()
         """Set once `group` can be used. Each cluster epoch has a new event."""
         self.caught_up = trio.Event()
@@ -72,7 +72,7 @@ class ReplicatedLog:
         command: C,
         *,
         timeout: float,
-        session: Session | None = None,
+        session: NodeSession | None = None,
         at_leader: bool = False,
     ) -> R:
         """Commit a command exactly once and return its result, or raise the machine's rejection.
@@ -90,7 +90,7 @@ class ReplicatedLog:
         command: bytes,
         *,
         timeout: float,
-        session: Session | None = None,
+        session: NodeSession | None = None,
         at_leader: bool = False,
     ) -> bytes:
         """Commit an encoded command exactly once, and return its encoded result or rejection.
@@ -114,7 +114,7 @@ class ReplicatedLog:
             at_leader = at_leader and self.is_local
             return await sessions.submit(machine, command, session, deadline, at_leader=at_leader)
 
-    async def session(self, ttl: float, *, timeout: float) -> Session:
+    async def session(self, ttl: float, *, timeout: float) -> NodeSession:
         """Return this node's session for leases with the given TTL, and open it if necessary.
 
         Both arguments are in seconds. The TTL is raised to at least two election timeouts.
@@ -157,12 +157,12 @@ class ReplicatedLog:
             NoQuorumError: If no majority confirms it in time, or this node has no log.
         """
         group = await self.wait_joined(deadline)
-        if isinstance(group, Group):
+        if isinstance(group, MemberGroup):
             await group.barrier(deadline)
-        if not isinstance(group, Group) or group is not self.group:
+        if not isinstance(group, MemberGroup) or group is not self.group:
             raise NoQuorumError("no node with a log is available")
 
-    async def wait_joined(self, deadline: float) -> Group | ClientGroup:
+    async def wait_joined(self, deadline: float) -> MemberGroup | ClientGroup:
         """Return the group once this node knows its cluster.
 
         Raises:
@@ -180,10 +180,10 @@ class ReplicatedLog:
             raise NoQuorumError(f"not sent: {self._explain()}")
         return self.group
 
-    async def wait_member(self, deadline: float) -> Group:
+    async def wait_member(self, deadline: float) -> MemberGroup:
         """Like `wait_joined`, but raise `UnavailableError` if this node doesn't hold the log."""
         group = await self.wait_joined(deadline)
-        if not isinstance(group, Group):
+        if not isinstance(group, MemberGroup):
             others = ", ".join(map(self._members.gossip.name_of, self._members.with_log()))
             advice = f"use one of these nodes: {others}" if others else "start a node that has one"
             raise UnavailableError(f"node {self._local.name!r} has no copy of the log; {advice}")
@@ -227,7 +227,7 @@ class ReplicatedLog:
 
     def progress(self) -> tuple[int, int]:
         """Return the last applied index, and the bytes received so far of a newer snapshot."""
-        if not isinstance(self.group, Group):
+        if not isinstance(self.group, MemberGroup):
             return 0, 0
         return self.group.machines.applied, self.group.snapshots.received
 
@@ -287,7 +287,7 @@ class ReplicatedLog:
             if node not in views or views[node].level < level
         )
 
-    def require_level(self, level: int, what: str) -> None:
+    def require_cluster_version(self, level: int, what: str) -> None:
         """Reject a command or a message that some members may not understand.
 
         Args:

@@ -16,7 +16,7 @@ from microos.raft.entry import Configuration
 from microos.raft.quorum import tolerated
 
 
-def why_undecided(
+def explain_unavailability(
     leader: NodeId | None,
     configuration: Configuration,
     members: Sequence[Member],

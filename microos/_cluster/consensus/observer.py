@@ -39,16 +39,16 @@ from microos._cluster.consensus.feed import (
     MEMBER_TIMEOUT,
     PROBE,
     PROBE_AGE,
-    Applied,
-    Chunk,
-    Feed,
-    Follow,
-    decode_committed,
+    FeedEntries,
+    FeedRequest,
+    FeedResponse,
+    FeedSnapshotChunk,
+    decode_commit_response,
     decode_index,
 )
 from microos._cluster.consensus.group import RaftStatus
 from microos._cluster.consensus.parts import GroupParts
-from microos._cluster.consensus.sessions import Sessions
+from microos._cluster.consensus.sessions import SessionManager
 from microos._cluster.statistics import QueueStatistics
 from microos.errors import (
     MicroosError,
@@ -61,7 +61,7 @@ from microos.errors import (
 )
 from microos.raft.composite import Machines
 from microos.raft.entry import Command
-from microos.raft.sessions import LEVEL
+from microos.raft.sessions import CLUSTER_VERSION
 
 RETRY = 0.1
 """Pause before another member is asked [s]."""
@@ -103,8 +103,8 @@ class ClientGroup:
         parts: GroupParts,
         *,
         on_cluster: Callable[[bytes], None] = lambda cluster: None,
-        sessions: Sessions | None = None,
-        begin_log: Callable[[Chunk, list[bytes]], Awaitable[bool]] | None = None,
+        sessions: SessionManager | None = None,
+        begin_log: Callable[[FeedSnapshotChunk, list[bytes]], Awaitable[bool]] | None = None,
     ) -> None:
         self._clock = parts.local.runtime.clock
         self._chooser = MemberChooser(self._clock, parts.local.runtime.random("client"), AVOID)
@@ -114,7 +114,7 @@ class ClientGroup:
         self._members = parts.members
         self._registry = registry = parts.machines
         self._begin_log = begin_log
-        self._whole: tuple[Chunk, list[bytes]] | None = None
+        self._whole: tuple[FeedSnapshotChunk, list[bytes]] | None = None
         """The state with which the log of this node begins."""
         self._log_after = -inf
         """When this node may begin a log [s]."""
@@ -141,7 +141,7 @@ class ClientGroup:
         self._applied_moved = trio.lowlevel.ParkingLot()
         self._members_changed = trio.Event()
         self._in_flight = 0
-        self.sessions = sessions or Sessions(parts, self, self.machines)
+        self.sessions = sessions or SessionManager(parts, self, self.machines)
         self.sessions.move(self, self.machines)
 
     # Following a member.
@@ -203,14 +203,16 @@ class ClientGroup:
         # The first message of the stream may be too large for any timeout, so test the link first.
         began = self._clock.now()
         await self._calls.attempt(member, PROBE, b"", began + MEMBER_TIMEOUT)
-        feed = ItemReceiver[Feed](
-            FEED, Feed, clock=self._clock, idle=self._settings.rpc.idle, at_caller=True
+        feed = ItemReceiver[FeedResponse](
+            FEED, FeedResponse, clock=self._clock, idle=self._settings.rpc.idle, at_caller=True
         )
 
         follow = encode(
-            Follow()
+            FeedRequest()
             if self._needs_snapshot
-            else Follow(self._cluster, self.machines.epoch, self.machines.applied, self._is_taken)
+            else FeedRequest(
+                self._cluster, self.machines.epoch, self.machines.applied, self._is_taken
+            )
         )
 
         async def call() -> None:
@@ -236,7 +238,9 @@ class ClientGroup:
         if error is not None:
             raise error
 
-    async def _keep_probing(self, member: NodeId, began: float, feed: ItemReceiver[Feed]) -> None:
+    async def _keep_probing(
+        self, member: NodeId, began: float, feed: ItemReceiver[FeedResponse]
+    ) -> None:
         """End the feed once its member fails to prove that this client's state is current."""
         while True:
             # At a full second, an idle process wakes up anyway.
@@ -253,13 +257,13 @@ class ClientGroup:
                 feed.end(UnavailableError(str(error)))
                 return
 
-    async def _apply(self, feed: ItemReceiver[Feed], member: NodeId) -> None:
+    async def _apply(self, feed: ItemReceiver[FeedResponse], member: NodeId) -> None:
         chunks: list[bytes] = []
         size = 0
         async for message in feed:
             self._check_level()
             match message:
-                case Chunk():
+                case FeedSnapshotChunk():
                     chunks.append(message.data)
                     size += len(message.data)
                     if size > limits.SNAPSHOT_MAX:
@@ -286,7 +290,7 @@ class ClientGroup:
                         self._has_state.set()
                         for machine, event in self.machines.restored():
                             self._registry.dispatch(machine, event)
-                case Applied():
+                case FeedEntries():
                     if self._needs_snapshot:
                         raise RemoteProtocolError("expected a snapshot, found entries")
                     if self.source is None:
@@ -307,10 +311,10 @@ class ClientGroup:
             self._applied_moved.unpark_all()
 
     def _check_level(self) -> None:
-        if self._begin_log is not None and self.machines.level > LEVEL:
+        if self._begin_log is not None and self.machines.level > CLUSTER_VERSION:
             raise UnavailableError(
                 f"the cluster uses feature level {self.machines.level}, and this version of "
-                f"microos supports {LEVEL}; upgrade this node"
+                f"microos supports {CLUSTER_VERSION}; upgrade this node"
             )
 
     def _belong(self) -> None:
@@ -327,7 +331,7 @@ class ClientGroup:
         """Look for a member, if there was none."""
         self._members_changed.set()
 
-    # The interface that `Sessions` and `ReplicatedLog` use.
+    # The interface that `SessionManager` and `ReplicatedLog` use.
 
     @property
     def election_timeout(self) -> float:
@@ -353,7 +357,7 @@ class ClientGroup:
         while True:
             member, following = self.source, self._following
             try:
-                committed = decode_committed(await self._ask(COMMIT, data, deadline))
+                committed = decode_commit_response(await self._ask(COMMIT, data, deadline))
                 break
             except UncertainError:
                 is_sent = True

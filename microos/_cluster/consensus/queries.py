@@ -6,7 +6,7 @@
 
 A state machine that is registered with `members_only=True` stays out of the snapshots and commands
 that clients and observers receive. They change it with `kernel.log.execute`, like any other
-machine, and read it through a `Query`. A member that can't confirm its own state, for example
+machine, and read it through a `MemberQuery`. A member that can't confirm its own state, for example
 because its disk is full, falls back to the others in the same way.
 """
 
@@ -20,7 +20,7 @@ from microos._base.backoff import Backoff
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, NoQuorumError, UnavailableError
@@ -40,7 +40,7 @@ AVOID = 10.0
 """Seconds during which a member that has failed a query is the last choice."""
 
 
-class Query(Generic[Q, R]):
+class MemberQuery(Generic[Q, R]):
     """One endpoint that reads the state of members.
 
     Args:
@@ -111,7 +111,7 @@ class Query(Generic[Q, R]):
                 return choice
         return self._chooser.choose(kernel.members.with_log() + own) or kernel.node
 
-    async def _serve(self, call: Incoming) -> bytes:
+    async def _serve(self, call: IncomingCall) -> bytes:
         request = self._decode_request(call.body)
         with self._serving.open():
             return encode(await self._confirm_and_respond(request, call.deadline))

@@ -24,9 +24,9 @@ import trio
 from microos._base.codec import Decoder, encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
-from microos._cluster.calls.driver import Calls
-from microos._cluster.calls.peer import Later
-from microos._cluster.consensus.group import Group
+from microos._cluster.calls.driver import CallDriver
+from microos._cluster.calls.peer import DeferredResponder
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
@@ -35,7 +35,7 @@ from microos.raft.configuration import voters
 from microos.raft.quorum import tolerated
 
 PING = "microos.ping"
-"""Endpoint that returns a `Pong`."""
+"""Endpoint that returns a `QuorumPong`."""
 
 PROBE_INTERVAL = 0.05
 """Seconds before each probe. Most waits end sooner and cause no traffic."""
@@ -50,7 +50,7 @@ BARRIER_TIMEOUT = 0.15
 """Seconds that the barrier gets even if every ping fails immediately."""
 
 
-class Pong(msgspec.Struct, frozen=True, array_like=True):
+class QuorumPong(msgspec.Struct, frozen=True, array_like=True):
     """A node's response to a ping."""
 
     is_stopping: bool
@@ -62,14 +62,14 @@ class Pong(msgspec.Struct, frozen=True, array_like=True):
     """Whether it leads, and has given the sender a vote or might still do so."""
 
 
-_decode_pong: Decoder[Pong] = Decoder(Pong)
+_decode_pong: Decoder[QuorumPong] = Decoder(QuorumPong)
 
 
 class QuorumProbe:
     """Probes the voters while tasks wait for the cluster."""
 
     def __init__(
-        self, local: LocalNode, calls: Calls, members: MemberDirectory, log: ReplicatedLog
+        self, local: LocalNode, calls: CallDriver, members: MemberDirectory, log: ReplicatedLog
     ) -> None:
         self._clock = local.runtime.clock
         self._calls = calls
@@ -85,13 +85,15 @@ class QuorumProbe:
         """Whether this process restarts the only voter itself, so that an outage is brief."""
         calls.serve_inline(PING, self._pong)
 
-    def _pong(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+    def _pong(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         progress, counts_on = self._log.progress(), self._counts_on(sender)
-        return encode(Pong(self._calls.handlers.draining, self.is_departing, progress, counts_on))
+        return encode(
+            QuorumPong(self._calls.handlers.draining, self.is_departing, progress, counts_on)
+        )
 
     def _counts_on(self, node_id: NodeId) -> bool:
         group = self._log.group
-        if not (isinstance(group, Group) and group.leads()):
+        if not (isinstance(group, MemberGroup) and group.leads()):
             return False
         latest = group.consensus.raft.configuration
         if node_id not in latest.learners:
@@ -146,10 +148,10 @@ class QuorumProbe:
         # If this process was stalled itself, the responses may still be in its socket buffers.
         return is_confirmed or self._clock.now() > began + self._timeout + BARRIER_TIMEOUT
 
-    async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, Pong]:
+    async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, QuorumPong]:
         """Ping nodes concurrently, and return the responses that arrive in time."""
         deadline = self._clock.now() + self._timeout
-        pongs: dict[NodeId, Pong] = {}
+        pongs: dict[NodeId, QuorumPong] = {}
 
         async def ping(node: NodeId) -> None:
             with suppress(MicroosError):

@@ -39,7 +39,7 @@ class PendingCommand(msgspec.Struct, eq=False):
     retry_at: float = -inf
 
 
-class PendingRead(msgspec.Struct, eq=False):
+class PendingBarrier(msgspec.Struct, eq=False):
     """A read that waits for its index. `done` is called when that index is applied here."""
 
     done: Callable[[], object]
@@ -71,7 +71,7 @@ class RaftRequests:
         )
         self.commands: dict[tuple[int, int], PendingCommand] = {}
         """The pending commands, by session and sequence number."""
-        self.reads: dict[int, PendingRead] = {}
+        self.reads: dict[int, PendingBarrier] = {}
         """The pending reads, by context."""
 
     # What sessions use (`LogAccess`).
@@ -134,7 +134,7 @@ class RaftRequests:
             NoQuorumError: A majority did not confirm in time.
         """
         done = trio.Event()
-        read = PendingRead(done.set)
+        read = PendingBarrier(done.set)
         self.request_read(read)
         if self._storage.status == "failed":
             done.set()  # No answer would reach it.
@@ -206,7 +206,7 @@ class RaftRequests:
             pending.sent |= not dropped
             pending.overloaded = dropped == "uncommitted" and not pending.sent
 
-    def request_read(self, read: PendingRead) -> None:
+    def request_read(self, read: PendingBarrier) -> None:
         """Request the read index under a new context: etcd#20418 reused one."""
         self._context += 1
         read.context = self._context

@@ -1,7 +1,7 @@
 """Moves a node between its roles in the Raft group.
 
     find or create a cluster ─▶ holds the log ◀──────▶ observer        client
-                                `Group`                `ClientGroup`   `ClientGroup`
+                                `MemberGroup`                `ClientGroup`   `ClientGroup`
                                   └─▶ next cluster epoch (`formation/epochs.py`)
 
 The leader chooses the nodes that hold the log (`raft/autopilot.py`): the voters, and up to
@@ -22,20 +22,26 @@ import trio
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.disk_retry import retry_while_full
-from microos._cluster.consensus.feed import Chunk
+from microos._cluster.consensus.feed import FeedSnapshotChunk
 from microos._cluster.consensus.files import OpenLog, replay
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.consensus.streamer import StateStreamer
-from microos._cluster.formation.epochs import Epochs
+from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder, announce_cluster, cluster_tag
 from microos._cluster.membership.ring import RingOwnership
-from microos._cluster.notes import DiskFull, DiskWritable, Founded, Ready, StorageFailed
+from microos._cluster.notes import (
+    ClusterEstablished,
+    DiskFull,
+    DiskWritable,
+    NodeReady,
+    StorageFailed,
+)
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.shutdown.sequence import ShutdownSequence
 from microos._net.wire import Channel
@@ -45,11 +51,11 @@ from microos.raft.bootstrap import Cluster
 from microos.raft.composite import SYSTEM, Machines, Restored
 from microos.raft.configuration import voters as all_voters
 
-PLACE = "microos.place"
+HAS_VACANCY = "microos.place"
 """Endpoint of members that returns whether the group includes the caller, or has room for it."""
 
-PLACE_TIMEOUT = 2.0
-"""Seconds to wait for the response of `PLACE`."""
+VACANCY_TIMEOUT = 2.0
+"""Seconds to wait for the response of `HAS_VACANCY`."""
 
 CATALOG_TIMEOUT = 1.0
 """Seconds that a joining node waits for the initial service catalog."""
@@ -59,7 +65,7 @@ CATALOG_POLL_INTERVAL = 0.01
 
 _decode_bool: Decoder[bool] = Decoder(bool)
 
-G = TypeVar("G", bound=Group | ClientGroup | None)
+G = TypeVar("G", bound=MemberGroup | ClientGroup | None)
 
 Replayed = tuple[OpenLog, Machines]
 """A log, and the machines with all of its committed entries applied."""
@@ -74,7 +80,7 @@ class RaftRole:
         log: ReplicatedLog,
         ring: RingOwnership,
         finder: ClusterFinder,
-        epochs: Epochs,
+        epochs: EpochMonitor,
         readiness: NodeReadiness,
         shutdown: ShutdownSequence,
     ) -> None:
@@ -96,7 +102,7 @@ class RaftRole:
             self._streamer = StateStreamer(local, calls, log, parts.machines)
             shutdown.on_stop(lambda deadline: self._streamer.end())
             calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
-            calls.serve(PLACE, self._has_place, while_draining=True)
+            calls.serve(HAS_VACANCY, self._has_place, while_draining=True)
 
     async def replay(self, log: OpenLog) -> Replayed:
         return log, await replay(log, self._parts.machines.all)
@@ -125,7 +131,7 @@ class RaftRole:
         receivers.clear()
         if group is not None:
             receivers[Channel.SESSION] = group.sessions.receive
-        if isinstance(group, Group):
+        if isinstance(group, MemberGroup):
             receivers[Channel.RAFT] = group.consensus.inbox.receive
             receivers[Channel.SNAPSHOT] = group.snapshots.receive
         return group
@@ -168,14 +174,14 @@ class RaftRole:
         await group.consensus.end()
         return await self._open(open_next)
 
-    def _enter_group(self, log: OpenLog, machines: Machines) -> Group:
+    def _enter_group(self, log: OpenLog, machines: Machines) -> MemberGroup:
         identity, earlier = self._local.files.identity, self._log.group
         if earlier is None:
-            self._telemetry.note("node", Founded(identity.cluster.hex(), identity.epoch))
+            self._telemetry.note("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
         self._members.gossip.ask(announce_cluster(identity.cluster, identity.epoch))
         self._members.adverts.set_has_log(True)
         sessions = earlier.sessions if earlier is not None else None
-        group = self._use(Group(self._parts, log, machines, self._log.caught_up, sessions))
+        group = self._use(MemberGroup(self._parts, log, machines, self._log.caught_up, sessions))
         if isinstance(earlier, ClientGroup):
             earlier.end()
         for machine in self._parts.machines.all:
@@ -183,7 +189,7 @@ class RaftRole:
         self._log.joined.set()
         return group
 
-    async def _wait_place_lost(self, group: Group) -> None:
+    async def _wait_place_lost(self, group: MemberGroup) -> None:
         """Poll every second until the group has no place for this node."""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
@@ -195,13 +201,13 @@ class RaftRole:
             able = [node for node in able if node in all_voters(configuration)] or able
             if not able:
                 continue
-            member, deadline = self._random.choice(able), self._clock.now() + PLACE_TIMEOUT
+            member, deadline = self._random.choice(able), self._clock.now() + VACANCY_TIMEOUT
             with suppress(MicroosError):
-                reply = await self._calls.attempt(member, PLACE, b"", deadline)
+                reply = await self._calls.attempt(member, HAS_VACANCY, b"", deadline)
                 if not _decode_bool(reply.body):
                     return
 
-    async def _has_place(self, call: Incoming) -> bytes:
+    async def _has_place(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
         # A member that is cut off doesn't know the current configuration.
         await group.barrier(call.deadline)
@@ -211,19 +217,19 @@ class RaftRole:
         replicas = holders(configuration, self._members.adverts.group())
         return encode(len(replicas) < self._local.settings.raft.copies)
 
-    async def _submit_for_another(self, call: Incoming) -> bytes:
+    async def _submit_for_another(self, call: IncomingCall) -> bytes:
         """Commit a command for a node whose own disk is full or hangs."""
         group = await self._log.wait_member(call.deadline)
         return await group.submit_for_another(call)
 
     # Without a log.
 
-    async def _observe(self, former: Group) -> Replayed | None:
+    async def _observe(self, former: MemberGroup) -> Replayed | None:
         """Follow the members until the group takes this node; return as `_hold_log` does."""
         readiness, registry = self._readiness, self._parts.machines
         log: OpenLog | None = None
 
-        async def begin_log(last: Chunk, state: list[bytes]) -> bool:
+        async def begin_log(last: FeedSnapshotChunk, state: list[bytes]) -> bool:
             nonlocal log
             mark, cluster = last.mark, Cluster(last.cluster, last.epoch)
             assert mark is not None
@@ -263,13 +269,13 @@ class RaftRole:
         if not cluster and not self._local.settings.client:
             return  # An observer owns keys, which it must not carry into another cluster.
         if cluster and cluster != files.identity.cluster:
-            self._telemetry.note("node", Founded(cluster.hex()))
+            self._telemetry.note("node", ClusterEstablished(cluster.hex()))
         files.identity = msgspec.structs.replace(files.identity, cluster=cluster)
         self._members.gossip.ask(lambda gossip, now: gossip.set_cluster(cluster_tag(cluster), now))
 
     # In every role.
 
-    async def _become_ready(self, group: Group | ClientGroup) -> None:
+    async def _become_ready(self, group: MemberGroup | ClientGroup) -> None:
         if self._log.caught_up.is_set():  # Only the role has changed.
             return
         await group.wait_caught_up()
@@ -279,7 +285,7 @@ class RaftRole:
         self._log.joined.set()
         self._log.caught_up.set()
         self._members.health.enter("ready")
-        self._telemetry.note("node", Ready())
+        self._telemetry.note("node", NodeReady())
 
     def _members_changed(self) -> None:
         if self._log.group is not None:

@@ -10,7 +10,7 @@ import trio
 from microos._base.types import SessionId
 
 
-class Session:
+class NodeSession:
     """One session of this node."""
 
     def __init__(

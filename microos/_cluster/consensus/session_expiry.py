@@ -45,7 +45,7 @@ _Ids = Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_W
 _Origin = Annotated[NodeId, msgspec.Meta(max_length=32)]
 
 
-class KeepAlive(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class KeepAliveRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Renews sessions. The leader responds, and any other member forwards it to the leader."""
 
     number: int
@@ -54,7 +54,7 @@ class KeepAlive(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The owner of the sessions, if a member has forwarded the message."""
 
 
-class KeepAliveAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class KeepAliveResponse(msgspec.Struct, frozen=True, array_like=True, tag=2):
     number: int
     renewed: _Ids
     gone: _Ids
@@ -75,7 +75,7 @@ class SessionExpiry:
     _settings: RaftSettings
     _consensus: LogAccess
     _machines: Machines
-    _respond: Callable[[KeepAliveAnswer, NodeId], None]
+    _respond: Callable[[KeepAliveResponse, NodeId], None]
 
     def __post_init__(self) -> None:
         self._clock = self._runtime.clock
@@ -109,7 +109,7 @@ class SessionExpiry:
         assert self.nursery is not None
         self.nursery.start_soon(self._lead, term)
 
-    def receive(self, message: KeepAlive, sender: NodeId) -> None:
+    def receive(self, message: KeepAliveRequest, sender: NodeId) -> None:
         """Acknowledge a keep-alive once a majority has confirmed that this node leads."""
         # Answer even before the new leader has set its deadlines (`_leading`). After an election a
         # session has little of its ttl left.
@@ -202,7 +202,7 @@ class SessionExpiry:
         return self._consensus.propose_as_leader(Command(0, 0, nonce, 0, encode(command)))
 
     async def _acknowledge(
-        self, message: KeepAlive, sender: NodeId, arrival: float, term: Term
+        self, message: KeepAliveRequest, sender: NodeId, arrival: float, term: Term
     ) -> None:
         if not await self._confirm(term):
             return
@@ -218,4 +218,4 @@ class SessionExpiry:
             self._deadlines[id] = max(self._deadlines.get(id, -inf), until)
             if known[id].checkpoint is not None and self._propose(Checkpoint(id, None)):
                 self._unsettled[id] = None
-        self._respond(KeepAliveAnswer(message.number, renewed, gone, message.origin), sender)
+        self._respond(KeepAliveResponse(message.number, renewed, gone, message.origin), sender)

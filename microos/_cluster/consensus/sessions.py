@@ -45,10 +45,10 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId, SessionId
 from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.consensus.parts import GroupParts
-from microos._cluster.consensus.session import Session
+from microos._cluster.consensus.session import NodeSession
 from microos._cluster.consensus.session_expiry import (
-    KeepAlive,
-    KeepAliveAnswer,
+    KeepAliveRequest,
+    KeepAliveResponse,
     LogAccess,
     SessionExpiry,
 )
@@ -76,7 +76,7 @@ SUBMIT = "microos.submit"
 TTL_MIN_ELECTIONS = 2.0
 """Shortest ttl of a session, in election timeouts: an election must not end it."""
 
-FORWARDER_PAUSE = 30.0
+FORWARDER_BACKOFF = 30.0
 """Seconds for which other members are preferred to one that hasn't forwarded a keep-alive."""
 
 EXACT_TTLS = 16
@@ -84,7 +84,9 @@ TTL_STEP = 1.25
 """The first 16 different ttls get one session each. Further ttls are rounded up to a power of
 this step, so that they share sessions."""
 
-_decode: Decoder[KeepAlive | KeepAliveAnswer] = Decoder(KeepAlive | KeepAliveAnswer)
+_decode: Decoder[KeepAliveRequest | KeepAliveResponse] = Decoder(
+    KeepAliveRequest | KeepAliveResponse
+)
 
 
 class EventLoopHung(msgspec.Struct, frozen=True):
@@ -113,7 +115,7 @@ def retry_interval(election_timeout: float) -> float:
     return election_timeout / 4
 
 
-class Sessions:
+class SessionManager:
     """Opens and renews the sessions of one node. `expiry` is the leader's side."""
 
     def __init__(self, parts: GroupParts, consensus: LogAccess, machines: Machines) -> None:
@@ -125,7 +127,7 @@ class Sessions:
         self._send = parts.transport.links.send
         self._calls = parts.transport.calls
         self._members = parts.members
-        self._own: dict[float, Session] = {}
+        self._own: dict[float, NodeSession] = {}
         """By ttl."""
         self._opening = trio.Lock()
         self._number = 0
@@ -135,7 +137,9 @@ class Sessions:
         """Whether the leader has yet to respond to the last keep-alive sent directly to it."""
         self._forwarder: NodeId | None = None
         """The member that forwards keep-alives, until one of them goes unacknowledged."""
-        self._forwarders = MemberChooser(self._clock, runtime.random("forwarders"), FORWARDER_PAUSE)
+        self._forwarders = MemberChooser(
+            self._clock, runtime.random("forwarders"), FORWARDER_BACKOFF
+        )
         self._notified = trio.Event()
         self._opened = trio.Event()
         self._has_logged_hang = False
@@ -149,7 +153,7 @@ class Sessions:
             self._runtime, self._settings, consensus, machines, self._respond
         )
 
-    async def get(self, ttl: float, deadline: float) -> Session:
+    async def get(self, ttl: float, deadline: float) -> NodeSession:
         """Return this node's session with that ttl, opening one if there is none.
 
         Args:
@@ -183,11 +187,11 @@ class Sessions:
             return ttl
         return max(ttl, TTL_STEP ** ceil(log(ttl, TTL_STEP)))
 
-    def _usable(self, ttl: float) -> Session | None:
+    def _usable(self, ttl: float) -> NodeSession | None:
         session = self._own.get(ttl)
         return None if session is None or session.lost else session
 
-    async def _open(self, ttl: float, deadline: float) -> Session:
+    async def _open(self, ttl: float, deadline: float) -> NodeSession:
         if len(self._own) >= limits.SESSION_WINDOW:
             raise OverloadedError(
                 f"locks with {len(self._own)} different ttls are held or waited for; "
@@ -204,7 +208,7 @@ class Sessions:
         answer = await self._submit(Command(0, 0, nonce, 0, body), deadline)
         match decode_system_result(answer):
             case Opened(session):
-                return Session(session, ttl, self._until(sent, ttl), self._clock.now)
+                return NodeSession(session, ttl, self._until(sent, ttl), self._clock.now)
             case Refused() as refusal:
                 raise refusal.to_error()
             case other:
@@ -217,7 +221,7 @@ class Sessions:
         self,
         machine: int,
         body: bytes,
-        session: Session,
+        session: NodeSession,
         deadline: float,
         *,
         at_leader: bool = False,
@@ -299,7 +303,7 @@ class Sessions:
             ):
                 await self._notified.wait()
 
-    async def _renewable(self, deadline: float) -> list[Session]:
+    async def _renewable(self, deadline: float) -> list[NodeSession]:
         """Return the sessions to renew: those with leases only if the event loop responds."""
         with self._clock.timeout_at(deadline) as scope:
             await self._runtime.loop.probe()
@@ -327,7 +331,7 @@ class Sessions:
             if session.lost:
                 del self._own[session.ttl]
 
-    def _due_at(self, session: Session) -> float:
+    def _due_at(self, session: NodeSession) -> float:
         """Return the time of the next renewal, counted from the last answered one."""
         renewed = session.deadline - self._until(0.0, session.ttl)
         return renewed + renewal_interval(session.ttl, self._consensus.election_timeout)
@@ -357,7 +361,7 @@ class Sessions:
         self._sent[self._number] = self._clock.now(), to
         while len(self._sent) > 128:
             del self._sent[next(iter(self._sent))]
-        message = KeepAlive(self._number, ids)
+        message = KeepAliveRequest(self._number, ids)
         if to == self._node:
             self.expiry.receive(message, self._node)
         else:
@@ -380,29 +384,31 @@ class Sessions:
         """
         message, leader = _decode(body), self._consensus.leader
         match message:
-            case KeepAlive() if leader == self._node:
+            case KeepAliveRequest() if leader == self._node:
                 # A client must not keep the sessions of others alive.
                 if not message.origin or sender in self._machines.configuration.members():
                     self.expiry.receive(message, sender)
-            case KeepAlive(origin="") if leader and leader != sender:
+            case KeepAliveRequest(origin="") if leader and leader != sender:
                 self._forward(message, leader, origin=sender)
-            case KeepAliveAnswer(origin=""):
+            case KeepAliveResponse(origin=""):
                 self._answered(message, sender)
-            case KeepAliveAnswer() if sender == leader and message.origin != self._node:
+            case KeepAliveResponse() if sender == leader and message.origin != self._node:
                 self._forward(message, message.origin, origin=NodeId(""))
             case _:
                 pass  # The owner of the sessions retries.
 
-    def _forward(self, message: KeepAlive | KeepAliveAnswer, to: NodeId, origin: NodeId) -> None:
+    def _forward(
+        self, message: KeepAliveRequest | KeepAliveResponse, to: NodeId, origin: NodeId
+    ) -> None:
         self._send(to, Channel.SESSION, encode(msgspec.structs.replace(message, origin=origin)))
 
-    def _respond(self, answer: KeepAliveAnswer, to: NodeId) -> None:
+    def _respond(self, answer: KeepAliveResponse, to: NodeId) -> None:
         if to == self._node:
             self._answered(answer, to)
         else:
             self._send(to, Channel.SESSION, encode(answer))
 
-    def _answered(self, answer: KeepAliveAnswer, sender: NodeId) -> None:
+    def _answered(self, answer: KeepAliveResponse, sender: NodeId) -> None:
         sent, to = self._sent.get(answer.number, (0.0, None))
         if to != sender:
             return

@@ -37,7 +37,7 @@ PROGRESS_TIMEOUT = 5.0
 _Data = Annotated[bytes, msgspec.Meta(max_length=limits.SNAPSHOT_CHUNK)]
 
 
-class Offer(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Begins a transfer; it replaces the one that was in progress."""
 
     transfer: int
@@ -46,20 +46,22 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=1):
     digest: int
 
 
-class Piece(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class SnapshotPiece(msgspec.Struct, frozen=True, array_like=True, tag=2):
     transfer: int
     offset: int
     data: _Data
 
 
-class Got(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Reports how many bytes have arrived without a gap; -1: the transfer has failed."""
 
     transfer: int
     size: int
 
 
-_decode: Decoder[Offer | Piece | Got] = Decoder(Offer | Piece | Got)
+_decode: Decoder[SnapshotOffer | SnapshotPiece | SnapshotAck] = Decoder(
+    SnapshotOffer | SnapshotPiece | SnapshotAck
+)
 
 
 class ReceivedSnapshot(msgspec.Struct, frozen=True):
@@ -71,19 +73,19 @@ class ReceivedSnapshot(msgspec.Struct, frozen=True):
     """The state."""
 
 
-class _Incoming(msgspec.Struct):
-    offer: Offer
+class _IncomingTransfer(msgspec.Struct):
+    offer: SnapshotOffer
     sender: NodeId
     data: bytearray = bytearray()
 
 
-class _Outgoing:
+class _OutgoingTransfer:
     def __init__(self) -> None:
         self.got = 0
         self.moved = trio.Event()
 
 
-class Snapshots:
+class SnapshotTransfers:
     """Both ends of all snapshot transfers of one node."""
 
     def __init__(
@@ -107,8 +109,8 @@ class Snapshots:
         self._send = send
         self._on_arrived = on_arrived
         self._is_leader = is_leader
-        self._incoming: _Incoming | None = None
-        self._outgoing: dict[int, _Outgoing] = {}
+        self._incoming: _IncomingTransfer | None = None
+        self._outgoing: dict[int, _OutgoingTransfer] = {}
 
     @property
     def received(self) -> int:
@@ -128,19 +130,21 @@ class Snapshots:
         except (StorageError, OSError):
             return False
         transfer = self._random.randrange(1 << 62)
-        outgoing = self._outgoing[transfer] = _Outgoing()
+        outgoing = self._outgoing[transfer] = _OutgoingTransfer()
         try:
-            offer = Offer(transfer, message, len(data), xxh3(data))
+            offer = SnapshotOffer(transfer, message, len(data), xxh3(data))
             self._send(node, Channel.SNAPSHOT, encode(offer))
             return await self._stream(node, transfer, data, outgoing)
         finally:
             del self._outgoing[transfer]
 
-    async def _stream(self, node: NodeId, transfer: int, data: bytes, outgoing: _Outgoing) -> bool:
+    async def _stream(
+        self, node: NodeId, transfer: int, data: bytes, outgoing: _OutgoingTransfer
+    ) -> bool:
         sent = 0
         while outgoing.got < len(data):
             while sent < min(len(data), outgoing.got + WINDOW * limits.SNAPSHOT_CHUNK):
-                piece = Piece(transfer, sent, data[sent : sent + limits.SNAPSHOT_CHUNK])
+                piece = SnapshotPiece(transfer, sent, data[sent : sent + limits.SNAPSHOT_CHUNK])
                 if not self._send(node, Channel.SNAPSHOT, encode(piece)):
                     return False
                 sent += len(piece.data)
@@ -159,19 +163,19 @@ class Snapshots:
         """
         message = _decode(body)
         match message:
-            case Offer() if self._is_leader(sender):
+            case SnapshotOffer() if self._is_leader(sender):
                 check_mark(message.message)
-                self._incoming = _Incoming(message, sender)
+                self._incoming = _IncomingTransfer(message, sender)
                 self._drop_if_abandoned(self._incoming, -1)
-            case Got(transfer, size):
+            case SnapshotAck(transfer, size):
                 outgoing = self._outgoing.get(transfer)
                 if outgoing is not None:
                     outgoing.got = size if size < 0 else max(outgoing.got, size)
                     outgoing.moved.set()
-            case Piece():
+            case SnapshotPiece():
                 self._take(message, sender)
 
-    def _drop_if_abandoned(self, incoming: _Incoming, size: int) -> None:
+    def _drop_if_abandoned(self, incoming: _IncomingTransfer, size: int) -> None:
         """Free the memory of a transfer if no byte has arrived since it had this size."""
         if self._incoming is not incoming:
             return
@@ -184,7 +188,7 @@ class Snapshots:
             lambda: self._drop_if_abandoned(incoming, size),
         )
 
-    def _take(self, piece: Piece, sender: NodeId) -> None:
+    def _take(self, piece: SnapshotPiece, sender: NodeId) -> None:
         incoming = self._incoming
         if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
             return
@@ -200,9 +204,9 @@ class Snapshots:
         if size == incoming.offer.size:
             self._incoming = None
             size = self._finish(incoming)
-        self._send(sender, Channel.SNAPSHOT, encode(Got(piece.transfer, size)))
+        self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
 
-    def _finish(self, incoming: _Incoming) -> int:
+    def _finish(self, incoming: _IncomingTransfer) -> int:
         """Verify the data and report the snapshot; return the size to confirm."""
         data = bytes(incoming.data)
         if xxh3(data) != incoming.offer.digest:

@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from microos._base.types import Index
-from microos._cluster.consensus.disk_retry import PAUSE
+from microos._cluster.consensus.disk_retry import RETRY_DELAY
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
 from microos._storage.snapshot import drop_older, write_snapshot
@@ -26,7 +26,7 @@ from microos.raft.log import size_of
 from microos.raft.replication import INFLIGHT_BYTES_MAX
 from microos.settings import RaftSettings
 
-SNAPSHOT_PAUSE = 5.0
+SNAPSHOT_BACKOFF = 5.0
 """Pause after a failed snapshot [s]. Each try copies the whole state, so it is not short."""
 
 Storage = Literal["ok", "full", "failed"]
@@ -155,7 +155,7 @@ class RaftStorage:
             self._writing = []
             self.unwritten = batches + self.unwritten
             self.snapshot_if_due()
-            await self._clock.sleep_until(self._clock.now() + PAUSE)
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             return ()
         self.set_status("ok")
         self._writing = []
@@ -191,7 +191,7 @@ class RaftStorage:
                 if not is_reported:
                     self._runtime.observe("node", SnapshotFailed(str(error)))
                     is_reported = True
-            await self._clock.sleep_until(self._clock.now() + SNAPSHOT_PAUSE)
+            await self._clock.sleep_until(self._clock.now() + SNAPSHOT_BACKOFF)
         self._snapshotting = False
 
     async def _write_snapshot(self) -> None:

@@ -16,8 +16,8 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import Index, NodeId
-from microos._cluster.calls.driver import Calls
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.driver import CallDriver
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.feed import (
     BARRIER,
     COMMIT,
@@ -25,13 +25,13 @@ from microos._cluster.consensus.feed import (
     MEMBER_TIMEOUT,
     PROBE,
     PROBE_AGE,
-    Applied,
-    Chunk,
-    Committed,
-    Feed,
-    decode_follow,
+    CommitResponse,
+    FeedEntries,
+    FeedResponse,
+    FeedSnapshotChunk,
+    decode_feed_request,
 )
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.machines import MachineRegistry
 from microos._cluster.local_node import LocalNode
@@ -55,7 +55,7 @@ FEED_BYTES = 256 * limits.KIB
 """Entries in one message. A larger single entry travels alone."""
 
 
-class _Snapshot:
+class _SharedSnapshot:
     """A copy of the replicated state, which several streams share."""
 
     def __init__(self, machines: Machines, members_only: Collection[int]) -> None:
@@ -68,17 +68,17 @@ class StateStreamer:
     """Serves the followers of one member."""
 
     def __init__(
-        self, local: LocalNode, calls: Calls, log: ReplicatedLog, machines: MachineRegistry
+        self, local: LocalNode, calls: CallDriver, log: ReplicatedLog, machines: MachineRegistry
     ) -> None:
         self._local = local
         self._clock = local.runtime.clock
         self._log = log
         self._members_only = machines.members_only
         self._streams = CancelScopes()
-        self._searched: tuple[Group | None, Index, Index, int] = None, Index(0), Index(0), 0
+        self._searched: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
         """A group, the last entry that was looked at, the last one for which clients are woken, and
         the bytes after it."""
-        self._snapshot: Callable[[], _Snapshot | None] = lambda: None
+        self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
         """The newest one, while a stream still sends it."""
         self._confirmed_at = -inf
         """When the last successful barrier of a probe began."""
@@ -91,17 +91,17 @@ class StateStreamer:
         """End all streams, because this node stops. The clients continue with other members."""
         self._streams.cancel()
 
-    async def _commit(self, call: Incoming) -> bytes:
+    async def _commit(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
         result = await group.submit_for_another(call)
-        return encode(Committed(self._newest(group), result))
+        return encode(CommitResponse(self._newest(group), result))
 
-    async def _barrier(self, call: Incoming) -> bytes:
+    async def _barrier(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
         await group.barrier(call.deadline)
         return encode(self._newest(group))
 
-    async def _probe(self, call: Incoming) -> bytes:
+    async def _probe(self, call: IncomingCall) -> bytes:
         # Give up before the client does, so that it learns the reason.
         deadline = call.deadline - MEMBER_TIMEOUT / 8
         group = await self._log.wait_member(deadline)
@@ -111,7 +111,7 @@ class StateStreamer:
             self._confirmed_at = now
         return encode(self._newest(group))
 
-    async def _feed(self, call: Incoming) -> bytes:
+    async def _feed(self, call: IncomingCall) -> bytes:
         if call.streams is None:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
         if len(self._streams) >= limits.FEEDS_MAX:
@@ -119,7 +119,7 @@ class StateStreamer:
                 f"this member already sends its state to {limits.FEEDS_MAX} clients, which is the "
                 "limit; ask another member"
             )
-        follow = decode_follow(call.body)
+        follow = decode_feed_request(call.body)
         group = await self._log.wait_member(self._clock.now() + MEMBER_TIMEOUT)
         if follow.needs_all:
             # The log of the new member must not lack an entry that it has acknowledged before.
@@ -148,7 +148,7 @@ class StateStreamer:
                         await group.consensus.wait_progress()
         return b""
 
-    async def _wait_leader(self, group: Group) -> NodeId:
+    async def _wait_leader(self, group: MemberGroup) -> NodeId:
         """Return the leader. Without one, this member may be cut off from the others.
 
         Raises:
@@ -161,7 +161,9 @@ class StateStreamer:
             raise UnavailableError(group.reason())
         return group.leader
 
-    def _next(self, group: Group, position: Index, leader: NodeId) -> Iterator[tuple[Feed, Index]]:
+    def _next(
+        self, group: MemberGroup, position: Index, leader: NodeId
+    ) -> Iterator[tuple[FeedResponse, Index]]:
         """Yield what follows a position, each message with the position after it."""
         log, applied = group.consensus.raft.log, group.machines.applied
         if not position or position + 1 < log.first_index:
@@ -169,28 +171,30 @@ class StateStreamer:
             snapshot = self._snapshot_after(position, group.machines, log.first_index)
             for chunk in self._chunks(snapshot):
                 yield chunk, snapshot.index if chunk.is_last else position
-            yield Applied(leader, ()), snapshot.index
+            yield FeedEntries(leader, ()), snapshot.index
         else:
             entries = log.slice(Index(position + 1), applied, bytes_max=FEED_BYTES)
             position = entries[-1].index if entries else position
-            yield Applied(leader, tuple(map(self._for_client, entries))), position
+            yield FeedEntries(leader, tuple(map(self._for_client, entries))), position
 
-    def _whole_state(self, group: Group) -> Iterator[Chunk]:
+    def _whole_state(self, group: MemberGroup) -> Iterator[FeedSnapshotChunk]:
         machines = group.machines
         term = group.consensus.raft.log.term(machines.applied)
         if term is None:
             raise UnavailableError("this member is about to receive a newer state itself")
         mark = SnapshotMark(machines.applied, term, machines.configuration, machines.time)
-        return self._chunks(_Snapshot(machines, ()), mark)
+        return self._chunks(_SharedSnapshot(machines, ()), mark)
 
-    def _chunks(self, snapshot: _Snapshot, mark: SnapshotMark | None = None) -> Iterator[Chunk]:
+    def _chunks(
+        self, snapshot: _SharedSnapshot, mark: SnapshotMark | None = None
+    ) -> Iterator[FeedSnapshotChunk]:
         cluster, epoch, index = self._local.cluster_id, snapshot.epoch, snapshot.index
         *chunks, last = snapshot.chunks
         for data in chunks:
-            yield Chunk(cluster, epoch, index, data, False)
-        yield Chunk(cluster, epoch, index, last, True, mark)
+            yield FeedSnapshotChunk(cluster, epoch, index, data, False)
+        yield FeedSnapshotChunk(cluster, epoch, index, last, True, mark)
 
-    def _newest(self, group: Group) -> Index:
+    def _newest(self, group: MemberGroup) -> Index:
         """Return the index of the last applied entry for which clients are woken."""
         log, applied = group.consensus.raft.log, group.machines.applied
         searched, last, newest, size = self._searched
@@ -217,7 +221,7 @@ class StateStreamer:
         command = msgspec.structs.replace(decode_command(entry.data), body=b"")
         return msgspec.structs.replace(entry, data=encode(command))
 
-    def _snapshot_after(self, position: Index, machines: Machines, first: Index) -> _Snapshot:
+    def _snapshot_after(self, position: Index, machines: Machines, first: Index) -> _SharedSnapshot:
         """Return a copy of the state from which the log in memory continues."""
         snapshot = self._snapshot()
         if (
@@ -225,6 +229,6 @@ class StateStreamer:
             or snapshot.epoch != machines.epoch
             or snapshot.index < max(position, first - 1)
         ):
-            snapshot = _Snapshot(machines, self._members_only)
+            snapshot = _SharedSnapshot(machines, self._members_only)
             self._snapshot = ref(snapshot)
         return snapshot

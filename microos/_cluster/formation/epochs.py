@@ -15,9 +15,9 @@ import trio
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import Term
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.files import OpenLog
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.parts import GroupParts
@@ -45,7 +45,7 @@ CONFIRM_TIMEOUT = 2.0
 _decode_cluster: Decoder[Cluster] = Decoder(Cluster)
 
 
-class Epochs:
+class EpochMonitor:
     """The epochs of the cluster, as one node takes part in them."""
 
     def __init__(
@@ -76,7 +76,7 @@ class Epochs:
 
     # Follow the others.
 
-    async def follow(self, group: Group) -> None:
+    async def follow(self, group: MemberGroup) -> None:
         """Join the next epoch of the cluster once a member belongs to it. Look every second.
 
         The earlier epoch has lost its majority for good, or a voter has replaced its state. So a
@@ -104,7 +104,7 @@ class Epochs:
                     self._end(partial(self._files.join, Cluster(found.id, found.epoch)))
                     return
 
-    async def _confirm(self, call: Incoming) -> bytes:
+    async def _confirm(self, call: IncomingCall) -> bytes:
         """Return the cluster and its epoch, once a majority has confirmed that it exists.
 
         A false announcement alone must not make members give up their log.
@@ -128,7 +128,7 @@ class Epochs:
             UnavailableError: This node has no log, and one of the machines needs it.
         """
         deadline = self._clock.now() + timeout
-        group: Group | ClientGroup = await self._log.wait_joined(deadline)
+        group: MemberGroup | ClientGroup = await self._log.wait_joined(deadline)
         if any(number in self._parts.machines.members_only for number in numbers):
             group = await self._log.wait_member(deadline)
         if not stale:

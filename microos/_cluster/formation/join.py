@@ -21,7 +21,7 @@ from microos._base.types import Address, NodeId
 from microos._cluster.formation.bootstrap import Bootstrapper, read_state
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.membership.seeds import Seeds
+from microos._cluster.membership.seeds import SeedResolver
 from microos._cluster.notes import DiskFull, DiskWritable
 from microos._cluster.transport import NodeTransport
 from microos._net.wire import Channel
@@ -34,7 +34,7 @@ STATE_CLUSTER = 1
 """Kind of the user state in which a member announces its `Cluster`, without voters."""
 
 
-class FoundedAlone(msgspec.Struct, frozen=True):
+class BootstrappedAlone(msgspec.Struct, frozen=True):
     """The only seed is this node itself, so it created a cluster of one."""
 
     _logged_as = ("warning", "founded_alone")
@@ -73,7 +73,7 @@ class ClusterFinder:
         self._address = local.address
         self._transport = transport
         self._members = members
-        self.seeds = Seeds(local.runtime, local.settings, members)
+        self.seeds = SeedResolver(local.runtime, local.settings, members)
         members.on_change(self._members_changed)
         self.bootstrapper: Bootstrapper | None = None
         """None unless a bootstrap is under way."""
@@ -121,7 +121,7 @@ class ClusterFinder:
             return found[0]
         acceptors = self.seeds.acceptors()
         if acceptors == (self._address,):
-            self._runtime.observe("bootstrap", FoundedAlone(self._address))
+            self._runtime.observe("bootstrap", BootstrappedAlone(self._address))
             return solo(self._node, self._runtime.entropy(16))
         return await self._bootstrap(acceptors, await read_state(self._runtime.disk), on_note)
 

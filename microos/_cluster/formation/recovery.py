@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 
 from microos._base.types import Index
-from microos._cluster.consensus.files import Files, OpenLog
+from microos._cluster.consensus.files import NodeFiles, OpenLog
 from microos.errors import StorageError
 from microos.gossip.members import State
 from microos.raft.composite import Machines
@@ -25,7 +25,7 @@ from microos.raft.entry import Entry, Kind, decode_command
 from microos.raft.machine import Machine
 
 
-class LeftOut(msgspec.Struct, frozen=True):
+class SkippedEntry(msgspec.Struct, frozen=True):
     """An entry that cannot be applied."""
 
     index: int
@@ -34,7 +34,7 @@ class LeftOut(msgspec.Struct, frozen=True):
     why: str
 
 
-class Recovery(msgspec.Struct, frozen=True):
+class RecoveryReport(msgspec.Struct, frozen=True):
     """Describes the state in the files of a node, and the entries that the new epoch lacks."""
 
     cluster: str
@@ -50,17 +50,17 @@ class Recovery(msgspec.Struct, frozen=True):
     """Id and name of each other member that this node has known."""
     unconfirmed: int
     """Entries at the end that are kept, although perhaps no majority has confirmed them."""
-    left_out: tuple[LeftOut, ...]
+    left_out: tuple[SkippedEntry, ...]
 
 
 async def recover(
-    files: Files,
+    files: NodeFiles,
     log: OpenLog | None,
     machines: Sequence[Machine],
     save_files: Callable[[], Awaitable[None]],
     *,
     confirmed: bool,
-) -> Recovery:
+) -> RecoveryReport:
     """Begin a new epoch with the state in these files.
 
     Args:
@@ -85,7 +85,7 @@ async def recover(
     members = remembered.members if remembered is not None else ()
     names = {m.node: m.name for m in members}
     names[files.identity.node] = "this node"
-    found = Recovery(
+    found = RecoveryReport(
         files.identity.cluster.hex(),
         log.epoch,
         log.log.last_term,
@@ -103,9 +103,11 @@ async def recover(
     return found
 
 
-def replay_all(log: OpenLog, machines: Sequence[Machine]) -> tuple[Machines, tuple[LeftOut, ...]]:
+def replay_all(
+    log: OpenLog, machines: Sequence[Machine]
+) -> tuple[Machines, tuple[SkippedEntry, ...]]:
     """Return the state after all entries, and the entries that cannot be applied."""
-    left_out: dict[Index, LeftOut] = {}
+    left_out: dict[Index, SkippedEntry] = {}
     while True:
         state = Machines(log.epoch, machines)
         state.restore(log.snapshot)
@@ -117,15 +119,15 @@ def replay_all(log: OpenLog, machines: Sequence[Machine]) -> tuple[Machines, tup
                 state.apply(entry)
             except Exception as error:
                 # The failed entry may have changed a part of the state, so begin again.
-                left_out[entry.index] = _left_out(entry, error, machines)
+                left_out[entry.index] = _skipped_entry(entry, error, machines)
                 break
         else:
             return state, tuple(left_out.values())
 
 
-def _left_out(entry: Entry, error: Exception, machines: Sequence[Machine]) -> LeftOut:
+def _skipped_entry(entry: Entry, error: Exception, machines: Sequence[Machine]) -> SkippedEntry:
     name = "sessions"
     if entry.kind == Kind.COMMAND:
         number = decode_command(entry.data).machine
         name = next((machine.name for machine in machines if machine.number == number), name)
-    return LeftOut(entry.index, name, f"{type(error).__name__}: {error}")
+    return SkippedEntry(entry.index, name, f"{type(error).__name__}: {error}")

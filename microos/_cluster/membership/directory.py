@@ -9,8 +9,8 @@ from microos._base import limits
 from microos._base.types import Address, NodeId
 from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.local_node import LocalNode
-from microos._cluster.membership.driver import Membership
-from microos._cluster.membership.health import OwnHealth, health_of
+from microos._cluster.membership.driver import GossipDriver
+from microos._cluster.membership.health import HealthAnnouncer, health_of
 from microos._cluster.membership.ring_membership import RingMembership
 from microos.errors import LimitError
 from microos.gossip.members import Member, State
@@ -26,7 +26,7 @@ THROTTLE_PER_MEMBER = 0.0002
 class MemberDirectory:
     """The member table. Reading it involves no I/O."""
 
-    def __init__(self, local: LocalNode, gossip: Membership, keys: ClusterKeys | None) -> None:
+    def __init__(self, local: LocalNode, gossip: GossipDriver, keys: ClusterKeys | None) -> None:
         self._local = local
         self._clock = local.runtime.clock
         self._keys = keys
@@ -35,7 +35,7 @@ class MemberDirectory:
         self._is_notification_due = False
         self.gossip = gossip
         gossip.on_change = self._throttle
-        self.health = OwnHealth(gossip, self._clock)
+        self.health = HealthAnnouncer(gossip, self._clock)
         self.adverts = RingMembership(
             local.settings.ring,
             gossip,

@@ -32,7 +32,7 @@ from microos._cluster.statistics import QueueStatistics
 from microos._net.links import Links
 from microos._net.network import Udp
 from microos._net.wire import Channel, Datagram, WrongClusterError, pack_datagram, unpack_datagram
-from microos._security.keyring import Keyring, SealError
+from microos._security.keyring import DecryptionError, Keyring
 from microos._storage.files import write_small
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
@@ -57,7 +57,7 @@ CHANGE_INTERVAL = 0.25
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class Membership:
+class GossipDriver:
     """One node's part in the gossip protocol. Read `core` freely, but change it through `ask`."""
 
     runtime: Runtime
@@ -129,7 +129,7 @@ class Membership:
         except WrongClusterError:
             self._refuse(source, "wrong_cluster")
             return
-        except SealError as error:
+        except DecryptionError as error:
             self._refuse(source, error.reason)
             return
         except RemoteProtocolError:

@@ -16,7 +16,7 @@ import msgspec
 from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
-from microos._cluster.membership.driver import Membership
+from microos._cluster.membership.driver import GossipDriver
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import Member
 
@@ -74,10 +74,10 @@ def health_of(member: Member) -> HealthAdvert:
     return HealthAdvert()
 
 
-class OwnHealth:
+class HealthAnnouncer:
     """Announces the health of this node."""
 
-    def __init__(self, membership: Membership, clock: Clock) -> None:
+    def __init__(self, membership: GossipDriver, clock: Clock) -> None:
         self._membership = membership
         self._clock = clock
         self._advert = HealthAdvert()

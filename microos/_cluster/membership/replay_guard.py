@@ -25,12 +25,12 @@ import msgspec
 
 from microos._base.types import Address, BootId
 from microos._net.wire import Datagram
-from microos._security.keyring import Replays
+from microos._security.keyring import ReplayWindows
 
-WAITING_MAX = 64
+CHALLENGES_MAX = 64
 """Senders that have not answered yet; the one that has waited longest is dropped first."""
 
-KEPT_MAX = 4
+BUFFERED_MAX = 4
 """Packets of one sender that wait for its answer."""
 
 RECENT = 32
@@ -42,7 +42,7 @@ _NUMBER = struct.Struct("!Q")
 Packet = tuple[Datagram, Address]
 
 
-class Waiting(msgspec.Struct):
+class PendingChallenge(msgspec.Struct):
     """A sender that has not answered its challenge yet."""
 
     challenge: int
@@ -50,7 +50,7 @@ class Waiting(msgspec.Struct):
     """By counter."""
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class PacketVerdict(msgspec.Struct, frozen=True):
     """The decision about one packet."""
 
     accepted: Sequence[Packet] = ()
@@ -71,38 +71,38 @@ class ReplayGuard:
     def __init__(self, me: BootId, entropy: Callable[[int], bytes]) -> None:
         self._me = me
         self._entropy = entropy
-        self._replays = Replays()
-        self._waiting: dict[BootId, Waiting] = {}
+        self._replays = ReplayWindows()
+        self._waiting: dict[BootId, PendingChallenge] = {}
 
-    def receive(self, packet: Datagram, source: Address) -> Verdict:
+    def receive(self, packet: Datagram, source: Address) -> PacketVerdict:
         """Decide about one authentic packet."""
         known = self._replays.knows(packet.sender)
         if packet.sender == self._me or (
             known and not self._replays.is_new(packet.sender, packet.counter)
         ):
-            return Verdict(is_replay=True)
+            return PacketVerdict(is_replay=True)
         if packet.is_contact:
             return self._contact(packet)
         if known:
-            return Verdict(((packet, source),))
+            return PacketVerdict(((packet, source),))
         waiting = self._challenge(packet.sender)
-        if len(waiting.packets) < KEPT_MAX:
+        if len(waiting.packets) < BUFFERED_MAX:
             waiting.packets[packet.counter] = (packet, source)
-        return Verdict(contact=_CONTACT.pack(packet.sender, 0, waiting.challenge))
+        return PacketVerdict(contact=_CONTACT.pack(packet.sender, 0, waiting.challenge))
 
-    def _contact(self, packet: Datagram) -> Verdict:
+    def _contact(self, packet: Datagram) -> PacketVerdict:
         if len(packet.payload) != _CONTACT.size:
-            return Verdict()
+            return PacketVerdict()
         receiver, answer, challenge = _CONTACT.unpack(packet.payload)
         if receiver != self._me:
-            return Verdict()
+            return PacketVerdict()
         accepted = self._accept(packet, answer)
         if not challenge:
-            return Verdict(accepted)
+            return PacketVerdict(accepted)
         # Answer and challenge in one packet, so that both know each other after three packets.
         known = self._replays.knows(packet.sender)
         ours = 0 if known else self._challenge(packet.sender).challenge
-        return Verdict(accepted, _CONTACT.pack(packet.sender, challenge, ours))
+        return PacketVerdict(accepted, _CONTACT.pack(packet.sender, challenge, ours))
 
     def _accept(self, packet: Datagram, answer: int) -> Sequence[Packet]:
         """Accept the sender if the answer is right; return its packets that waited for that."""
@@ -116,19 +116,19 @@ class ReplayGuard:
             kept_packet for n, kept_packet in kept if self._replays.is_new(packet.sender, n)
         )
 
-    def _challenge(self, sender: BootId) -> Waiting:
+    def _challenge(self, sender: BootId) -> PendingChallenge:
         waiting = self._waiting.get(sender)
         if waiting is None:
-            if len(self._waiting) >= WAITING_MAX:
+            if len(self._waiting) >= CHALLENGES_MAX:
                 del self._waiting[next(iter(self._waiting))]
             (number,) = _NUMBER.unpack(self._entropy(_NUMBER.size))
-            waiting = self._waiting[sender] = Waiting(number | 1, {})
+            waiting = self._waiting[sender] = PendingChallenge(number | 1, {})
         return waiting
 
     def check(self) -> None:
         """Assert all invariants."""
         self._replays.check()
-        assert len(self._waiting) <= WAITING_MAX
+        assert len(self._waiting) <= CHALLENGES_MAX
         for sender, waiting in self._waiting.items():
-            assert len(waiting.packets) <= KEPT_MAX
+            assert len(waiting.packets) <= BUFFERED_MAX
             assert not self._replays.knows(sender)

@@ -7,11 +7,11 @@ from collections.abc import Callable
 import msgspec
 
 from microos._base.codec import encode
-from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.driver import CallDriver
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.membership.ring_ownership import REPORT, OwnershipMachine, Proposer
+from microos._cluster.membership.ring_ownership import REPORT, OwnershipMachine, OwnershipProposer
 from microos._cluster.telemetry import NodeTelemetry
 from microos.raft.composite import Restored
 from microos.raft.notes import BecameLeader, LeaderChanged
@@ -31,7 +31,7 @@ class RingOwnership:
         self,
         local: LocalNode,
         telemetry: NodeTelemetry,
-        calls: Calls,
+        calls: CallDriver,
         members: MemberDirectory,
         log: ReplicatedLog,
     ) -> None:
@@ -45,7 +45,7 @@ class RingOwnership:
         self.has_application_data: Callable[[tuple[Owner, ...]], bool] = lambda departed: True
         """Returns whether a current owner or one of `departed` has reported application data."""
         self.machine = OwnershipMachine(self._changed)
-        self.proposer = Proposer(
+        self.proposer = OwnershipProposer(
             clock=local.runtime.clock,
             settings=local.settings.ring,
             state=lambda: self.machine.state,

@@ -20,12 +20,12 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._cluster.consensus.autopilot import STATES
-from microos._cluster.membership.driver import Membership
+from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import health_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import OBSERVER, Member, State
 from microos.raft.autopilot import MemberView
-from microos.raft.sessions import LEVEL
+from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.planner import MemberTable, View
 from microos.settings import RingSettings
 
@@ -92,13 +92,17 @@ class RingMembership:
     def __init__(
         self,
         settings: RingSettings,
-        membership: Membership,
+        membership: GossipDriver,
         *,
         durable: bool,
         is_excluded: Callable[[NodeId], bool],
     ) -> None:
         self._own = RingAdvert(
-            settings.participate, settings.weight, settings.zone, durable=durable, level=LEVEL
+            settings.participate,
+            settings.weight,
+            settings.zone,
+            durable=durable,
+            level=CLUSTER_VERSION,
         )
         self._membership = membership
         self._is_excluded = is_excluded

@@ -24,7 +24,7 @@ from microos._base.clock import Clock, next_second
 from microos._base.codec import Decoder
 from microos._base.exceptions import by_name
 from microos._base.types import NodeId, Revision, SessionId, packed
-from microos._cluster.calls.peer import Later
+from microos._cluster.calls.peer import DeferredResponder
 from microos.errors import MicroosError
 from microos.raft.entry import Stamp
 from microos.raft.machine import TypedMachine
@@ -114,7 +114,7 @@ def _frozen(state: RingState) -> bytes:
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class Proposer:
+class OwnershipProposer:
     """Submits the planner's commands while this node leads the Raft group.
 
     Args:
@@ -151,7 +151,7 @@ class Proposer:
             self._planner.receive(report, self.clock.now())
             self.notify()
 
-    def reported(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+    def reported(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         """Process a call with an owner's report.
 
         Raises:

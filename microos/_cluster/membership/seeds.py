@@ -20,7 +20,7 @@ from microos.gossip.reconnect import Answer
 from microos.settings import Settings
 
 
-class Seeds:
+class SeedResolver:
     """Resolves the seeds of one node, and lets gossip join at their addresses."""
 
     def __init__(self, runtime: Runtime, settings: Settings, members: MemberDirectory) -> None:

@@ -1,7 +1,7 @@
 """Tracks the data that a stopping node still has to hand over to the nodes that stay.
 
-Features move their own data. Each registers a function that returns its `Backlog`
-(`kernel.shutdown.add_handover`), and `Handovers` polls these functions to decide when the node may
+Features move their own data. Each registers a function that returns its `HandoverBacklog`
+(`kernel.shutdown.add_handover`), and `HandoverTracker` polls these functions to decide when the node may
 exit:
 
     no backlog                            complete
@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from microos._cluster.notes import Draining, HandoverIncomplete, InMemoryDataDropped
+from microos._cluster.notes import HandoverIncomplete, InMemoryDataDropped, NodeDraining
 from microos.errors import ShutdownError
 from microos.settings import ShutdownSettings
 
@@ -34,7 +34,7 @@ REMEDIES = {
 """The advice in a `ShutdownError`, by its reason."""
 
 
-class Backlog(msgspec.Struct, frozen=True, kw_only=True):
+class HandoverBacklog(msgspec.Struct, frozen=True, kw_only=True):
     """The data that one feature has yet to hand over."""
 
     remaining: int
@@ -52,7 +52,7 @@ class Backlog(msgspec.Struct, frozen=True, kw_only=True):
     """False if giving up loses nothing, in which case it causes neither a warning nor an error."""
 
 
-class Handovers:
+class HandoverTracker:
     """The progress of all handovers during one shutdown.
 
     Args:
@@ -63,7 +63,7 @@ class Handovers:
 
     def __init__(
         self,
-        backlogs: Mapping[str, Callable[[], Backlog | None]],
+        backlogs: Mapping[str, Callable[[], HandoverBacklog | None]],
         settings: ShutdownSettings,
         note: Callable[[object], None],
         now: float,
@@ -73,7 +73,7 @@ class Handovers:
         self._note = note
         self._began = self._advanced_at = now
         self._report_at = now + FIRST_REPORT_DELAY
-        self._current: dict[str, Backlog] = {}
+        self._current: dict[str, HandoverBacklog] = {}
         self._lowest: dict[str, int] = {}
 
     @property
@@ -95,7 +95,7 @@ class Handovers:
             for name, backlog in self._current.items():
                 if backlog.has_recipient:
                     elapsed = round(now - self._began, 1)
-                    self._note(Draining(name, backlog.description, elapsed, backlog.obstacle))
+                    self._note(NodeDraining(name, backlog.description, elapsed, backlog.obstacle))
 
     def reason_to_give_up(self, now: float) -> str:
         """Return `timeout` or `stalled` if waiting should end, otherwise an empty string."""

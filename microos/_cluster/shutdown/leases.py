@@ -20,7 +20,7 @@ import trio
 
 from microos._base.scopes import CancelScopes
 from microos._cluster.consensus.quorum_probe import QuorumProbe
-from microos._cluster.consensus.session import Session
+from microos._cluster.consensus.session import NodeSession
 from microos._cluster.runtime import Runtime
 from microos.settings import Settings
 
@@ -61,7 +61,7 @@ class ShutdownPhase:
             self._scopes.cancel()
 
 
-class Leases:
+class LeaseTracker:
     """Tracks the application code that runs under a lease on this node."""
 
     def __init__(self, runtime: Runtime, settings: Settings, probe: QuorumProbe) -> None:
@@ -75,11 +75,11 @@ class Leases:
         """The grace period has run out. A shutdown that finishes in time never gets here."""
         self.has_code_ended = False
         """Whether the node has shut down without leaving protected code running."""
-        self._held: dict[object, tuple[str, Session]] = {}
+        self._held: dict[object, tuple[str, NodeSession]] = {}
         self._unsettled: dict[object, None] = {}
         self._changed = trio.lowlevel.ParkingLot()
 
-    def hold(self, owner: object, title: str, session: Session) -> None:
+    def hold(self, owner: object, title: str, session: NodeSession) -> None:
         """Record that code starts to run under a lease. `title` names the lease in the log."""
         self._held[owner] = title, session
 

@@ -22,8 +22,8 @@ from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.shutdown.handover import Backlog, Handovers
-from microos._cluster.shutdown.leases import Leases
+from microos._cluster.shutdown.handover import HandoverBacklog, HandoverTracker
+from microos._cluster.shutdown.leases import LeaseTracker
 from microos._cluster.shutdown.vote_handover import VoteHandover
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
@@ -65,14 +65,14 @@ class ShutdownSequence:
         self._vote = VoteHandover(local, members, log, probe)
         self._on_stop: list[Callable[[float], Awaitable[None]]] = []
         self._on_leave: list[Callable[[], Awaitable[None]]] = []
-        self._backlogs: dict[str, Callable[[], Backlog | None]] = {}
+        self._backlogs: dict[str, Callable[[], HandoverBacklog | None]] = {}
         self._is_acknowledged = False
         self._is_spread = trio.Event()
         self._lock = trio.Lock()
         self._has_left = False
         self._drain_scope = trio.CancelScope()
         self._aborted_at = inf
-        self.leases = Leases(local.runtime, local.settings, probe)
+        self.leases = LeaseTracker(local.runtime, local.settings, probe)
         self.error: ShutdownError | None = None
         """Set if the node gave up a handover that was possible."""
         self.has_successor = False
@@ -94,7 +94,7 @@ class ShutdownSequence:
         """
         self._on_leave.append(task)
 
-    def add_handover(self, name: str, backlog: Callable[[], Backlog | None]) -> None:
+    def add_handover(self, name: str, backlog: Callable[[], HandoverBacklog | None]) -> None:
         """Keep a stopping node running while a feature hands over its data.
 
         Args:
@@ -125,7 +125,7 @@ class ShutdownSequence:
         """Report the data at risk if the node's tasks ended in the middle of the handover."""
         if self._members.shutdown_began < inf and not self._members.is_departing:
             now = self._clock.now()
-            handovers = Handovers(self._backlogs, self._settings.shutdown, self._note, now)
+            handovers = HandoverTracker(self._backlogs, self._settings.shutdown, self._note, now)
             handovers.poll(now)
             self.error = handovers.conclude(self._name, "aborted")
 
@@ -173,7 +173,9 @@ class ShutdownSequence:
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
         if warning := vote.warning():
             self._note(warning)
-        handovers = Handovers({"raft": vote.backlog}, settings.shutdown, self._note, clock.now())
+        handovers = HandoverTracker(
+            {"raft": vote.backlog}, settings.shutdown, self._note, clock.now()
+        )
         handovers.poll(clock.now())
         error = handovers.conclude(self._name, reason)
         self.error = self.error or error
@@ -184,7 +186,7 @@ class ShutdownSequence:
         began = self._members.shutdown_began = min(self._members.shutdown_began, clock.now())
         self._members.health.enter("draining")
         self._members.adverts.end()
-        handovers = Handovers(self._backlogs, settings, self._note, began)
+        handovers = HandoverTracker(self._backlogs, settings, self._note, began)
         work_ended = trio.Event()
         reason = "aborted"
         # A scope can be entered only once, and a cancelled `leave` is followed by another run.

@@ -18,11 +18,11 @@ from collections.abc import Mapping
 
 from microos._base.types import NodeId
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.consensus.quorum_probe import Pong, QuorumProbe
+from microos._cluster.consensus.quorum_probe import QuorumPong, QuorumProbe
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.notes import MajorityStopped
-from microos._cluster.shutdown.handover import Backlog
+from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import names_of
 from microos.raft.autopilot import MemberView
 from microos.raft.configuration import is_voter, voters
@@ -51,11 +51,11 @@ class VoteHandover:
         self._is_permanent = False
         self._applied = 0
         """The last entry that this node had applied when it announced its departure."""
-        self._pongs: dict[NodeId, Pong] = {}
+        self._pongs: dict[NodeId, QuorumPong] = {}
         """The responses to the latest round of pings."""
         self._departed: set[NodeId] = set()
         self._caught_up: dict[NodeId, tuple[int, int]] = {}
-        """The furthest `Pong.progress` of each node, capped at `_applied`."""
+        """The furthest `QuorumPong.progress` of each node, capped at `_applied`."""
         self._advanced_at = self._led_at = 0.0
 
     def begin(self, *, is_permanent: bool) -> None:
@@ -124,11 +124,11 @@ class VoteHandover:
         )
         return not spares or tolerated(configuration, staying) + spares < 0
 
-    def backlog(self) -> Backlog | None:
+    def backlog(self) -> HandoverBacklog | None:
         """Return the vote as a backlog if it could have moved and hasn't."""
         if self._is_complete() or not self._is_replaceable():
             return None
-        return Backlog(
+        return HandoverBacklog(
             remaining=1,
             description="the Raft vote that the remaining nodes need for a majority",
             has_recipient=True,

@@ -47,7 +47,7 @@ REFRESH_INTERVAL = 0.2
 RunMember = Callable[[Settings, SystemDisk, Callable[[Kernel], Awaitable[None]]], Awaitable[None]]
 
 
-class Sharing:
+class DirectorySharing:
     """One process's part in a shared directory.
 
     Args:

@@ -2,7 +2,7 @@
 
     DIRECTORY/lock                 held by the process that runs the directory's member
     DIRECTORY/workers/             locked briefly to read or change the files below
-    DIRECTORY/workers/PID-RANDOM   one `Registration` per process, locked while its node is open
+    DIRECTORY/workers/PID-RANDOM   one `WorkerRegistration` per process, locked while its node is open
 
 The directory is `data_dir`. Without one, the workers of a server share a temporary directory in the
 user's private runtime folder (`_net/local.py`), named after their parent process and their
@@ -38,7 +38,7 @@ from microos.settings import Settings
 
 T = TypeVar("T")
 
-FOLDER = "workers"
+SUBDIRECTORY = "workers"
 
 REPLACEMENT_STARTUP = 10.0
 """Seconds that a new worker may take to open its node while a stopping one waits for it. The wait
@@ -54,7 +54,7 @@ STATE, FLAGS, START_TIME, START_STACK = 3, 9, 22, 28
 """Field numbers in /proc/PID/stat (proc(5))."""
 
 
-class Registration(msgspec.Struct, frozen=True):
+class WorkerRegistration(msgspec.Struct, frozen=True):
     """What one process tells the others that use its directory."""
 
     pid: int
@@ -97,12 +97,12 @@ def _overlap(first: Sequence[str], second: Sequence[str]) -> bool:
     return first == second or any(item in second for item in first)
 
 
-class _Descriptor:
+class _UninheritedFile:
     """An open file that forked children don't inherit, because they would keep its lock alive."""
 
     def __init__(self, path: Path, flags: int = os.O_RDONLY) -> None:
         self.number = os.open(path, flags | os.O_CLOEXEC, 0o600)
-        close_in_children(self, _Descriptor.close)
+        close_in_children(self, _UninheritedFile.close)
 
     def is_locked(self) -> bool:
         """Return whether the file is locked exclusively through another descriptor."""
@@ -126,14 +126,14 @@ class Siblings:
         parent: The pid of the server whose worker this process is, if any.
     """
 
-    def __init__(self, directory: Path, own: Registration, parent: int | None) -> None:
+    def __init__(self, directory: Path, own: WorkerRegistration, parent: int | None) -> None:
         self.directory = directory
         self.parent = parent
         self._own = own
-        self._folder = directory / FOLDER
+        self._folder = directory / SUBDIRECTORY
         self._path = self._folder / f"{own.pid}-{os.urandom(8).hex()}"
-        self._file: _Descriptor | None = None
-        self._lock: _Descriptor | None = None
+        self._file: _UninheritedFile | None = None
+        self._lock: _UninheritedFile | None = None
         self._is_temporary = False
         self._began = time.clock_gettime(time.CLOCK_BOOTTIME) if parent else 0.0
 
@@ -151,7 +151,7 @@ class Siblings:
             StorageError: The directory is unusable, or in use by something other than a sibling.
         """
         parent = parent_server()
-        own = Registration(
+        own = WorkerRegistration(
             os.getpid(), _network(), settings.cluster, _digests(settings), tuple(sorted(services))
         )
         if settings.data_dir is not None:
@@ -206,7 +206,7 @@ class Siblings:
                 folder.close()
         return disk
 
-    def _check(self, other: Registration) -> None:
+    def _check(self, other: WorkerRegistration) -> None:
         if why := self._own.conflict(other):
             raise StorageError(
                 f"data directory {self.directory} is in use by process {other.pid}, and {why}; "
@@ -231,10 +231,10 @@ class Siblings:
 
         await _in_thread(write)
 
-    async def read(self) -> tuple[list[Registration], dict[Path, Registration | None]]:
+    async def read(self) -> tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]:
         """Return the live registrations, and the ended ones by path (None if unreadable)."""
 
-        def read() -> tuple[list[Registration], dict[Path, Registration | None]]:
+        def read() -> tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]:
             with self._locked():
                 return self._read()
 
@@ -253,7 +253,7 @@ class Siblings:
         """Return whether no process holds the directory. This doesn't touch the disk."""
         return self._lock is not None and not self._lock.is_locked()
 
-    def staying(self, live: Sequence[Registration]) -> list[Registration]:
+    def staying(self, live: Sequence[WorkerRegistration]) -> list[WorkerRegistration]:
         """Return the other workers that haven't begun to stop."""
         return [each for each in live if each.pid != self._own.pid and not each.is_stopping]
 
@@ -298,13 +298,13 @@ class Siblings:
 
     # The remaining methods block, and run in a thread.
 
-    def _lock_folder(self, *, create: bool = True) -> _Descriptor:
+    def _lock_folder(self, *, create: bool = True) -> _UninheritedFile:
         while True:
             try:
                 if create:
                     self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
                     self._folder.mkdir(mode=0o700, exist_ok=True)
-                folder = _Descriptor(self._folder)
+                folder = _UninheritedFile(self._folder)
             except FileNotFoundError:
                 if create and self._is_temporary:
                     continue
@@ -320,12 +320,12 @@ class Siblings:
                 raise
             folder.close()
 
-    def _locked(self) -> AbstractContextManager[_Descriptor]:
+    def _locked(self) -> AbstractContextManager[_UninheritedFile]:
         return closing(self._lock_folder(create=False))
 
     def _register(self) -> None:
-        self._lock = _Descriptor(self.directory / LOCK)
-        self._file = _Descriptor(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+        self._lock = _UninheritedFile(self.directory / LOCK)
+        self._file = _UninheritedFile(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         fcntl.flock(self._file.number, fcntl.LOCK_EX)
         self._write()
 
@@ -337,15 +337,15 @@ class Siblings:
         if self._own.is_observer and not self._is_temporary:
             # After a power loss, this file is the only proof that the observer won't return.
             os.fsync(self._file.number)
-            with closing(_Descriptor(self._folder)) as folder:
+            with closing(_UninheritedFile(self._folder)) as folder:
                 os.fsync(folder.number)
 
-    def _read(self) -> tuple[list[Registration], dict[Path, Registration | None]]:
-        live: list[Registration] = []
-        ended: dict[Path, Registration | None] = {}
+    def _read(self) -> tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]:
+        live: list[WorkerRegistration] = []
+        ended: dict[Path, WorkerRegistration | None] = {}
         for path in sorted(self._folder.iterdir()):
             try:
-                found = msgspec.json.decode(path.read_bytes(), type=Registration)
+                found = msgspec.json.decode(path.read_bytes(), type=WorkerRegistration)
             except msgspec.DecodeError:
                 ended[path] = None
                 continue
@@ -381,7 +381,7 @@ async def _in_thread(function: Callable[[], T]) -> T:
 
 
 def _is_locked(path: Path) -> bool:
-    with closing(_Descriptor(path)) as file:
+    with closing(_UninheritedFile(path)) as file:
         return file.is_locked()
 
 
@@ -451,14 +451,14 @@ def _command_line(pid: int) -> bytes:
         return b""
 
 
-def _temporary_directory(parent: int, own: Registration, settings: Settings) -> Path:
+def _temporary_directory(parent: int, own: WorkerRegistration, settings: Settings) -> Path:
     """Return the directory for the workers of `parent`, and remove those of exited servers."""
     root = private_folder()
     for stale in root.glob("workers-*"):
         with suppress(OSError, ValueError):
             _, pid, began, _ = stale.name.split("-", 3)
             is_orphan = _stat(int(pid)).get(START_TIME, "0") != began
-            if is_orphan and not any(map(_is_locked, stale.glob(f"{FOLDER}/*"))):
+            if is_orphan and not any(map(_is_locked, stale.glob(f"{SUBDIRECTORY}/*"))):
                 _remove_directory(stale)
     identity = (
         (own.network, own.cluster, own.secrets, own.services),
@@ -476,7 +476,7 @@ def _temporary_directory(parent: int, own: Registration, settings: Settings) -> 
     raise AssertionError("unreachable")
 
 
-_claims: dict[Path, Registration] = {}
+_claims: dict[Path, WorkerRegistration] = {}
 """The temporary directories that the nodes of this process use."""
 
 os.register_at_fork(after_in_child=_claims.clear)

@@ -8,19 +8,19 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Address, Index, NodeId, SessionId, Term
 from microos._cluster.admission.registry import (
-    Command,
-    Found,
-    Join,
-    Offer,
-    Registry,
-    Rotate,
+    CreateJoinToken,
+    MemberRegistry,
+    RegisterFirstMember,
+    RegisterMember,
+    RegistryCommand,
+    RotateTrafficKey,
 )
 from microos._net.handshake import Registered
-from microos._security.access import About
+from microos._security.access import AuditContext
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
 
-ABOUT = About(1_000_000, "ann", "a")
+ABOUT = AuditContext(1_000_000, "ann", "a")
 
 
 def member(name: str, number: int) -> Registered:
@@ -31,51 +31,53 @@ class Log:
     """Applies commands one second apart, and returns the reason of a refusal."""
 
     def __init__(self) -> None:
-        self.registry = Registry()
+        self.registry = MemberRegistry()
         self.time = 0
-        assert self.do(Found(ABOUT, member("a", 1), b"")) == ""
+        assert self.do(RegisterFirstMember(ABOUT, member("a", 1), b"")) == ""
 
-    def do(self, command: Command) -> str:
+    def do(self, command: RegistryCommand) -> str:
         self.time += 1_000_000
         stamp = Stamp(1, Index(self.time), Term(1), self.time)
-        answer = Registry.decode_result(
+        answer = MemberRegistry.decode_result(
             self.registry.apply(SessionId(1), encode(command), stamp).result
         )
         self.registry.check()
         return answer.reason if isinstance(answer, Refused) else ""
 
     def offer(self, secret: bytes, uses: int = 1) -> None:
-        assert self.do(Offer(ABOUT, sha256(secret).digest(), (), 3600_000_000, uses)) == ""
+        assert (
+            self.do(CreateJoinToken(ABOUT, sha256(secret).digest(), (), 3600_000_000, uses)) == ""
+        )
 
     def exclude(self, name: str) -> str:
         remaining = self.registry.remaining(without=name)
         number = self.registry.key_number + 1
-        return self.do(Rotate(ABOUT, number, dict.fromkeys(remaining, b""), b"", name))
+        return self.do(RotateTrafficKey(ABOUT, number, dict.fromkeys(remaining, b""), b"", name))
 
 
 def test_excluded_machine_returns_neither_with_its_key_nor_under_a_new_id() -> None:
     log = Log()
     log.offer(b"1", uses=3)
-    assert log.do(Join(ABOUT, b"1", member("b", 2))) == ""
+    assert log.do(RegisterMember(ABOUT, b"1", member("b", 2))) == ""
     # Its log was damaged, so it has a new id.
-    assert log.do(Join(ABOUT, b"", member("b2", 2))) == ""
-    assert log.do(Join(ABOUT, b"", member("c", 3))) == "unregistered"
+    assert log.do(RegisterMember(ABOUT, b"", member("b2", 2))) == ""
+    assert log.do(RegisterMember(ABOUT, b"", member("c", 3))) == "unregistered"
 
     assert log.exclude("b2") == ""
 
     assert [*log.registry.remaining()] == ["a"]
     for name in ("b", "b2"):
-        assert log.do(Join(ABOUT, b"1", member(name, 2))) == "revoked"
-    assert log.do(Join(ABOUT, b"", member("b3", 2))) == "unregistered"
+        assert log.do(RegisterMember(ABOUT, b"1", member(name, 2))) == "revoked"
+    assert log.do(RegisterMember(ABOUT, b"", member("b3", 2))) == "unregistered"
 
 
 def test_key_is_not_replaced_without_a_copy_for_each_member() -> None:
     log = Log()
     log.offer(b"1")
     copies = dict.fromkeys(log.registry.remaining(), b"")
-    assert log.do(Join(ABOUT, b"1", member("b", 2))) == ""
+    assert log.do(RegisterMember(ABOUT, b"1", member("b", 2))) == ""
 
-    assert log.do(Rotate(ABOUT, 2, copies, b"")) == "version"
+    assert log.do(RotateTrafficKey(ABOUT, 2, copies, b"")) == "version"
     assert log.exclude("x") == "absent"
     assert log.exclude("b") == ""
     assert log.exclude("a") == "bad_request"
@@ -85,24 +87,24 @@ def test_new_tokens_replace_those_that_have_ended() -> None:
     log = Log()
     log.offer(b"lasting", uses=2)
     log.offer(b"used")
-    assert log.do(Join(ABOUT, b"used", member("b", 2))) == ""
+    assert log.do(RegisterMember(ABOUT, b"used", member("b", 2))) == ""
     for number in range(limits.JOIN_TOKENS_MAX - 1):
         log.offer(number.to_bytes(2, "big"))
 
-    assert log.do(Join(ABOUT, b"used", member("c", 3))) == "token_unknown"
-    assert log.do(Join(ABOUT, b"lasting", member("c", 3))) == ""
+    assert log.do(RegisterMember(ABOUT, b"used", member("c", 3))) == "token_unknown"
+    assert log.do(RegisterMember(ABOUT, b"lasting", member("c", 3))) == ""
 
 
 def test_full_registry_forgets_only_excluded_members() -> None:
     log = Log()
     log.offer(b"1", uses=1000)
     for number in range(2, limits.REGISTERED_MAX + 1):
-        assert log.do(Join(ABOUT, b"1", member(f"n{number}", number))) == ""
-    assert log.do(Join(ABOUT, b"1", member("late", 1000))) == "full"
+        assert log.do(RegisterMember(ABOUT, b"1", member(f"n{number}", number))) == ""
+    assert log.do(RegisterMember(ABOUT, b"1", member("late", 1000))) == "full"
 
     assert log.exclude("n7") == ""
-    assert log.do(Join(ABOUT, b"1", member("late", 1000))) == "token_unknown"
+    assert log.do(RegisterMember(ABOUT, b"1", member("late", 1000))) == "token_unknown"
     log.offer(b"1")
-    assert log.do(Join(ABOUT, b"1", member("late", 1000))) == ""
+    assert log.do(RegisterMember(ABOUT, b"1", member("late", 1000))) == ""
 
     assert "n7" not in log.registry.members

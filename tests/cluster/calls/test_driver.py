@@ -14,10 +14,10 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import BootId, NodeId
-from microos._cluster.calls.driver import Calls
-from microos._cluster.calls.incoming import Incoming
+from microos._cluster.calls.driver import CallDriver
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
-from microos._cluster.calls.peer import Later
+from microos._cluster.calls.peer import DeferredResponder
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.rpc.messages import Answer
 
@@ -47,7 +47,7 @@ class Side:
         self.faults = 0
         self._chance = chance
         self._ratio = ratio
-        self.calls = Calls(clock=self.clock, send=self._send, on_error=self._fault)
+        self.calls = CallDriver(clock=self.clock, send=self._send, on_error=self._fault)
         self.calls.open(self.node)
         self.calls.serve_inline("inline", self._inline)
         self.calls.serve_inline("later", self._later)
@@ -70,15 +70,15 @@ class Side:
         assert isinstance(error, Bug)
         self.faults += 1
 
-    def _inline(self, body: bytes, sender: NodeId, later: Later) -> bytes:
+    def _inline(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         self.trip()
         return body
 
-    def _later(self, body: bytes, sender: NodeId, later: Later) -> None:
+    def _later(self, body: bytes, sender: NodeId, later: DeferredResponder) -> None:
         self.trip()
         self.clock.call_at(self.clock.now() + LATENCY, lambda: later(body))
 
-    async def _task(self, call: Incoming) -> bytes:
+    async def _task(self, call: IncomingCall) -> bytes:
         await trio.sleep(LATENCY)
         self.trip()
         return call.body
@@ -169,7 +169,7 @@ async def test_a_call_that_a_callback_makes_delays_no_later_one(autojump_clock: 
     a, b = (Side(name, random.Random(0), 0.0) for name in ("a", "b"))
     a.other, b.other = b, a
 
-    async def wait(call: Incoming) -> bytes:
+    async def wait(call: IncomingCall) -> bytes:
         await trio.sleep_forever()
 
     b.calls.serve("endless", wait)
@@ -217,7 +217,7 @@ async def test_a_call_made_while_a_restart_fails_earlier_ones_is_not_orphaned(
     autojump_clock: MockClock,
 ) -> None:
     clock, other = SystemClock(), NodeId("b")
-    calls = Calls(clock=clock, send=lambda node, frames: len(frames), on_error=print)
+    calls = CallDriver(clock=clock, send=lambda node, frames: len(frames), on_error=print)
     outcomes: list[Outcome] = []
 
     def call_again(outcome: Outcome) -> None:

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 import trio
 import trio.testing
 
-from microos._cluster.calls.task_pool import IDLE_MAX, Workers
+from microos._cluster.calls.task_pool import IDLE_MAX, TaskPool
 
 number_of_job: ContextVar[int] = ContextVar("number_of_job", default=-1)
 
@@ -30,7 +30,7 @@ async def test_a_job_that_waits_delays_no_other_and_keeps_its_context() -> None:
         seen.append(number_of_job.get())
 
     async with trio.open_nursery() as nursery:
-        workers = Workers(nursery, unexpected)
+        workers = TaskPool(nursery, unexpected)
         for number in range(9):
             workers.start(job, number)
         await trio.testing.wait_all_tasks_blocked()
@@ -59,7 +59,7 @@ async def test_a_cancelled_job_ends_alone() -> None:
                 raise ValueError("found while it ended")
 
     async with trio.open_nursery() as nursery:
-        workers = Workers(nursery, errors.append)
+        workers = TaskPool(nursery, errors.append)
         for number in range(3):
             workers.start(job, number)
         await trio.testing.wait_all_tasks_blocked()
@@ -85,7 +85,7 @@ async def test_an_idle_worker_keeps_no_arguments() -> None:
         await trio.lowlevel.checkpoint()
 
     async with trio.open_nursery() as nursery:
-        workers = Workers(nursery, unexpected)
+        workers = TaskPool(nursery, unexpected)
         body = Body()
         known = weakref.ref(body)
         workers.start(job, body)
@@ -107,7 +107,7 @@ async def test_a_job_that_is_cancelled_and_does_not_wait_cancels_no_other() -> N
         ended.append(number)
 
     async with trio.open_nursery() as nursery:
-        workers = Workers(nursery, unexpected)
+        workers = TaskPool(nursery, unexpected)
         for number in range(2):
             workers.start(job, number)
         await trio.testing.wait_all_tasks_blocked()
@@ -123,7 +123,7 @@ async def test_idle_workers_are_bounded() -> None:
         await gate.wait()
 
     async with trio.open_nursery() as nursery:
-        workers = Workers(nursery, unexpected)
+        workers = TaskPool(nursery, unexpected)
         for _ in range(2 * IDLE_MAX):
             workers.start(job)
         await trio.testing.wait_all_tasks_blocked()
@@ -152,7 +152,7 @@ async def test_a_job_that_awaits_an_object_of_another_library_gets_the_error() -
             errors.append(error)
 
     async with trio.open_nursery() as nursery:
-        Workers(nursery, unexpected).start(job)
+        TaskPool(nursery, unexpected).start(job)
         await trio.testing.wait_all_tasks_blocked()
 
         assert len(errors) == 1

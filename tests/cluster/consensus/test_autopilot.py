@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from microos._base.clock import SystemClock
 from microos._base.types import NodeId
 from microos._cluster.consensus.autopilot import AutopilotDriver
-from microos._cluster.consensus.driver import Consensus
+from microos._cluster.consensus.driver import RaftDriver
 from microos.raft.autopilot import MemberView
 from microos.raft.entry import Change, Configuration
-from microos.raft.sessions import LEVEL
+from microos.raft.sessions import CLUSTER_VERSION
 from microos.settings import Settings
 
 A, B, C, D = (NodeId(letter * 32) for letter in "abcd")
@@ -33,7 +33,7 @@ class Group:
     def __init__(self) -> None:
         self.requests = self.inbox = self
         self.leading = True
-        self.level = LEVEL
+        self.level = CLUSTER_VERSION
         self.configuration = Configuration(voters=(A, B, C))
         self.silent: dict[NodeId, float] = {}
         self.changes: list[Change] = []
@@ -76,7 +76,7 @@ def autopilot(group: Group, members: dict[NodeId, MemberView]) -> AutopilotDrive
         clock=SystemClock(),
         settings=RAFT,
         node=A,
-        consensus=cast(Consensus, group),
+        consensus=cast(RaftDriver, group),
         members=lambda: members,
     )
 

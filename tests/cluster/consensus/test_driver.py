@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from microos._base.types import NodeId
-from microos._cluster.consensus.driver import Consensus
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.driver import RaftDriver
+from microos._cluster.consensus.group import MemberGroup
 from microos.errors import NoQuorumError
 from microos.raft.messages import Append, Message
 from microos.testing._sim.world import SECOND
@@ -19,14 +19,14 @@ def test_the_next_command_brings_followers_the_commit_index(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     without_entries: list[NodeId] = []
-    dispatch = Consensus._dispatch
+    dispatch = RaftDriver._dispatch
 
-    def record(self: Consensus, node: NodeId, message: Message) -> None:
+    def record(self: RaftDriver, node: NodeId, message: Message) -> None:
         if isinstance(message, Append) and not message.entries:
             without_entries.append(node)
         dispatch(self, node, message)
 
-    monkeypatch.setattr(Consensus, "_dispatch", record)
+    monkeypatch.setattr(RaftDriver, "_dispatch", record)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -63,7 +63,7 @@ def test_reads_of_a_member_end_when_its_disk_fails() -> None:
             await cluster.sleep(1.0)
             assert refusals == []
             group = cluster[0]._kernel.log.group
-            assert isinstance(group, Group)
+            assert isinstance(group, MemberGroup)
             group.consensus._end(OSError("disk"))
             with trio.fail_after(0.1):
                 await read()
@@ -80,7 +80,7 @@ def test_a_confirmed_read_fails_if_the_disk_fails_before_the_member_has_caught_u
         set_disk_fault(cluster.machines[follower], "stall", True)
         await cluster[leader].config.set("orders", 1)
         group = cluster[follower]._kernel.log.group
-        assert isinstance(group, Group)
+        assert isinstance(group, MemberGroup)
         cluster.world.after(SECOND // 10, lambda: group.consensus._end(OSError("disk")))
 
         with pytest.raises(NoQuorumError):

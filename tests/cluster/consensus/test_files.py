@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.consensus.files import Files
+from microos._cluster.consensus.files import NodeFiles
 from microos._cluster.runtime import Runtime
 from microos._storage.memory import MemoryDisk, MemoryFile
 from microos.errors import StorageError
@@ -37,7 +37,7 @@ async def test_each_failed_beginning_of_a_log_closes_its_files(
     disk.before = refuse_snapshots
     monkeypatch.setattr(MemoryFile, "__init__", remember)
     runtime = SimpleNamespace(disk=disk.attach(), entropy=Random(1).randbytes)
-    own = await Files.load(cast("Runtime", runtime), "local")
+    own = await NodeFiles.load(cast("Runtime", runtime), "local")
     mark = SnapshotMark(Index(5), Term(2), Configuration((NodeId("a"),)), 0)
     with pytest.raises(StorageError, match="the disk is full"):
         await own.begin_log(Cluster(bytes(16), 1), mark, [b"state"])

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base.types import SessionId
-from microos._cluster.consensus.session import Session
-from microos._cluster.consensus.sessions import Sessions
+from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions import SessionManager
 from microos.errors import NoQuorumError, UncertainError
 from microos.raft.entry import Command
 
@@ -29,12 +29,12 @@ def watch() -> Watch:
 
 
 @pytest.fixture
-def session(watch: Watch) -> Session:
-    return Session(SessionId(1), 10.0, 9.0, lambda: watch.now)
+def session(watch: Watch) -> NodeSession:
+    return NodeSession(SessionId(1), 10.0, 9.0, lambda: watch.now)
 
 
 async def test_a_late_acknowledgement_does_not_revive_a_lost_session(
-    session: Session, watch: Watch
+    session: NodeSession, watch: Watch
 ) -> None:
     told: list[str] = []
     session.on_lost(lambda: told.append(session.lost))
@@ -53,7 +53,7 @@ async def test_a_late_acknowledgement_does_not_revive_a_lost_session(
 
 
 async def test_on_lost_calls_back_at_once_if_lost_and_never_after_unregistering(
-    session: Session,
+    session: NodeSession,
 ) -> None:
     told: list[int] = []
     undo = session.on_lost(lambda: told.append(1))
@@ -70,7 +70,7 @@ async def test_on_lost_calls_back_at_once_if_lost_and_never_after_unregistering(
 def test_answered_is_the_last_of_the_contiguous_finished_sequence_numbers(
     steps: list[int | None],
 ) -> None:
-    session = Session(SessionId(1), 10.0, 9.0, lambda: 0.0)
+    session = NodeSession(SessionId(1), 10.0, 9.0, lambda: 0.0)
     finished: set[int] = set()
     begun = 0
     for step in steps:
@@ -91,7 +91,7 @@ def test_answered_is_the_last_of_the_contiguous_finished_sequence_numbers(
 
 
 async def test_a_session_is_unused_after_a_ttl_without_locks(
-    session: Session, watch: Watch
+    session: NodeSession, watch: Watch
 ) -> None:
     assert not session.is_unused  # A session used only for commands stays.
     release = session.on_lost(lambda: None)
@@ -119,4 +119,4 @@ async def test_a_command_sent_before_a_change_of_role_is_never_reported_as_not_s
     sessions: Any = SimpleNamespace(_consensus=SimpleNamespace(submit=as_member))
 
     with pytest.raises(UncertainError, match="role changed"):
-        await Sessions._submit(sessions, Command(0, 0, 1, 0, b""), 1.0)
+        await SessionManager._submit(sessions, Command(0, 0, 1, 0, b""), 1.0)

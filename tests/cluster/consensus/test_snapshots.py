@@ -16,11 +16,11 @@ from microos._base.hashing import xxh3
 from microos._base.types import Index, NodeId, Term
 from microos._cluster.consensus.snapshots import (
     WINDOW,
-    Got,
-    Offer,
-    Piece,
     ReceivedSnapshot,
-    Snapshots,
+    SnapshotAck,
+    SnapshotOffer,
+    SnapshotPiece,
+    SnapshotTransfers,
 )
 from microos._net.wire import BODY_MAX, Channel
 from microos._storage.memory import MemoryDisk
@@ -48,7 +48,7 @@ class Wire:
         self.leader = self._end(LEADER, FOLLOWER)
         self.follower = self._end(FOLLOWER, LEADER)
 
-    def _end(self, me: NodeId, other: NodeId) -> Snapshots:
+    def _end(self, me: NodeId, other: NodeId) -> SnapshotTransfers:
         def send(node: NodeId, channel: Channel, body: bytes) -> bool:
             assert (node, channel) == (other, Channel.SNAPSHOT)
             assert len(body) <= BODY_MAX[Channel.SNAPSHOT]
@@ -58,7 +58,7 @@ class Wire:
                 self.awake.set()
             return True
 
-        return Snapshots(
+        return SnapshotTransfers(
             clock=SystemClock(),
             random=random.Random(1),
             disk=self.disk.attach() if me == LEADER else MemoryDisk().attach(),
@@ -136,31 +136,31 @@ async def test_a_snapshot_that_does_not_match_its_digest_or_mark_is_refused() ->
     data = encode_snapshot(MARK, (b"state",))
     other = Snapshot(Term(3), SnapshotMark(Index(10), Term(2), MARK.configuration, 5))
     for offer in (
-        Offer(1, MESSAGE, len(data), xxh3(data) ^ 1),
-        Offer(2, other, len(data), xxh3(data)),
-        Offer(3, MESSAGE, 4, xxh3(b"junk")),
+        SnapshotOffer(1, MESSAGE, len(data), xxh3(data) ^ 1),
+        SnapshotOffer(2, other, len(data), xxh3(data)),
+        SnapshotOffer(3, MESSAGE, 4, xxh3(b"junk")),
     ):
         wire.follower.receive(encode(offer), LEADER)
         body = data if offer.size == len(data) else b"junk"
-        wire.follower.receive(encode(Piece(offer.transfer, 0, body)), LEADER)
-        assert wire.waiting.pop()[1] == encode(Got(offer.transfer, -1))
+        wire.follower.receive(encode(SnapshotPiece(offer.transfer, 0, body)), LEADER)
+        assert wire.waiting.pop()[1] == encode(SnapshotAck(offer.transfer, -1))
 
     assert wire.arrived == []
     # Pieces of unknown transfers and pieces out of order are ignored.
-    wire.follower.receive(encode(Piece(9, 0, b"x")), LEADER)
-    wire.follower.receive(encode(Offer(4, MESSAGE, len(data), xxh3(data))), LEADER)
-    wire.follower.receive(encode(Piece(4, 1, b"x")), LEADER)
+    wire.follower.receive(encode(SnapshotPiece(9, 0, b"x")), LEADER)
+    wire.follower.receive(encode(SnapshotOffer(4, MESSAGE, len(data), xxh3(data))), LEADER)
+    wire.follower.receive(encode(SnapshotPiece(4, 1, b"x")), LEADER)
     assert wire.waiting == []
 
 
 async def test_more_bytes_than_offered_are_a_protocol_error() -> None:
     wire = await wire_with_snapshot()
-    wire.follower.receive(encode(Offer(1, MESSAGE, 4, 0)), LEADER)
+    wire.follower.receive(encode(SnapshotOffer(1, MESSAGE, 4, 0)), LEADER)
 
     with pytest.raises(RemoteProtocolError, match="expected a snapshot of 4 bytes"):
-        wire.follower.receive(encode(Piece(1, 0, b"12345")), LEADER)
+        wire.follower.receive(encode(SnapshotPiece(1, 0, b"12345")), LEADER)
     with pytest.raises(RemoteProtocolError):
-        wire.follower.receive(encode(Offer(1, MESSAGE, limits.SNAPSHOT_MAX + 1, 0)), LEADER)
+        wire.follower.receive(encode(SnapshotOffer(1, MESSAGE, limits.SNAPSHOT_MAX + 1, 0)), LEADER)
     with pytest.raises(RemoteProtocolError):
         wire.follower.receive(b"\xff", LEADER)
 

@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from microos._cluster.formation.join import FoundedAlone
-from microos._cluster.notes import NotReady
-from microos._security.keyring import key_text
+from microos._cluster.formation.join import BootstrappedAlone
+from microos._cluster.notes import NodeNotReady
+from microos._security.keyring import format_key
 from microos.errors import NoQuorumError
 from microos.gossip.members import State, listed_members
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
 from tests.sim.scenario import Cluster, run_cluster
 
-KEY, OTHER = (key_text(bytes([byte]) * 32) for byte in (1, 2))
+KEY, OTHER = (format_key(bytes([byte]) * 32) for byte in (1, 2))
 SEED = f"10.0.0.1:{PORT}"
 NOBODY = "10.0.0.1:1"
 SILENT = f"10.0.0.3:{PORT}"
@@ -51,7 +51,7 @@ def test_the_reason_that_prevents_joining_is_reported_within_two_seconds(
 
         assert problem in str(caught.value)
         assert problem in cluster[1].statistics().reason
-        logged = [each.what for each in cluster.notes if isinstance(each.what, NotReady)]
+        logged = [each.what for each in cluster.notes if isinstance(each.what, NodeNotReady)]
         assert [problem in each.why for each in logged] == [True]
         for key in (KEY, OTHER):
             assert key not in str(caught.value) + str(logged)
@@ -79,7 +79,7 @@ def test_nodes_that_have_only_each_other_as_seeds_report_it() -> None:
             cluster.start(number, seeds=cluster.seeds[:number] + cluster.seeds[number + 1 :])
         await cluster.sleep(20.0)
 
-        logged = [each.what.why for each in cluster.notes if isinstance(each.what, NotReady)]
+        logged = [each.what.why for each in cluster.notes if isinstance(each.what, NodeNotReady)]
         assert len(logged) == 3
         assert all("this node is not one of them, and all nodes need the same" in w for w in logged)
 
@@ -90,7 +90,7 @@ def test_a_node_that_is_its_own_only_seed_founds_a_cluster_and_reports_it() -> N
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
 
-        [alone] = [each.what for each in cluster.notes if isinstance(each.what, FoundedAlone)]
+        [alone] = [each.what for each in cluster.notes if isinstance(each.what, BootstrappedAlone)]
         assert str(alone.seed) == SEED
 
     run_cluster(scenario, 1, seed=5, seeds=1)
@@ -100,7 +100,7 @@ def test_a_cluster_without_problems_logs_none() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
 
-        assert not [each for each in cluster.notes if isinstance(each.what, NotReady)]
+        assert not [each for each in cluster.notes if isinstance(each.what, NodeNotReady)]
 
     run_cluster(scenario, 3, seed=4, settings=Settings.lan())
 

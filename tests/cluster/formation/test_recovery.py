@@ -12,9 +12,9 @@ import trio
 
 from microos._base.limits import KIB
 from microos._base.types import SessionId
-from microos._cluster.consensus.files import Files
+from microos._cluster.consensus.files import NodeFiles
 from microos._cluster.formation import recovery
-from microos._cluster.formation.recovery import Recovery
+from microos._cluster.formation.recovery import RecoveryReport
 from microos._cluster.membership.driver import MEMBER_FILE_INTERVAL
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._node.recover import recover_in_runtime
@@ -37,10 +37,10 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
-async def recover(cluster: Cluster, number: int) -> Recovery:
+async def recover(cluster: Cluster, number: int) -> RecoveryReport:
     """Run `microos-node recover --yes` on a machine whose node has ended."""
     machine = cluster.machines[number]
-    found: list[Recovery] = []
+    found: list[RecoveryReport] = []
 
     async def run(process: Process) -> None:
         runtime = machine.runtime(process, lambda source, note: None)
@@ -51,7 +51,7 @@ async def recover(cluster: Cluster, number: int) -> Recovery:
     return found[0]
 
 
-async def recover_files(cluster: Cluster, *, confirmed: bool) -> Recovery:
+async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
     """Do the same with the files of the first machine, but without a node."""
     machine = cluster.machines[0]
     process = machine.begin(cluster.hub)
@@ -62,7 +62,7 @@ async def recover_files(cluster: Cluster, *, confirmed: bool) -> Recovery:
         *(DurableMachine(), DurableNames(), LossMachine()),
     )
     try:
-        files = await Files.load(runtime, cluster.settings.cluster)
+        files = await NodeFiles.load(runtime, cluster.settings.cluster)
         log = await files.recover()
         found = await recovery.recover(files, log, machines, nothing, confirmed=confirmed)
         assert found.epoch == files.identity.epoch - confirmed

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from microos._base.types import Address, BootId
 from microos._cluster.membership.replay_guard import (
-    KEPT_MAX,
+    BUFFERED_MAX,
+    CHALLENGES_MAX,
     RECENT,
-    WAITING_MAX,
+    PacketVerdict,
     ReplayGuard,
-    Verdict,
 )
 from microos._net.wire import Datagram
 
@@ -36,7 +36,7 @@ class Node:
         self.counter += 1
         return Datagram(self.boot, self.counter, payload, is_contact)
 
-    def hear(self, packet: Datagram) -> Verdict:
+    def hear(self, packet: Datagram) -> PacketVerdict:
         verdict = self.contacts.receive(packet, HERE)
         self.contacts.check()
         self.accepted += [(taken.sender, taken.counter) for taken, _ in verdict.accepted]
@@ -65,14 +65,14 @@ def test_packets_of_a_new_sender_are_accepted_after_its_answer() -> None:
     last = b.answer(answer)
     assert b.accepted == [(1, 1)]
 
-    assert a.hear(last) == Verdict()
+    assert a.hear(last) == PacketVerdict()
     a.hear(b.say())
     assert a.accepted == [(2, b.counter)]
 
 
 def test_waiting_packets_are_accepted_once_and_in_order() -> None:
     a, b = Node(1), Node(2)
-    packets = [a.say() for _ in range(KEPT_MAX + 2)]
+    packets = [a.say() for _ in range(BUFFERED_MAX + 2)]
 
     for packet in (packets[1], packets[0], packets[1], packets[2]):
         question = b.answer(packet)
@@ -86,9 +86,9 @@ def test_waiting_packets_are_accepted_once_and_in_order() -> None:
 def test_few_packets_are_kept_of_a_sender_that_does_not_answer() -> None:
     b = Node(2)
 
-    for boot in range(10, 10 + 2 * WAITING_MAX):
+    for boot in range(10, 10 + 2 * CHALLENGES_MAX):
         a = Node(boot)
-        for _ in range(2 * KEPT_MAX):
+        for _ in range(2 * BUFFERED_MAX):
             assert b.hear(a.say()).contact
 
     assert b.accepted == []
@@ -131,7 +131,7 @@ def test_old_packets_of_a_live_sender_are_not_accepted_with_its_answer() -> None
 def test_a_malformed_contact_is_ignored(payload: bytes) -> None:
     a, b = Node(1), Node(2)
 
-    assert b.hear(a.say(payload, is_contact=True)) == Verdict()
+    assert b.hear(a.say(payload, is_contact=True)) == PacketVerdict()
 
 
 @given(st.lists(st.tuples(st.sampled_from(["say", "replay", "restart"]), st.integers(0, 500))))
@@ -172,7 +172,7 @@ def test_a_challenge_for_another_node_is_not_answered() -> None:
     a, b, c = Node(1), Node(2), Node(3)
     question = b.answer(a.say())
 
-    assert c.hear(question) == Verdict()
+    assert c.hear(question) == PacketVerdict()
     assert a.hear(question).contact
 
 

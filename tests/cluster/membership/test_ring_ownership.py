@@ -14,7 +14,7 @@ from microos._base.codec import encode
 from microos._base.types import BootId, Incarnation, Index, NodeId, SessionId, Term, packed
 from microos._cluster.membership.ring_ownership import (
     OwnershipMachine,
-    Proposer,
+    OwnershipProposer,
 )
 from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, UncertainError
 from microos.raft.entry import Stamp
@@ -174,7 +174,7 @@ class Group:
         self.submitted: list[bytes] = []
         self.looks = 0
         self.notes: list[PlannerNote] = []
-        self.proposer = Proposer(
+        self.proposer = OwnershipProposer(
             clock=SystemClock(),
             settings=RingSettings(),
             state=lambda: self.stuck or self.machine.state,

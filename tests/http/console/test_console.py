@@ -24,7 +24,7 @@ import microos
 from microos import blocking
 from microos._base.limits import KEY_SIZE
 from microos._base.types import Address
-from microos._security.keyring import key_text
+from microos._security.keyring import format_key
 from microos.http._server import Server
 from tests.http.console import shop as shop_program
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, free_port
@@ -51,7 +51,7 @@ LOOKS: Any = (("light", 1440), ("dark", 390), ("dark", 1440), ("light", 390))
 FAULTS = Path(__file__).with_name("faults.js").read_text(encoding="utf-8")
 """A function that returns the faults of the layout."""
 
-SECRET = {"MICROOS_SECRET": key_text(b"k" * KEY_SIZE)}
+SECRET = {"MICROOS_SECRET": format_key(b"k" * KEY_SIZE)}
 
 limits = microos.Service("limits")
 

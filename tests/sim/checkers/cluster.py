@@ -17,7 +17,7 @@ from collections.abc import Container, Sequence
 import msgspec
 
 from microos._base.hashing import xxh3
-from microos._cluster.notes import Founded
+from microos._cluster.notes import ClusterEstablished
 from microos.gossip.notes import Died
 from microos.raft.notes import BecameLeader, Committed
 from microos.settings import GossipSettings
@@ -61,7 +61,7 @@ class ClusterChecks:
         if note.source == "gossip":
             self._gossip.noted(f"n{note.node}", note.boot, note.what)
         match note.what:
-            case Founded(cluster, epoch):
+            case ClusterEstablished(cluster, epoch):
                 self._cluster[note.node] = f"{cluster}/{epoch}"
             case BecameLeader(term):
                 self._lead(term, note)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import msgspec
 
 from microos._base.types import FencingToken, Index, unpacked
-from microos._cluster.consensus.group import Group
+from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._node.node import Node
 from microos._storage.recovery import PREFIX, SUFFIX, recover
@@ -50,7 +50,7 @@ from tests.sim.workloads.node_feature import PLAN, FeatureChecker
 def raft_of(node: Node) -> Raft | None:
     """Return the Raft core of a node, or None if the node has not joined the group yet."""
     group = node._kernel.log.group
-    return group.consensus.raft if isinstance(group, Group) else None
+    return group.consensus.raft if isinstance(group, MemberGroup) else None
 
 
 def core_of(node: Node) -> StoreCore | None:
@@ -251,7 +251,7 @@ class NodesChecker(LogChecker):
         group, applied = node._kernel.log.group, self.oracle.applied
         if applied not in self.committed:
             return  # The first snapshot has facts that the oracle lacks.
-        if not isinstance(group, Group) or group.machines.applied != applied:
+        if not isinstance(group, MemberGroup) or group.machines.applied != applied:
             return  # It lags behind, or is a client, which lacks the machine of events.
         if self._digest[0] != applied:
             self._digest = applied, self.oracle.digest()

@@ -20,7 +20,7 @@ import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, FencingToken, Index, NodeId, SessionId, Term
-from microos._cluster.consensus.session import Session
+from microos._cluster.consensus.session import NodeSession
 from microos.config import _machine as config
 from microos.config._messages import Delete, Put
 from microos.errors import MicroosError, UncertainError
@@ -114,7 +114,7 @@ class Agent:
         self._world = host.world
         self._chance = host.random("clients")
         self._timeout = TIMEOUT_RATIO * drawn.raft.election_timeout_max
-        self.session = Session(SessionId(0), drawn.ttl, -inf, host.line.now)
+        self.session = NodeSession(SessionId(0), drawn.ttl, -inf, host.line.now)
         self._owner = 0
         self._waiting: dict[tuple[str, int], Parked] = {}
         """By name and owner number: an unanswered request for a lock."""
@@ -139,7 +139,7 @@ class Agent:
             if not isinstance(answer, Opened):
                 continue
             # Count from the time of sending: the leader counts from the later time of applying.
-            session = self.session = Session(
+            session = self.session = NodeSession(
                 answer.session, self._drawn.ttl, sent + self._lease(), self.host.line.now
             )
             for number in range(self._drawn.clients):
@@ -168,7 +168,7 @@ class Agent:
 
     # Clients.
 
-    async def _client(self, number: int, session: Session) -> None:
+    async def _client(self, number: int, session: NodeSession) -> None:
         client = f"{self.host.name}.{self.host.boot}.{number}"
         while True:
             await self._think()
@@ -204,7 +204,7 @@ class Agent:
             operation.index = self.member.machines.applied
             operation.version = self._version(name)
 
-    async def _lock(self, client: str, name: str, session: Session) -> None:
+    async def _lock(self, client: str, name: str, session: NodeSession) -> None:
         """Acquire a lock, hold it for a while and release it."""
         self._owner += 1
         owner = self._owner

@@ -10,7 +10,7 @@ from itertools import count
 from math import inf
 
 from microos._base.codec import Decoder, encode
-from microos._cluster.consensus.session import Session
+from microos._cluster.consensus.session import NodeSession
 from microos.errors import UncertainError
 from microos.event import _group_machine as group_machine
 from microos.event import _machine as machine
@@ -134,7 +134,9 @@ class GroupMember:
         leave_at: When it leaves the group [ns].
     """
 
-    def __init__(self, users: EventUsers, session: Session, number: int, leave_at: float) -> None:
+    def __init__(
+        self, users: EventUsers, session: NodeSession, number: int, leave_at: float
+    ) -> None:
         self.name = users.host.name
         self._users = users
         self._host = users.host

@@ -8,9 +8,9 @@ import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId, Version
-from microos._cluster.calls.driver import Calls
+from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import Outcome
-from microos._cluster.calls.peer import Later
+from microos._cluster.calls.peer import DeferredResponder
 from microos.errors import MicroosError
 from microos.ring.core import StoreCore
 from microos.ring.entry import is_tombstone, number_of, shown_version_of, value_of, version_of
@@ -46,7 +46,7 @@ class StoreWorkload(StoreUsers):
     """The simulated users of one process."""
 
     def __init__(
-        self, layer: Layer, store: Store, host: Host, driver: HeapStoreDriver, calls: Calls
+        self, layer: Layer, store: Store, host: Host, driver: HeapStoreDriver, calls: CallDriver
     ) -> None:
         super().__init__(layer, store, f"{host.name}.{host.boot}", host.random("customers"))
         self._host = host
@@ -178,7 +178,7 @@ class StoreWorkload(StoreUsers):
             answer = number, callee
         self._call_checker.ended(operation, answer)
 
-    def _echo(self, body: bytes, sender: NodeId, answer: Later) -> bytes | None:
+    def _echo(self, body: bytes, sender: NodeId, answer: DeferredResponder) -> bytes | None:
         """Return the number of the call and this node's name, after the delay in the request."""
         request = _decode_request(body)
         self._call_checker.handled(request.number, self._host.name)

@@ -12,7 +12,7 @@ from random import Random
 
 import trio
 
-from microos._cluster.consensus.session import Session
+from microos._cluster.consensus.session import NodeSession
 from microos._node.node import Node, current_node
 from microos.errors import MicroosError
 from microos.event._record import PARTITIONS, Event, key_hash
@@ -41,7 +41,7 @@ class HandlerFailed(Exception):
 class Owner:
     """One attempt of a handler, with the session that its partition belongs to."""
 
-    def __init__(self, process: ApplicationProcess, session: Session | None) -> None:
+    def __init__(self, process: ApplicationProcess, session: NodeSession | None) -> None:
         self.name = process.name
         self._process = process
         self._session = session
@@ -137,7 +137,7 @@ class EventUsers:
         await self._process.clock.sleep_until(self._process.clock.now() + seconds)
 
 
-def _session_of(node: Node, key: int) -> Session | None:
+def _session_of(node: Node, key: int) -> NodeSession | None:
     """Return the session of this node that owns the partition of a key."""
     partition = node.event._groups_of_node.machine.groups[GROUP].partitions[key % PARTITIONS]
     group = node._kernel.log.group
