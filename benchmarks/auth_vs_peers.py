@@ -154,7 +154,7 @@ def tokens() -> list[str]:
     machine.keys[key.id], machine.accounts["ann"] = key, account
     checker = Tokens(machine, lambda: "bench", (), time.time)
     token = checker.sign(
-        account, account.scopes, key=key, keyring=keyring, id="1", client="ann", lifetime=3600
+        account, account.scopes, key=key, keyring=keyring, id="1", client="ann", ttl=3600
     )
     checker.verify(token)
     public = checker._public[key.id]

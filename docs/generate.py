@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 
 import blocking_stub
-from microos._base.fields import at, kinds
+from microos._base.fields import field_types, get_field
 from microos._cli import daemon as node
 from microos._cli import recover
 from microos._cli.commands import cli
@@ -94,8 +94,8 @@ def table_of_presets() -> str:
     """Return the settings that differ between presets, as a Markdown table."""
     presets = {"local": Settings.local(), "lan": Settings.lan(), "wan": Settings.wan()}
     lines = [f"| setting | {' | '.join(presets)} |", f"|---|{'---|' * len(presets)}"]
-    for name in kinds(Settings):
-        values = [str(at(preset, name)) for preset in presets.values()]
+    for name in field_types(Settings):
+        values = [str(get_field(preset, name)) for preset in presets.values()]
         if len(set(values)) > 1:
             lines.append(f"| `{name}` | {' | '.join(values)} |")
     return "\n".join(lines)

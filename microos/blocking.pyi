@@ -24,7 +24,7 @@ from microos.auth._issuer import Token
 from microos.config._config import ConfigItem, ConfigVersion
 from microos.config._layers import ConfigSource
 from microos.config._secrets import Secrets
-from microos.config._value import ConfigFault
+from microos.config._value import ConfigErrorDetail
 from microos.db._backend import FieldKind
 from microos.db._databases import ServedBy
 from microos.db._table import Page, Record
@@ -226,7 +226,7 @@ class Auth:
         *,
         scopes: Collection[str] | None = ...,
         audience: Collection[str] = ...,
-        lifetime: float | None = ...,
+        ttl: float | None = ...,
         address: str | None = ...,
         issuer: str = ...,
     ) -> Token: ...
@@ -243,7 +243,7 @@ class ClusterCredentials:
         self,
         *,
         services: Collection[str] = ...,
-        lifetime: float = ...,
+        ttl: float = ...,
         uses: int = ...,
         timeout: float = ...,
     ) -> str: ...
@@ -288,7 +288,9 @@ class Config:
         self, path: str, *, namespace: str = ..., secrets: Secrets = ...
     ) -> Watch[ConfigItem]: ...
     def value(self, path: str, type: type[T], *, namespace: str = ...) -> Value[T]: ...
-    def check(self, name: str, value: Any, *, timeout: float = ...) -> tuple[ConfigFault, ...]: ...
+    def check(
+        self, name: str, value: Any, *, timeout: float = ...
+    ) -> tuple[ConfigErrorDetail, ...]: ...
     def set(
         self,
         path: str,

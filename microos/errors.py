@@ -220,9 +220,9 @@ class SettingsError(MicroosError, ValueError):
 
     reason = "settings"
 
-    def __init__(self, faults: Sequence[str]) -> None:
-        super().__init__("\n".join(faults), faults=tuple(faults))
-        self.faults = tuple(faults)
+    def __init__(self, errors: Sequence[str]) -> None:
+        super().__init__("\n".join(errors), errors=tuple(errors))
+        self.errors = tuple(errors)
         """One message for each invalid setting."""
 
 

@@ -25,18 +25,18 @@ from microos._base import limits
 from microos._base.exports import dir_of_exports
 from microos._base.fields import (
     SECRET,
-    Fault,
-    Given,
+    FieldValidationError,
     Section,
-    at,
-    converted,
-    explained,
-    flat,
+    SourcedValue,
+    convert_field,
+    field_types,
+    flatten,
+    get_field,
     is_section,
-    kinds,
-    nested,
-    replaced,
-    unknown,
+    replace_fields,
+    split_by_section,
+    to_commented_toml,
+    unknown_field_error,
 )
 from microos._base.types import DEFAULT_NODE, Address, is_loopback, parse_address
 from microos.errors import SettingsError
@@ -73,7 +73,7 @@ _Seconds = Annotated[float, Meta(gt=0.0, le=1e9)]
 _Pause = Annotated[float, Meta(ge=0.0, le=1e9)]
 _Wait = Annotated[float, Meta(ge=0.0)]
 _Factor = Annotated[float, Meta(gt=0.0, le=1000.0)]
-_Lifetime = Annotated[float, Meta(ge=1.0, le=3600.0)]
+_TokenTtl = Annotated[float, Meta(ge=1.0, le=3600.0)]
 _Fraction = Annotated[float, Meta(ge=0.0, le=1.0)]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 _Size = Annotated[int, Meta(ge=0, le=1 << 40)]
@@ -274,7 +274,7 @@ class AuthSettings(Section, frozen=True, kw_only=True):
     scopes: tuple[str, ...] = ()
     """The scopes of its token. Empty: all that the account has."""
 
-    lifetime: _Lifetime = 900.0
+    token_ttl: _TokenTtl = 900.0
     """Lifetime of an access token [s]. At most one hour."""
 
     issuer: _Issuer = ""
@@ -477,7 +477,7 @@ class Settings(Section, frozen=True, kw_only=True):
     trace: TraceSettings = TraceSettings()
 
     def __post_init__(self) -> None:
-        plain, sections = nested(_checked(flat(asdict(self), "")))
+        plain, sections = split_by_section(_checked(flatten(asdict(self), "")))
         for name, value in plain.items():
             force_setattr(self, name, value)
         for name, kind in _SECTIONS.items():
@@ -523,12 +523,12 @@ class Settings(Section, frozen=True, kw_only=True):
         variables = os.environ if environment is None else environment
         faults: list[str] = []
         given = {
-            **flat(defaults or {}, "default"),
+            **flatten(defaults or {}, "default"),
             **_from_file(path, faults),
             **_from_environment(variables),
-            **flat(arguments, "argument"),
+            **flatten(arguments, "argument"),
         }
-        bind = given.get("bind", Given(_DEFAULT_BIND, "default"))
+        bind = given.get("bind", SourcedValue(_DEFAULT_BIND, "default"))
         if "join_token" in given and bind.source == "default":
             # A machine that joins another one listens at the address from which it reaches that
             # one. Connecting a UDP socket sends nothing.
@@ -540,7 +540,7 @@ class Settings(Section, frozen=True, kw_only=True):
                 with socket(family, SOCK_DGRAM) as probe:
                     probe.connect(address)
                     found = Address(probe.getsockname()[0], parse_address(bind.value).port)
-                given["bind"] = Given(str(found), "default")
+                given["bind"] = SourcedValue(str(found), "default")
         settings = _combined(given, faults)
         faults += settings._faults()
         if faults:
@@ -555,7 +555,7 @@ class Settings(Section, frozen=True, kw_only=True):
         Raises:
             SettingsError: Lists every value that does not fit its field.
         """
-        settings: Settings = replaced(self, _checked(flat(changes, "")))
+        settings: Settings = replace_fields(self, _checked(flatten(changes, "")))
         return settings
 
     def _for_client(self, environment: Mapping[str, str]) -> "Settings":
@@ -615,10 +615,10 @@ class Settings(Section, frozen=True, kw_only=True):
 
         Loading the text gives the same settings, except for the secret, which is left out.
         """
-        return _EXPLANATION + explained(self)
+        return _EXPLANATION + to_commented_toml(self)
 
 
-_KINDS = kinds(Settings)
+_KINDS = field_types(Settings)
 """The type of every field, by dotted name."""
 
 _REMOVED = (
@@ -689,14 +689,14 @@ _PRESETS: dict[str, dict[str, Any]] = {
 # Loading. Each source gives values by dotted name. They are checked in one place.
 
 
-def _from_file(path: Path | str | None, faults: list[str]) -> dict[str, Given]:
+def _from_file(path: Path | str | None, faults: list[str]) -> dict[str, SourcedValue]:
     file = Path(_FILE if path is None else path)
     if path is None and not file.is_file():
         return {}
     import tomllib  # Imported here because only a settings file needs it.
 
     try:
-        found = flat(tomllib.loads(file.read_text(encoding="utf-8")), str(file))
+        found = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))
         mode = file.stat().st_mode & 0o777
         if "secret" in found and mode & 0o077:
             faults.append(
@@ -711,8 +711,8 @@ def _from_file(path: Path | str | None, faults: list[str]) -> dict[str, Given]:
     return {}
 
 
-def _from_environment(environment: Mapping[str, str]) -> dict[str, Given]:
-    given: dict[str, Given] = {}
+def _from_environment(environment: Mapping[str, str]) -> dict[str, SourcedValue]:
+    given: dict[str, SourcedValue] = {}
     assignments: list[str] = []
     for variable in sorted(environment):
         if variable.startswith(_PREFIX) and variable not in _OTHER_VARIABLES:
@@ -727,9 +727,11 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Given]:
                 value = tuple(seed for part in value.split(",") if (seed := part.strip()))
             elif name in ("data_dir", "secret", "join_token", "shutdown.drain_timeout"):
                 value = value or None
-            given[name] = Given(value, variable, strict=False)
+            given[name] = SourcedValue(value, variable, strict=False)
     if assignments:
-        given["config.values"] = Given(tuple(assignments), f"{_PREFIX}CONFIG__*", strict=False)
+        given["config.values"] = SourcedValue(
+            tuple(assignments), f"{_PREFIX}CONFIG__*", strict=False
+        )
     return given
 
 
@@ -738,7 +740,7 @@ def _variable(name: str) -> str:
     return _PREFIX + name.upper().replace(".", "__")
 
 
-def _combined(given: Mapping[str, Given], faults: list[str]) -> Settings:
+def _combined(given: Mapping[str, SourcedValue], faults: list[str]) -> Settings:
     """Return the preset changed by every valid value; add a fault for each of the others."""
     changes = _converted({name: given[name] for name in given if name != "preset"}, faults)
     preset = given.get("preset")
@@ -750,18 +752,18 @@ def _combined(given: Mapping[str, Given], faults: list[str]) -> Settings:
             known = ", ".join(_PRESETS)
             faults.append(f"preset{preset.where}: expected one of {known}, found {chosen!r}")
             chosen = "lan"
-    settings: Settings = replaced(Settings(**_PRESETS[chosen]), changes)
+    settings: Settings = replace_fields(Settings(**_PRESETS[chosen]), changes)
     return settings
 
 
-def _converted(given: Mapping[str, Given], faults: list[str]) -> dict[str, Any]:
+def _converted(given: Mapping[str, SourcedValue], faults: list[str]) -> dict[str, Any]:
     """Return every valid value, converted; add a fault for each of the others."""
     values: dict[str, Any] = {}
     for name, item in given.items():
         if name in _KINDS:
             try:
-                values[name] = converted(name, _KINDS[name], item)
-            except Fault as fault:
+                values[name] = convert_field(name, _KINDS[name], item)
+            except FieldValidationError as fault:
                 faults.append(str(fault))
         elif name in _SECTIONS and item.value == {}:
             pass
@@ -772,11 +774,11 @@ def _converted(given: Mapping[str, Given], faults: list[str]) -> dict[str, Any]:
         else:
             known = [other for other in (*_KINDS, "preset") if other != name]
             spelled = _variable if item.source.startswith(_PREFIX) else str
-            faults.append(str(unknown(name, item, known, spelled)))
+            faults.append(str(unknown_field_error(name, item, known, spelled)))
     return values
 
 
-def _checked(given: Mapping[str, Given]) -> dict[str, Any]:
+def _checked(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
     """Return all values, converted.
 
     Raises:
@@ -794,11 +796,11 @@ def _checked(given: Mapping[str, Given]) -> dict[str, Any]:
 
 def _faults_of_node(settings: Settings) -> Iterator[str]:
     for name, limit, least in (
-        ("name", limits.NAME_TEXT, 0),
-        ("cluster", limits.LABEL_TEXT, 1),
-        ("ring.zone", limits.NAME_TEXT, 0),
+        ("name", limits.NAME_LENGTH, 0),
+        ("cluster", limits.LABEL_LENGTH, 1),
+        ("ring.zone", limits.NAME_LENGTH, 0),
     ):
-        text: str = at(settings, name)
+        text: str = get_field(settings, name)
         size = len(text.encode("utf-8", "surrogatepass"))
         if not (least <= size <= limit and text.isprintable() and text == text.strip()):
             yield (
@@ -965,4 +967,4 @@ def _faults_of_timing(settings: Settings) -> Iterator[str]:
     )
     for name, holds, wanted in relations:
         if not holds:
-            yield f"{name}: expected {wanted}, found {at(settings, name)}"
+            yield f"{name}: expected {wanted}, found {get_field(settings, name)}"

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 import microos.settings
-from microos._base.fields import wanted
+from microos._base.fields import describe_type
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import format_key
 from microos.errors import SettingsError
@@ -41,7 +41,7 @@ def load(text: str = "", tmp_path: Path | None = None, **arguments: Any) -> Sett
 def faults(**arguments: Any) -> tuple[str, ...]:
     with pytest.raises(SettingsError) as caught:
         Settings.load(None, {}, **arguments)
-    return caught.value.faults
+    return caught.value.errors
 
 
 @pytest.mark.parametrize("preset", [Settings(), Settings.local(), Settings.lan(), Settings.wan()])
@@ -124,7 +124,7 @@ def test_a_mistyped_variable_suggests_a_variable() -> None:
     with pytest.raises(SettingsError) as caught:
         Settings.load(environment={"MICROOS_RAFT_VOTERS": "3"})
 
-    assert caught.value.faults == (
+    assert caught.value.errors == (
         "raft_voters (MICROOS_RAFT_VOTERS): no such setting; did you mean MICROOS_RAFT__VOTERS?",
     )
 
@@ -141,7 +141,7 @@ def test_faults_of_all_sources_are_reported_together(tmp_path: Path) -> None:
     with pytest.raises(SettingsError) as caught:
         Settings.load(file, {"MICROOS_RAFT__VOTERS": "x"}, bootstrap="maybe", preset=[], bind="x")
 
-    assert caught.value.faults == (
+    assert caught.value.errors == (
         f"nmae ({file}): no such setting; did you mean name?",
         f"raft ({file}): expected a section [raft], found 1",
         f"gossip.probe_interval ({file}): expected a number above 0, found 'often'",
@@ -292,9 +292,9 @@ def test_every_way_to_create_settings_reports_the_same_faults(
     with pytest.raises(SettingsError) as caught:
         WAYS[way](**changes)
 
-    argument_faults = sorted(fault.replace(" (argument)", "") for fault in caught.value.faults)
+    argument_faults = sorted(fault.replace(" (argument)", "") for fault in caught.value.errors)
     assert argument_faults == sorted(
-        fault.replace(" (argument)", "") for fault in of_file.value.faults
+        fault.replace(" (argument)", "") for fault in of_file.value.errors
     )
     assert [fault.partition(":")[0] for fault in argument_faults] == faults
 
@@ -365,7 +365,7 @@ def test_explain_describes_every_field() -> None:
 
     for name, kind in _KINDS.items():
         field = name.rpartition(".")[2]
-        words = wanted(kind)
+        words = describe_type(kind)
         assert f"\n# {words[0].upper()}{words[1:]}.\n{field} = " in text or (
             name in ("data_dir", "secret", "join_token", "config.values", "shutdown.drain_timeout")
         )

@@ -173,7 +173,7 @@ async def look(node: Node, clock: Clock, timeout: float) -> Picture:
     since = began - RECENT
     lines = (await node.logs.read(level="warning", limit=1000, timeout=timeout)).lines
     logged = {(line.node, line.text): line for line in lines if line.time > since}
-    changes = node.discovery.history("", after=since, limit=limits.CHANGES_KEPT, offset=0)
+    changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX, offset=0)
     starts = Counter(change.service for change in changes if change.kind == "created")
     # After a recovery, a node knows lost owners only by their ids.
     unknown = owners - {member.node for member in node.members()}

@@ -84,14 +84,14 @@ Version = Annotated[int, Meta(ge=0, le=(1 << 63) - 1), Cli(metavar="VERSION")]
 AuditLimit = Annotated[int, Meta(ge=1, le=1000)]
 """The reasons of this many audit records still fit into one response."""
 ServiceName = Annotated[
-    str, Meta(max_length=limits.SERVICE_NAME_TEXT), Cli(metavar="SERVICE", complete="services")
+    str, Meta(max_length=limits.SERVICE_NAME_LENGTH), Cli(metavar="SERVICE", complete="services")
 ]
 EndpointName = Annotated[
     str,
-    Meta(max_length=limits.ENDPOINT_TEXT),
+    Meta(max_length=limits.ENDPOINT_LENGTH),
     Cli(metavar="SERVICE.FUNCTION", parse=parse_endpoint, complete="endpoints"),
 ]
 MemberName = Annotated[
-    str, Meta(min_length=1, max_length=limits.NAME_TEXT), Cli(complete="members")
+    str, Meta(min_length=1, max_length=limits.NAME_LENGTH), Cli(complete="members")
 ]
 """The name or id of a node."""

@@ -15,7 +15,7 @@ import trio
 
 from microos._base.clock import Clock
 
-SOON = 0.02
+EARLY_WAKEUP_WINDOW = 0.02
 """A sleep that ends within this time is ended now if nothing is due by then [s]."""
 
 
@@ -34,7 +34,10 @@ class Alarm:
     def moved(self) -> None:
         """Call this after each turn of the core: the deadline may be another one now."""
         deadline = self._deadline()
-        if deadline < self._armed or self._armed < self._clock.now() + SOON < deadline:
+        if (
+            deadline < self._armed
+            or self._armed < self._clock.now() + EARLY_WAKEUP_WINDOW < deadline
+        ):
             self._moved.set()
 
     async def run(self) -> NoReturn:

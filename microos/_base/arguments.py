@@ -3,7 +3,7 @@
 from numbers import Real
 
 
-def require_text(argument: str, value: object) -> None:
+def require_str(argument: str, value: object) -> None:
     """Raise a TypeError that names the argument unless `value` is a str."""
     if not isinstance(value, str):
         raise TypeError(

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from microos._base.types import Random
+from microos._base.types import RandomSource
 
 Jitter = tuple[float, float]
 """The range of the random factor by which a delay is multiplied."""
@@ -18,7 +18,7 @@ Jitter = tuple[float, float]
 FULL_JITTER: Jitter = (0.0, 1.0)
 
 
-def jittered(delay: float, jitter: Jitter, random: Random) -> float:
+def jittered(delay: float, jitter: Jitter, random: RandomSource) -> float:
     """Scale `delay` by a random factor, so that nodes that start together drift apart."""
     low, high = jitter
     return delay * (low + (high - low) * random.random())
@@ -37,6 +37,6 @@ class Backoff(NamedTuple):
         # Limiting the exponent prevents an overflow during a long outage.
         return min(self.maximum, self.initial * 2.0 ** min(retries, 64))
 
-    def jittered_delay(self, retries: int, random: Random) -> float:
+    def jittered_delay(self, retries: int, random: RandomSource) -> float:
         """Return `delay(retries)` with jitter. This draws exactly one random number."""
         return jittered(self.delay(retries), self.jitter, random)

@@ -27,7 +27,7 @@ BUCKETS_MIN = 64
 """Empty buckets are not removed while there are fewer buckets than this."""
 
 
-class Deadlines(Generic[K]):
+class DeadlineQueue(Generic[K]):
     """Deadlines in buckets of equal expiry.
 
     Args:

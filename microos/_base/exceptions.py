@@ -17,7 +17,7 @@ _BY_NAME = {
 }
 
 
-def by_name(name: str, message: str, reason: str) -> MicroosError:
+def error_from_name(name: str, message: str, reason: str) -> MicroosError:
     """Return an error that was sent as the name of its class.
 
     A name that this version does not know becomes a plain `MicroosError`.
@@ -25,7 +25,7 @@ def by_name(name: str, message: str, reason: str) -> MicroosError:
     return _BY_NAME.get(name, MicroosError)(message, reason=reason)
 
 
-def name_of(error: MicroosError) -> str:
+def public_error_name(error: MicroosError) -> str:
     """Return the name of the error's nearest class in `microos.errors`, which every peer has."""
     return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
 
@@ -44,7 +44,7 @@ def is_microos_module(module: str) -> bool:
     return module.startswith("microos.")
 
 
-def about_request(error: E) -> E:
+def mark_as_request_error(error: E) -> E:
     """Mark an error as describing the incoming request, so that the caller gets it unchanged.
 
     Any other error that microos raises while it serves a call counts as a failure of the handler.
@@ -53,7 +53,7 @@ def about_request(error: E) -> E:
     return error
 
 
-def report_shutdown(failure: ShutdownError, error: BaseException) -> None:
+def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> None:
     """Make an incomplete handover visible although the node's block has raised `error`.
 
     A real error keeps priority and gets a note. Cancellation, Ctrl-C and `sys.exit(0)` only ask the
@@ -70,7 +70,7 @@ def report_shutdown(failure: ShutdownError, error: BaseException) -> None:
         raise failure from error
 
 
-def without_groups(error: BaseException) -> BaseException:
+def unwrap_group(error: BaseException) -> BaseException:
     """Return the only exception in a group, which nurseries raise, or the error itself."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]

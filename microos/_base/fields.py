@@ -24,11 +24,11 @@ import msgspec
 SECRET = msgspec.Meta(extra={"secret": True})
 """Marks a field whose value never appears in messages or printed settings."""
 
-MENTIONED_MAX = 1_000_000
+DISPLAYED_BOUND_MAX = 1_000_000
 """Upper bounds from here on only catch mistakes. Messages do not mention them."""
 
 
-class Given(msgspec.Struct, frozen=True):
+class SourcedValue(msgspec.Struct, frozen=True):
     """A value for a field, and where it came from."""
 
     value: Any
@@ -48,7 +48,9 @@ class Section(msgspec.Struct, frozen=True, kw_only=True):
     def __repr__(self) -> str:
         """Leave out secrets."""
         kinds = get_type_hints(type(self), include_extras=True)
-        shown = [f"{name}={at(self, name)!r}" for name in kinds if not is_secret(kinds[name])]
+        shown = [
+            f"{name}={get_field(self, name)!r}" for name in kinds if not is_secret(kinds[name])
+        ]
         return f"{type(self).__name__}({', '.join(shown)})"
 
 
@@ -57,48 +59,48 @@ def is_section(kind: Any) -> bool:
     return isinstance(kind, type) and issubclass(kind, Section)
 
 
-class Fault(Exception):
+class FieldValidationError(Exception):
     """A value does not fit its field. The message is one line."""
 
 
 # The table of fields.
 
 
-def kinds(of: type) -> dict[str, Any]:
+def field_types(of: type) -> dict[str, Any]:
     """Return the annotation of every field by dotted name; the fields of sections come last."""
     hints = get_type_hints(of, include_extras=True)
     found = {name: kind for name, kind in hints.items() if not is_section(kind)}
     for name, kind in hints.items():
         if name not in found:
-            found |= {f"{name}.{field}": inner for field, inner in kinds(kind).items()}
+            found |= {f"{name}.{field}": inner for field, inner in field_types(kind).items()}
     return found
 
 
-def at(value: Any, name: str) -> Any:
+def get_field(value: Any, name: str) -> Any:
     """Return the field `name` (dotted) of a section."""
     for part in name.split("."):
         value = getattr(value, part)
     return value
 
 
-def flat(values: Mapping[str, Any], source: str, prefix: str = "") -> dict[str, Given]:
+def flatten(values: Mapping[str, Any], source: str, prefix: str = "") -> dict[str, SourcedValue]:
     """Return nested values by dotted name. A section may also be a mapping.
 
     An empty mapping is kept, so that its name can be checked.
     """
-    given: dict[str, Given] = {}
+    given: dict[str, SourcedValue] = {}
     for key, value in values.items():
         name = f"{prefix}{key}"
         if isinstance(value, Section):
             value = msgspec.structs.asdict(value)
         if isinstance(value, Mapping) and value:
-            given.update(flat(value, source, f"{name}."))
+            given.update(flatten(value, source, f"{name}."))
         else:
-            given[name] = Given(value, source)
+            given[name] = SourcedValue(value, source)
     return given
 
 
-def nested(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
+def split_by_section(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
     """Split values by dotted name into (top-level fields, fields by section)."""
     plain: dict[str, Any] = {}
     sections: dict[str, dict[str, Any]] = {}
@@ -111,17 +113,19 @@ def nested(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, dict[st
     return plain, sections
 
 
-def replaced(value: Any, changes: Mapping[str, Any]) -> Any:
+def replace_fields(value: Any, changes: Mapping[str, Any]) -> Any:
     """Return a copy of a section with some fields changed, given by dotted name."""
-    plain, sections = nested(changes)
-    changed = {name: replaced(getattr(value, name), inner) for name, inner in sections.items()}
+    plain, sections = split_by_section(changes)
+    changed = {
+        name: replace_fields(getattr(value, name), inner) for name, inner in sections.items()
+    }
     return msgspec.structs.replace(value, **plain, **changed)
 
 
 # Checking one value.
 
 
-def converted(name: str, kind: Any, given: Given) -> Any:
+def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
     """Return a value converted to the type of its field.
 
     Raises:
@@ -131,12 +135,14 @@ def converted(name: str, kind: Any, given: Given) -> Any:
         return msgspec.convert(given.value, kind, strict=given.strict, dec_hook=_as_path)
     except msgspec.ValidationError:
         found = "something else" if is_secret(kind) else repr(given.value)
-        raise Fault(f"{name}{given.where}: expected {wanted(kind)}, found {found}") from None
+        raise FieldValidationError(
+            f"{name}{given.where}: expected {describe_type(kind)}, found {found}"
+        ) from None
 
 
-def unknown(
-    name: str, given: Given, names: Collection[str], spelled: Callable[[str], str] = str
-) -> Fault:
+def unknown_field_error(
+    name: str, given: SourcedValue, names: Collection[str], spelled: Callable[[str], str] = str
+) -> FieldValidationError:
     """Return the fault for an unknown field. The message suggests the closest known name.
 
     Args:
@@ -146,7 +152,7 @@ def unknown(
 
     close = get_close_matches(name, names, 1)
     advice = f"did you mean {spelled(close[0])}?" if close else "remove it"
-    return Fault(f"{name}{given.where}: no such setting; {advice}")
+    return FieldValidationError(f"{name}{given.where}: no such setting; {advice}")
 
 
 def is_secret(kind: Any) -> bool:
@@ -154,22 +160,22 @@ def is_secret(kind: Any) -> bool:
     return get_origin(kind) is Annotated and any(meta is SECRET for meta in get_args(kind)[1:])
 
 
-def wanted(kind: Any) -> str:
+def describe_type(kind: Any) -> str:
     """Return a description of the values that a field may have."""
     if get_origin(kind) is Annotated:
         inner, *metas = get_args(kind)
-        ranges = [text for meta in metas if (text := _range(meta))]
-        return " ".join([wanted(inner), *ranges])
+        ranges = [text for meta in metas if (text := _describe_range(meta))]
+        return " ".join([describe_type(inner), *ranges])
     if get_origin(kind) is Literal:
         return f"one of {', '.join(get_args(kind))}"
     if get_origin(kind) in (Union, UnionType):
-        return " or ".join(wanted(option) for option in get_args(kind))
+        return " or ".join(describe_type(option) for option in get_args(kind))
     if get_origin(kind) is tuple:
-        return f"a list, each item {wanted(get_args(kind)[0])}"
-    return _WORDS[kind]
+        return f"a list, each item {describe_type(get_args(kind)[0])}"
+    return _TYPE_DESCRIPTIONS[kind]
 
 
-_WORDS: dict[Any, str] = {
+_TYPE_DESCRIPTIONS: dict[Any, str] = {
     str: "a text",
     int: "a whole number",
     float: "a number",
@@ -179,13 +185,13 @@ _WORDS: dict[Any, str] = {
 }
 
 
-def _range(meta: msgspec.Meta) -> str:
+def _describe_range(meta: msgspec.Meta) -> str:
     bounds = [
         f"{word} {bound:.12g}"
         for word, bound in (("above", meta.gt), ("from", meta.ge), ("below", meta.lt))
         if bound is not None
     ]
-    if meta.le is not None and meta.le < MENTIONED_MAX:
+    if meta.le is not None and meta.le < DISPLAYED_BOUND_MAX:
         bounds.append(f"up to {meta.le:.12g}")
     return " ".join(bounds)
 
@@ -199,42 +205,42 @@ def _as_path(kind: type, value: Any) -> Any:
 # Printing.
 
 
-def explained(value: Any) -> str:
+def to_commented_toml(value: Any) -> str:
     """Return a section as TOML with a comment above each field.
 
     Fields that are None and secrets appear as comments only.
     """
-    about = _documentation(type(value))
+    about = _collect_descriptions(type(value))
     lines: list[str] = []
     section = ""
-    for name, kind in kinds(type(value)).items():
+    for name, kind in field_types(type(value)).items():
         top, _, field = name.rpartition(".")
         if top != section:
             section = top
-            lines += ["", f"[{section}]", *_commented(about[section])]
-        current = at(value, name)
-        allowed = wanted(kind)
-        lines += ["", *_commented(about[name]), f"# {allowed[0].upper()}{allowed[1:]}."]
+            lines += ["", f"[{section}]", *_to_comment(about[section])]
+        current = get_field(value, name)
+        allowed = describe_type(kind)
+        lines += ["", *_to_comment(about[name]), f"# {allowed[0].upper()}{allowed[1:]}."]
         if current is None:
             lines.append(f"# {field} is not set")
         elif is_secret(kind) and current:
             lines.append(f"# {field} is set, and hidden")
         else:
-            lines.append(f"{field} = {_toml(current)}")
+            lines.append(f"{field} = {_to_toml(current)}")
     return "\n".join(lines) + "\n"
 
 
-def _documentation(of: type) -> dict[str, str]:
+def _collect_descriptions(of: type) -> dict[str, str]:
     """Return the description of each field by dotted name, and of each section."""
-    found = dict(docstrings(of))
+    found = dict(field_docstrings(of))
     for name, kind in get_type_hints(of).items():
         if is_section(kind):
             found[name] = inspect.cleandoc(kind.__doc__ or "")
-            found |= {f"{name}.{field}": text for field, text in docstrings(kind)}
+            found |= {f"{name}.{field}": text for field, text in field_docstrings(kind)}
     return found
 
 
-def docstrings(of: Any) -> Iterator[tuple[str, str]]:
+def field_docstrings(of: Any) -> Iterator[tuple[str, str]]:
     """Yield the names of the fields of a class that are described, with their descriptions."""
     (tree,) = ast.parse(inspect.getsource(of)).body
     assert isinstance(tree, ast.ClassDef)
@@ -247,11 +253,11 @@ def docstrings(of: Any) -> Iterator[tuple[str, str]]:
                 yield name, inspect.cleandoc(text)
 
 
-def _commented(text: str) -> list[str]:
+def _to_comment(text: str) -> list[str]:
     return [f"# {line}".rstrip() for line in text.splitlines()]
 
 
-def _toml(value: Any) -> str:
+def _to_toml(value: Any) -> str:
     match value:
         case bool():
             return "true" if value else "false"
@@ -260,12 +266,12 @@ def _toml(value: Any) -> str:
         case float():
             return "inf" if math.isinf(value) else repr(value)
         case tuple():
-            return f"[{', '.join(_toml(item) for item in value)}]"
+            return f"[{', '.join(_to_toml(item) for item in value)}]"
         case _:
-            return f'"{"".join(_escaped(character) for character in str(value))}"'
+            return f'"{"".join(_escape(character) for character in str(value))}"'
 
 
-def _escaped(character: str) -> str:
+def _escape(character: str) -> str:
     if character in '"\\':
         return f"\\{character}"
     return character if character.isprintable() else f"\\U{ord(character):08x}"

@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R")
 
-MARK = "__any_thread__"
+ANY_THREAD_MARKER = "__any_thread__"
 
 call_depth: ContextVar[int] = ContextVar("call_depth", default=0)
 """Number of handlers that wait for the current code. Each depth has its own budgets, so that nested
@@ -45,13 +45,13 @@ class Handle:
 
 def any_thread(method: F) -> F:
     """Mark a method of a handle that is safe in every thread while the node runs."""
-    setattr(method, MARK, True)
+    setattr(method, ANY_THREAD_MARKER, True)
     return method
 
 
-def is_for_any_thread(method: Callable[..., Any]) -> bool:
+def is_thread_safe(method: Callable[..., Any]) -> bool:
     """Return whether a method was marked with `any_thread`."""
-    return hasattr(method, MARK)
+    return hasattr(method, ANY_THREAD_MARKER)
 
 
 Executor = Callable[[Callable[[], Any]], Awaitable[Any]]
@@ -109,11 +109,11 @@ def in_node_now(function: Callable[[], object]) -> None:
         _caller.bridge.run_now(function)
 
 
-async def run_here(function: Callable[[], R]) -> R:
+async def run_inline(function: Callable[[], R]) -> R:
     """The executor of an application that shares its thread with the node."""
     return function()
 
 
 def caller_executor() -> Executor:
     """Return the executor for the callbacks of the application that has called this method."""
-    return run_here if _caller.bridge is None else _caller.bridge.run_function
+    return run_inline if _caller.bridge is None else _caller.bridge.run_function

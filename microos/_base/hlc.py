@@ -30,6 +30,6 @@ class HybridClock:
         return self.last
 
 
-def seconds(timestamp: int) -> float:
+def to_unix_time(timestamp: int) -> float:
     """Return the wall time of a timestamp in seconds since 1970, for display."""
     return (timestamp >> COUNTER_BITS) / 1000.0

@@ -6,8 +6,8 @@ KIB = 1024
 MIB = 1024 * KIB
 
 # The wire.
-DATAGRAM_HEAD = 25
-DATAGRAM_TAIL = 4
+DATAGRAM_HEADER = 25
+DATAGRAM_TRAILER = 4
 DATAGRAM_TAG = 16
 """Size of the authentication tag, which replaces the tail in sealed datagrams. Packets are built
 to leave room for the longer of the two."""
@@ -18,7 +18,7 @@ DATAGRAM_MAX = 64 * KIB
 DATAGRAM_MESSAGES = 256
 """Messages in one datagram. A datagram with more is malformed."""
 
-FRAME_HEAD = 12
+FRAME_HEADER = 12
 FRAME_MAX = 4 * MIB
 """Largest body of a frame on a link. It fits an append of 1 MiB, or one larger entry."""
 
@@ -64,7 +64,7 @@ HANDSHAKES_MAX = 256
 """Accepted connections whose handshake is not done. For a further one, the oldest one of the source
 that has the most is closed."""
 
-DESCRIPTORS_KEPT = 64
+DESCRIPTORS_RESERVED = 64
 """File descriptors that accepted connections never use, so that the node can open files."""
 
 UDP_QUEUE = 4096
@@ -78,14 +78,14 @@ The other half of the inbox is left to keep-alives."""
 WATCH_QUEUE = 1
 """A watch keeps only the newest state."""
 
-CHANGES_KEPT = 4096
+INSTANCE_CHANGES_MAX = 4096
 """Changes of instances that a node remembers, for at most an hour. Beyond this, the oldest are
 dropped."""
 
 # Text and data from users.
-LABEL_TEXT = 255
-NAME_TEXT = 128
-SERVICE_NAME_TEXT = 128
+LABEL_LENGTH = 255
+NAME_LENGTH = 128
+SERVICE_NAME_LENGTH = 128
 BRIEF_MAX = 400
 """A node's service list up to this size travels inside Alive messages. A larger one is pulled by
 its hash."""
@@ -116,7 +116,7 @@ HISTORY_VERSIONS = 20
 HISTORY_BYTES_MAX = 2 * MIB
 """Total size of all earlier versions. The oldest are removed first."""
 
-CONFIG_REASON_TEXT = 1000
+CONFIG_REASON_LENGTH = 1000
 CONFIG_OVERRIDES = 1024
 CONFIG_VALUES = 1024
 """Typed values of which a node remembers the last valid one. Beyond this, the least recently used
@@ -125,8 +125,8 @@ are forgotten."""
 CONFIG_SOURCE_MAX = 4 * MIB
 """Largest file or answer that config documents are read from."""
 
-CONFIG_PATH_TEXT = 256
-LOCK_NAME_TEXT = 256
+CONFIG_PATH_LENGTH = 256
+LOCK_NAME_LENGTH = 256
 LOCKS_MAX = 1_000_000
 LOCK_WAITERS_MAX = 10_000
 LOCK_OWNERS_MAX = 10_000
@@ -137,7 +137,7 @@ SESSION_TTL_MAX = 86_400.0
 SESSION_WINDOW = 1024
 """Commands in flight per session, and results kept for it."""
 
-RESULT_KEPT_MAX = 64 * KIB
+CACHED_RESULT_MAX = 64 * KIB
 
 # Storage.
 SEGMENT_BYTES = 8 * MIB
@@ -171,13 +171,13 @@ RPC_BACKLOG = 16 * MIB
 RPC_TOKENS = 64
 """Tokens of calls that each end of a link remembers per direction, so that they travel once."""
 
-RPC_ARRIVING_MAX = 64 * MIB
+RPC_REASSEMBLY_MAX = 64 * MIB
 """Bytes of incomplete bodies per link and direction. The pieces of one body arrive in order."""
 
-RPC_ARRIVING_TOTAL = 256 * MIB
+RPC_REASSEMBLY_TOTAL = 256 * MIB
 """Bytes of incomplete arguments on all links of a node."""
 
-RPC_ARRIVING_SECONDS = 60.0
+RPC_REASSEMBLY_TIMEOUT = 60.0
 """Incomplete arguments are dropped if nothing more has arrived for this time, or half of it."""
 
 STREAMS_MAX = 4096
@@ -196,18 +196,18 @@ STREAM_WINDOW_ITEMS = 4096
 
 RPC_METADATA_MAX = 8 * KIB
 RPC_METADATA_PAIRS = 64
-ENDPOINT_TEXT = 128
+ENDPOINT_LENGTH = 128
 ENDPOINTS_PER_SERVICE = 1024
 SCHEMA_MAX = 64 * KIB
 """JSON schema of one endpoint, as published to other nodes."""
 
-HANDLER_ERROR_TEXT = 1 * KIB
-TRACEBACK_TEXT = 8 * KIB
+HANDLER_ERROR_LENGTH = 1 * KIB
+TRACEBACK_LENGTH = 8 * KIB
 """Characters of a handler's traceback. A failure must fit in one frame, at 4 bytes per
 character."""
 
 # Messages.
-TOPIC_TEXT = 256
+TOPIC_LENGTH = 256
 TOPIC_PATTERNS = 64
 """Patterns of one subscription."""
 
@@ -221,21 +221,21 @@ MESSAGES_WAITING = 1024
 MESSAGES_WAITING_BYTES = 16 * MIB
 """Messages that wait for the reader of one `subscribe` block. Further ones are refused."""
 
-TOPICS_KNOWN = 4096
+TOPIC_CACHE_SIZE = 4096
 """Topics whose subscribers a publisher remembers."""
 
 # Durable events.
 EVENT_MAX = 1 * MIB
 """The value of one event. It must fit in an entry of the Raft log."""
 
-EVENT_TEXT = 512
+EVENT_STRING_LENGTH = 512
 """Longest topic, key, id, origin, and name or value of metadata [characters]."""
 
 EVENT_METADATA_PAIRS = 32
-EVENTS_TOGETHER = 1024
+EVENT_BATCH_SIZE = 1024
 """Events in one entry of the Raft log, and in one answer to a reader."""
 
-EVENTS_TOGETHER_BYTES = 512 * KIB
+EVENT_BATCH_BYTES = 512 * KIB
 """Bytes of events in one entry of the Raft log. A larger single event travels alone."""
 
 EVENTS_PER_CHUNK = 32_768
@@ -246,24 +246,24 @@ EVENT_IDS_MAX = 1_000_000
 EVENTS_IN_MEMORY = 64 * MIB
 """The newest events, which readers get without reading a file."""
 
-EVENTS_KEPT_SECONDS = 24 * 3600
-EVENTS_KEPT_BYTES = 1024 * MIB
+EVENT_RETENTION_SECONDS = 24 * 3600
+EVENT_RETENTION_BYTES = 1024 * MIB
 """Defaults for the time and size of all events. `microos event keep` changes them."""
 
 EVENT_GROUPS_MAX = 1000
-EVENT_MEMBERS_MAX = 1000
+EVENT_CONSUMERS_MAX = 1000
 """Members of one group."""
 
 EVENT_ATTEMPTS_MAX = 65_536
 """Attempts of one group to handle an event."""
 
-EVENTS_OPEN = 256
+EVENTS_PENDING = 256
 """Events of one partition that a member handles or will repeat. It reads no further ones."""
 
-EVENTS_OPEN_KEY = 64
+EVENTS_PENDING_PER_KEY = 64
 """The same for one key. The member reads the others later, and goes on with other keys."""
 
-EVENTS_OPEN_BYTES = 64 * MIB
+EVENTS_PENDING_BYTES = 64 * MIB
 """The same for all partitions of a member."""
 
 EVENTS_RUNNING = 64
@@ -273,7 +273,7 @@ EVENTS_RUNNING = 64
 # Accounts.
 ACCOUNTS_MAX = 10_000
 
-ACCOUNT_TEXT = 1024
+ACCOUNT_STRING_LENGTH = 1024
 """Longest text of an account: a scope, a redirect URL, a hash [characters]."""
 
 ACCOUNT_ITEMS = 64
@@ -298,7 +298,7 @@ its account."""
 ACCOUNT_CHANGES = 10_000
 """Audit records retained for changes to accounts and rules, and separately for logins."""
 
-REFUSALS_KEPT = 1000
+DENIAL_KINDS_MAX = 1000
 """Kinds of refusals that a node counts."""
 
 TOKEN_BYTES = 8 * KIB
@@ -316,9 +316,9 @@ RING_WEIGHT_MAX = 16
 """Placement computes this many hashes per slot for a node of the largest weight."""
 
 # The store.
-KV_BUCKET_TEXT = 128
+KV_BUCKET_LENGTH = 128
 KV_KEY_MAX = 1 * KIB
-KV_NAME_MAX = KV_KEY_MAX + 4 * KV_BUCKET_TEXT + 1
+KV_NAME_MAX = KV_KEY_MAX + 4 * KV_BUCKET_LENGTH + 1
 KV_VALUE_MAX = 1 * MIB
 """One encoded value. It must fit in the body of one call."""
 
@@ -338,7 +338,7 @@ KV_OPERATION_BYTES = 4 * KIB
 KV_RELAYED_MAX = 65_536
 """Conditional writes that a node coordinates for other nodes. It takes 64 links to reach this."""
 
-KV_OUTCOMES_KEPT = 16_384
+KV_OUTCOMES_MAX = 16_384
 """Outcomes of other nodes' conditional writes that a coordinator keeps in order to respond to
 duplicates. At full load, this covers a few seconds."""
 
@@ -346,8 +346,8 @@ KV_BACKLOG_BYTES = 128 * MIB
 """Unacknowledged requests to one owner. Writes that completed without a slow replica pile up until
 their deadlines; beyond this, that replica is skipped and anti-entropy repairs it later."""
 
-KV_TOGETHER_MAX = 1024
-KV_TOGETHER_BYTES = 8 * MIB
+KV_BULK_KEYS = 1024
+KV_BULK_BYTES = 8 * MIB
 """Keys and values of one `get_many` or `put_many` in flight. Further ones follow after these."""
 
 KV_WATCHERS_MAX = 500_000
@@ -378,7 +378,7 @@ UPDATES_MAX = 8192
 """Store updates in progress per node, and the same number for config. Further callers wait."""
 
 # Clients.
-FEEDS_MAX = 256
+STATE_STREAMS_MAX = 256
 """Clients that follow one member. Further ones choose another."""
 
 # The log of a program.
@@ -394,14 +394,14 @@ LOG_RECENT_MAX = 1000
 LOG_TEXT_MAX = 2000
 """Such a line has a text, fields and a traceback of this length at most [characters]."""
 
-LOG_ANSWER_MAX = 512 * KIB
+LOG_RESPONSE_MAX = 512 * KIB
 """Length of the lines in one answer [characters]."""
 
 # Traces.
 SPANS_MAX = 20_000
 """Most spans that a node keeps. It drops the oldest ones, some at a time."""
 
-SPAN_NAME_TEXT = 200
+SPAN_NAME_LENGTH = 200
 """Longer names of spans are cut [characters]."""
 
 SPAN_EVENTS_MAX = 64
@@ -417,29 +417,29 @@ TRACE_SPANS_MAX = 2000
 TRACES_WAITING = 1000
 """Traces that a node may have to store."""
 
-TRACES_FOUND_MAX = 200
+TRACE_RESULTS_MAX = 200
 """Most traces that one search returns."""
 
-TRACES_COPIED = 1000
+TRACE_INDEX_BACKFILL = 1000
 """Stored traces of each node that a new one learns."""
 
-TRACES_LISTED = 5000
+TRACE_INDEX_SIZE = 5000
 """Stored traces that a node can find."""
 
 # Metrics.
 SERIES_MAX = 1000
 """Series of one metric. All others are counted together."""
 
-SERIES_ENDED_MAX = 10 * SERIES_MAX
+SERIES_RETIRED_MAX = 10 * SERIES_MAX
 """Series of one counter that nodes remember of processes that have ended. The oldest processes are
 forgotten first."""
 
 # Databases.
-DB_TEXT = 255
+DB_STRING_LENGTH = 255
 """Characters of an id, and of the part of a text by which a record is found. MySQL and PostgreSQL
 have indexes for keys of about 3000 bytes: two texts with four bytes per character."""
 
-DB_NAME_TEXT = 60
+DB_NAME_LENGTH = 60
 """Characters of the name of a table or field. PostgreSQL allows 63."""
 
 DB_FIELDS = 60
@@ -473,8 +473,8 @@ ROUTER_SERVICES = 65_536
 CONTROL_CLIENTS = 64
 CONTROL_BODY_MAX = 2 * MIB
 
-assert DATAGRAM_TAIL < DATAGRAM_TAG
-assert DATAGRAM_HEAD + DATAGRAM_TAG < 576 < DATAGRAM_MAX
+assert DATAGRAM_TRAILER < DATAGRAM_TAG
+assert DATAGRAM_HEADER + DATAGRAM_TAG < 576 < DATAGRAM_MAX
 assert BRIEF_MAX + USER_STATE_MAX < 1200
 assert COMMAND_MAX < FRAME_MAX
 assert DOCUMENT_MAX < COMMAND_MAX
@@ -487,8 +487,8 @@ assert FRAME_MAX <= LINK_OUTBOX_BYTES
 assert 4 * (RPC_WINDOW + 2 * RPC_FRAME_MAX) < LINK_BULK_BYTES
 assert STREAM_ITEM_MAX + KIB < RPC_BODY_MAX
 assert MESSAGE_MAX < MESSAGES_WAITING_BYTES
-assert EVENT_MAX + 4 * EVENT_TEXT * (2 * EVENT_METADATA_PAIRS + 5) + 2 * KIB < COMMAND_MAX
-assert TOPIC_TEXT <= EVENT_TEXT // 2
+assert EVENT_MAX + 4 * EVENT_STRING_LENGTH * (2 * EVENT_METADATA_PAIRS + 5) + 2 * KIB < COMMAND_MAX
+assert TOPIC_LENGTH <= EVENT_STRING_LENGTH // 2
 assert DB_PAGE_BYTES + 2 * DB_DATA_MAX < RPC_BODY_MAX
 assert RPC_METADATA_MAX < RPC_FRAME_MAX - RPC_CHUNK
 assert 4 * KV_OPERATIONS_MAX * KV_OPERATION_BYTES <= KV_BACKLOG_BYTES
@@ -496,5 +496,5 @@ assert RING_SLOTS & RING_SLOTS - 1 == 0
 assert RING_SLOTS * RING_REPLICAS * 2 < 1 << 16
 assert KV_VALUE_MAX + KV_NAME_MAX + KIB < RPC_BODY_MAX
 assert KV_PAGE_BYTES + KV_PAGE_NAMES * (KV_NAME_MAX + 64) < RPC_BODY_MAX
-assert 3 * RPC_BODY_MAX < RPC_ARRIVING_MAX < RPC_ARRIVING_TOTAL
-assert 4 * (HANDLER_ERROR_TEXT + TRACEBACK_TEXT) < RPC_FRAME_MAX
+assert 3 * RPC_BODY_MAX < RPC_REASSEMBLY_MAX < RPC_REASSEMBLY_TOTAL
+assert 4 * (HANDLER_ERROR_LENGTH + TRACEBACK_LENGTH) < RPC_FRAME_MAX

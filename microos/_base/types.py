@@ -3,7 +3,7 @@
 The ids and counters are distinct types, so that mypy finds a mix-up.
 
 An index in the Raft log is unique only together with the cluster epoch. A cluster that is
-recovered or restored starts a new log. `packed` combines both numbers into one integer that fits a
+recovered or restored starts a new log. `pack_position` combines both numbers into one integer that fits a
 signed 64-bit column.
 
     bit  63 | 62 ........ 38 | 37 ................. 0
@@ -53,7 +53,7 @@ LEAP_INTERVAL = 1.0
 T = TypeVar("T")
 
 
-def packed(epoch: int, index: int) -> int:
+def pack_position(epoch: int, index: int) -> int:
     """Return cluster epoch and Raft index as one number that is unique in the cluster.
 
     Args:
@@ -80,8 +80,8 @@ def is_leap(number: int, known: int, by: int = LEAP) -> bool:
     return number - known > by
 
 
-def unpacked(number: int) -> tuple[int, int]:
-    """Return (cluster epoch, index) of a number returned by `packed`."""
+def unpack_position(number: int) -> tuple[int, int]:
+    """Return (cluster epoch, index) of a number returned by `pack_position`."""
     return number >> INDEX_BITS, number & (1 << INDEX_BITS) - 1
 
 
@@ -118,7 +118,7 @@ def parse_address(text: str) -> Address:
     return Address(host, int(port))
 
 
-class Random(Protocol):
+class RandomSource(Protocol):
     """The random generator that a core receives and its only source of randomness.
 
     `random.Random` implements it.

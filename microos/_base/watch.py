@@ -18,21 +18,21 @@ from microos._base.iterator import ClosableIterator, Release
 T = TypeVar("T")
 
 
-class _Signal:
-    """What `Watches` keeps of a watch, so that an abandoned watch can be garbage collected."""
+class _WatchSignal:
+    """What `WatchRegistry` keeps of a watch, so that an abandoned watch can be garbage collected."""
 
     def __init__(self) -> None:
         self.changed = trio.Event()
         self.changed.set()
-        self.is_behind = True
+        self.is_stale = True
         """Whether the newest state has not been returned yet."""
 
 
-class Watches:
+class WatchRegistry:
     """The open watches of many states, by the key of the state."""
 
     def __init__(self) -> None:
-        self._open: dict[str, dict[_Signal, None]] = {}
+        self._open: dict[str, dict[_WatchSignal, None]] = {}
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the keys of the states that are watched."""
@@ -45,7 +45,7 @@ class Watches:
     @property
     def waiting(self) -> int:
         """How many watches have not returned the newest state yet."""
-        return sum(signal.is_behind for signals in self._open.values() for signal in signals)
+        return sum(signal.is_stale for signals in self._open.values() for signal in signals)
 
     def watch(
         self, key: str, current: Callable[[], T], convert: Callable[[Any], T] | None = None
@@ -60,7 +60,7 @@ class Watches:
     def notify(self, key: str) -> None:
         """Wake the watches of `key`, because there is a newer state."""
         for signal in self._open.get(key, ()):
-            signal.is_behind = True
+            signal.is_stale = True
             signal.changed.set()
 
     def check(self) -> None:
@@ -69,11 +69,11 @@ class Watches:
             for signal in signals:
                 signal.changed.set()
 
-    def _add(self, key: str, signal: _Signal) -> Release:
+    def _add(self, key: str, signal: _WatchSignal) -> Release:
         self._open.setdefault(key, {})[signal] = None
         return partial(self._remove, key, signal)
 
-    def _remove(self, key: str, signal: _Signal) -> None:
+    def _remove(self, key: str, signal: _WatchSignal) -> None:
         del self._open[key][signal]
         if not self._open[key]:
             del self._open[key]
@@ -87,14 +87,14 @@ class Watch(ClosableIterator[T]):
 
     def __init__(
         self,
-        register: Callable[[_Signal], Release],
+        register: Callable[[_WatchSignal], Release],
         current: Callable[[], Any],
         convert: Callable[[Any], T] | None,
     ) -> None:
         self._register = register
         self._current = current
         self._convert = convert
-        self._signal = _Signal()
+        self._signal = _WatchSignal()
 
     async def _acquire(self) -> Release:
         return self._register(self._signal)
@@ -108,7 +108,7 @@ class Watch(ClosableIterator[T]):
         signal = self._signal
         while True:
             await self._unless_closed(signal.changed.wait())
-            signal.changed, is_newer, signal.is_behind = trio.Event(), signal.is_behind, False
+            signal.changed, is_newer, signal.is_stale = trio.Event(), signal.is_stale, False
             state = self._current()
             if is_newer:
                 return state

@@ -17,7 +17,7 @@ import msgspec
 
 from microos._admin.output import missing
 from microos._admin.parameters import parse_label
-from microos._base.limits import EVENTS_TOGETHER, KEY_SIZE
+from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
 from microos._base.types import DEFAULT_NODE
 from microos._cli import access, backup, completion, console, lock, overview, route  # noqa: F401
 from microos._cli.derived import LOCAL, CommandTable, custom, nonempty, word_type
@@ -176,7 +176,7 @@ def config_get(target: Target, path: str, reveal: bool, **options: Any) -> None:
 @custom("event search")
 @click.option(
     "--limit",
-    type=click.IntRange(1, EVENTS_TOGETHER),
+    type=click.IntRange(1, EVENT_BATCH_SIZE),
     default=10,
     show_default=True,
     help="Print at most this many.",

@@ -207,9 +207,9 @@ def _address(text: str) -> Address:
 def _service(text: str) -> tuple[str, str]:
     """Return (name, version) of a service to announce."""
     name, _, release = text.partition("=")
-    if not 0 < len(name) <= limits.SERVICE_NAME_TEXT:
+    if not 0 < len(name) <= limits.SERVICE_NAME_LENGTH:
         raise argparse.ArgumentTypeError(
-            f"a service name has 1 to {limits.SERVICE_NAME_TEXT} characters, found {name!r}; "
+            f"a service name has 1 to {limits.SERVICE_NAME_LENGTH} characters, found {name!r}; "
             "write NAME or NAME=VERSION"
         )
     return name, release

@@ -40,7 +40,7 @@ CODES: tuple[tuple[type[MicroosError], int], ...] = (
 
 def failed(program: str, error: MicroosError) -> int:
     """Print an error on one line, or one line per wrong setting; return the exit code."""
-    lines = error.faults if isinstance(error, SettingsError) else [" ".join(str(error).split())]
+    lines = error.errors if isinstance(error, SettingsError) else [" ".join(str(error).split())]
     for line in lines:
         _print_error(f"{program}: {shown(line)}\n")
     return next((code for kind, code in CODES if isinstance(error, kind)), 1)

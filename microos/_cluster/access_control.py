@@ -31,7 +31,7 @@ class AccessControl:
         self._runtime.counters["access.refused"] += refused.enforced
         count, _ = self.refusals.get(refused, (0, 0.0))
         if not count:
-            if len(self.refusals) >= limits.REFUSALS_KEPT:
+            if len(self.refusals) >= limits.DENIAL_KINDS_MAX:
                 self.refusals.clear()
             self._telemetry.note("access", refused)
         self.refusals[refused] = (count + 1, self._runtime.clock.wall())

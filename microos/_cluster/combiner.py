@@ -29,8 +29,8 @@ import trio
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.clock import Clock
-from microos._base.handle import run_here
-from microos._base.types import Random
+from microos._base.handle import run_inline
+from microos._base.types import RandomSource
 from microos._cluster.calls.capacity import WeightedSemaphore
 from microos._cluster.statistics import QueueStatistics
 from microos.errors import (
@@ -101,7 +101,7 @@ class UpdateCombiner(Generic[S]):
         self,
         name: str,
         clock: Clock,
-        random: Random,
+        random: RandomSource,
         spawn: Callable[[Callable[[], Awaitable[None]]], object],
         interval: float = 0.0,
     ) -> None:
@@ -121,7 +121,7 @@ class UpdateCombiner(Generic[S]):
         change: Callable[[S], S],
         timeout: float,
         *,
-        run: Callable[[Callable[[], S]], Awaitable[S]] = run_here,
+        run: Callable[[Callable[[], S]], Awaitable[S]] = run_inline,
     ) -> None:
         """Replace the state of a key by `change` of it, exactly once.
 

@@ -1,7 +1,7 @@
 """Clock, randomness, network and disk of one node, as one frozen value.
 
 `system()` returns the real ones; the simulator builds its own. Lower layers receive single
-parts: a core gets `now` and a `Random`, the write-ahead log gets a `Disk`.
+parts: a core gets `now` and a `RandomSource`, the write-ahead log gets a `Disk`.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import msgspec
 import trio
 
 from microos._base.clock import Clock, SystemClock
-from microos._base.handle import run_here
-from microos._base.types import Random
+from microos._base.handle import run_inline
+from microos._base.types import RandomSource
 from microos._net.network import Network
 from microos._net.system import SystemNetwork
 from microos._portal.activity import LoopMonitor
@@ -31,7 +31,7 @@ class Runtime(msgspec.Struct, frozen=True):
 
     clock: Clock
 
-    random: Callable[[str], Random]
+    random: Callable[[str], RandomSource]
     """Returns one stream of random numbers per consumer: `random("gossip")`."""
 
     entropy: Callable[[int], bytes]
@@ -46,7 +46,7 @@ class Runtime(msgspec.Struct, frozen=True):
     counters: Counter[str] = msgspec.field(default_factory=Counter)
     """These counts appear in the node's statistics."""
 
-    work: Callable[[Callable[[], Any]], Awaitable[Any]] = run_here
+    work: Callable[[Callable[[], Any]], Awaitable[Any]] = run_inline
     """Runs a function that would block the event loop, such as the hash of a password."""
 
     loop: LoopMonitor = msgspec.field(default_factory=LoopMonitor)
@@ -71,7 +71,7 @@ def system(
     counters: Counter[str] = Counter()
     clock.now()  # See there: functions that are passed on become faster.
 
-    def stream(consumer: str) -> Random:
+    def stream(consumer: str) -> RandomSource:
         return random.Random(f"{consumer}/{os.urandom(16).hex()}")
 
     def observed(source: str, note: object) -> None:

@@ -49,7 +49,7 @@ from microos.errors import RemoteProtocolError
 CHUNK = 64 * limits.KIB
 """Largest single read [bytes]."""
 
-MESSAGE_MAX = limits.FRAME_HEAD + wire.BODY_MAX[Channel.LINK]
+MESSAGE_MAX = limits.FRAME_HEADER + wire.BODY_MAX[Channel.LINK]
 NODE_TEXT = 64
 HOST_TEXT = 255
 
@@ -62,16 +62,16 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
     node: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=NODE_TEXT)]
     boot: Annotated[BootId, msgspec.Meta(ge=1)]
-    name: Annotated[str, msgspec.Meta(max_length=limits.NAME_TEXT)]
+    name: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
     address: Address
     """The address on which this node listens. The source address of its connection differs."""
-    label: Annotated[str, msgspec.Meta(max_length=limits.LABEL_TEXT)]
+    label: Annotated[str, msgspec.Meta(max_length=limits.LABEL_LENGTH)]
     """The full cluster label. The preface has only 32 bits of its hash."""
     cluster: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     """The cluster id; empty before bootstrap."""
     version: int = wire.VERSION
     """The newest protocol version that the node supports."""
-    service: Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_TEXT)] = ""
+    service: Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)] = ""
     """The first service of the process, for the rules of access."""
     age: float = 0.0
     """How long the process has run [s]. Of two processes with one id, the younger one ends."""
@@ -85,7 +85,7 @@ class Registered(msgspec.Struct, frozen=True, array_like=True):
     """A member, as the cluster has registered it."""
 
     node: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=32)]
-    name: Annotated[str, msgspec.Meta(max_length=limits.NAME_TEXT)]
+    name: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
     key: Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
     """Its `MemberKey.public`."""
     address: Address

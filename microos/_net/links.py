@@ -26,7 +26,7 @@ import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
-from microos._base.types import Address, BootId, NodeId, Random
+from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos._net import wire
 from microos._net.handshake import (
     Bye,
@@ -111,7 +111,7 @@ class Links:
     _: KW_ONLY
     label: int
     clock: Clock
-    random: Random
+    random: RandomSource
     network: Network
     address_of: Callable[[NodeId], Address | None]
     on_frame: Callable[[Channel, NodeId, BootId, bytes], None]

@@ -17,7 +17,7 @@ then, both work. A connection from a new boot id of the node replaces all others
 from __future__ import annotations
 
 from microos._base.backoff import Backoff
-from microos._base.types import Address, NodeId, Random
+from microos._base.types import Address, NodeId, RandomSource
 from microos._net.link import Link
 from microos._net.outbox import Outbox
 
@@ -114,7 +114,7 @@ class Peer:
         """Return whether the backoff is over. A new address has no backoff."""
         return address != self._failed_at or now >= self._retry_at
 
-    def dial_failed(self, address: Address, now: float, random: Random) -> None:
+    def dial_failed(self, address: Address, now: float, random: RandomSource) -> None:
         """Start the next, longer backoff."""
         self._retry_at = now + DIAL_BACKOFF.jittered_delay(self._failures, random)
         self._failures += 1

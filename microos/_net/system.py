@@ -328,7 +328,7 @@ def _is_usable(address: Address, family: int) -> bool:
 def _is_surplus(descriptor: int) -> bool:
     """Return whether too few descriptors are left. The system always gives out the lowest one."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return limit != resource.RLIM_INFINITY and descriptor >= limit - limits.DESCRIPTORS_KEPT
+    return limit != resource.RLIM_INFINITY and descriptor >= limit - limits.DESCRIPTORS_RESERVED
 
 
 def _is_own_user(sock: socket.socket) -> bool:

@@ -66,9 +66,9 @@ _FRAME = struct.Struct("!IBBHI")
 _FRAME_START = struct.Struct("!IBBH")
 """A frame's header without the checksum."""
 _CRC = struct.Struct("!I")
-assert _HEAD.size == limits.DATAGRAM_HEAD
+assert _HEAD.size == limits.DATAGRAM_HEADER
 assert _PREFACE.size == PREFACE_SIZE
-assert _FRAME.size == limits.FRAME_HEAD
+assert _FRAME.size == limits.FRAME_HEADER
 
 HTTP_METHODS = (b"GET ", b"HEAD", b"POST", b"PUT ", b"OPTI", b"DELE", b"PATC", b"PRI ", b"CONN")
 HTTP_ANSWER = (
@@ -148,7 +148,7 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
         SealError: The packet is plain although a key is set, cannot be decrypted, or is forged.
         RemoteProtocolError: The data is not a microos packet, or is damaged.
     """
-    if len(data) < limits.DATAGRAM_HEAD + limits.DATAGRAM_TAIL or data[:2] != MAGIC:
+    if len(data) < limits.DATAGRAM_HEADER + limits.DATAGRAM_TRAILER or data[:2] != MAGIC:
         raise RemoteProtocolError(f"expected a microos datagram, found {len(data)} foreign bytes")
     _, version, flags, found, key, sender, counter = _HEAD.unpack_from(data)
     if version != VERSION:
@@ -163,10 +163,10 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
     if keyring is None:
         if sealed:
             raise DecryptionError("expected a plain datagram, found a sealed one", reason="sealed")
-        return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEAD : -4])
+        return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEADER : -4])
     if not sealed:
         raise DecryptionError("expected a sealed datagram, found a plain one", reason="plain")
-    head, rest = data[: limits.DATAGRAM_HEAD], data[limits.DATAGRAM_HEAD :]
+    head, rest = data[: limits.DATAGRAM_HEADER], data[limits.DATAGRAM_HEADER :]
     payload = keyring.open(key, BootId(sender), counter, head, rest)
     return Datagram(BootId(sender), counter, payload, bool(flags & FLAG_CONTACT))
 
@@ -215,7 +215,7 @@ class FrameReader:
         self._parts: list[bytes] = []
         """The pieces of the incomplete frame."""
         self._size = 0
-        self._wanted = limits.FRAME_HEAD
+        self._wanted = limits.FRAME_HEADER
         """`feed` parses nothing before this many bytes have arrived."""
 
     def feed(self, data: bytes) -> list[tuple[Channel, bytes]]:
@@ -231,19 +231,19 @@ class FrameReader:
         data = b"".join(self._parts) if len(self._parts) > 1 else data
         frames: list[tuple[Channel, bytes]] = []
         start, size = 0, len(data)
-        self._wanted = limits.FRAME_HEAD
-        while size - start >= limits.FRAME_HEAD:
+        self._wanted = limits.FRAME_HEADER
+        while size - start >= limits.FRAME_HEADER:
             length, number, flags, _, check = _FRAME.unpack_from(data, start)
             channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
             if not 0 < length <= limit:
                 raise RemoteProtocolError(
                     f"expected a frame of 1..{limit} bytes on channel {number}, found {length}"
                 )
-            end = start + limits.FRAME_HEAD + length
+            end = start + limits.FRAME_HEADER + length
             if size < end:
                 self._wanted = end - start
                 break
-            body = data[start + limits.FRAME_HEAD : end]
+            body = data[start + limits.FRAME_HEADER : end]
             if crc32(body, crc32(data[start : start + 8])) != check:
                 raise RemoteProtocolError("expected an intact frame, found a wrong checksum")
             if channel is not None:

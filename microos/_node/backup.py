@@ -9,7 +9,7 @@ processes. So a backup lacks them, and a cluster that is restored keeps its own.
 above that of the backup, so fencing tokens are above those of the cluster that was lost.
 
 The format is that of snapshots (`_storage/snapshot.py`), which have checksums. The first chunk is a
-`Head`. Chunks of replicated machines and `EventFile`s follow.
+`BackupHeader`. Chunks of replicated machines and `EventFile`s follow.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ BUCKET_MACHINES = (durable_machine.KEYS, durable_machine.NAMES)
 EVENT_MACHINES = (machine.NUMBER, group_machine.NUMBER)
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True):
+class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     """Describes a backup."""
 
     epoch: Annotated[int, msgspec.Meta(ge=1, lt=(1 << 25) - 1)]
@@ -69,7 +69,7 @@ class BackupIncomplete(msgspec.Struct, frozen=True):
     missing_buckets: tuple[str, ...]
 
 
-_decode_head: Decoder[Head] = Decoder(Head)
+_decode_head: Decoder[BackupHeader] = Decoder(BackupHeader)
 _decode_file: Decoder[EventFile] = Decoder(EventFile)
 
 
@@ -109,7 +109,7 @@ async def backup(
             f"node {node.name!r} is an observer and doesn't hold the durable buckets; back up a "
             "voter, which `microos status` names"
         )
-    chunks = [encode(Head(epoch, len(state))), *state]
+    chunks = [encode(BackupHeader(epoch, len(state))), *state]
     size = sum(map(len, chunks))
     if events is not None:
         for closed in list(events.machine.closed):
@@ -154,7 +154,7 @@ async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float
         raise RejectedError(f"the backup cannot be restored; nothing was changed: {why}") from error
 
 
-def _opened(node: Kernel, data: bytes) -> tuple[SnapshotMark, Head, tuple[bytes, ...]]:
+def _opened(node: Kernel, data: bytes) -> tuple[SnapshotMark, BackupHeader, tuple[bytes, ...]]:
     """Return the position, the head and the other chunks of a backup."""
     if not data.startswith(MAGIC):
         if node.keyring is None:

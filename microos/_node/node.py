@@ -21,7 +21,7 @@ import trio
 from microos._admin.connections import ControlConnections
 from microos._admin.node_service import node_service
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_text
+from microos._base.arguments import require_seconds, require_str
 from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
@@ -301,7 +301,7 @@ class Node(Handle):
         if timeout is not None:
             require_seconds("timeout", timeout)
         if key is not None:
-            require_text("key", key)
+            require_str("key", key)
         only = select(node, version, labels, fallback)
         contract = contract_of(callee)
         values, stream = contract.without_stream(arguments)

@@ -27,7 +27,7 @@ import trio
 
 from microos._base import forks
 from microos._base.clock import SystemClock
-from microos._base.exceptions import report_shutdown, without_groups
+from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.types import DEFAULT_NODE, Address
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
@@ -419,7 +419,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
         if stop:
             kernel.shutdown.conclude_interrupted()
             if kernel.shutdown.error is not None:
-                report_shutdown(kernel.shutdown.error, error)
+                report_incomplete_shutdown(kernel.shutdown.error, error)
         raise error from group.__cause__
     finally:
         kernel.close()
@@ -447,4 +447,4 @@ def _unwrapped(group: BaseExceptionGroup[BaseException]) -> BaseException:
     cancelled propagates its own exception.
     """
     _, others = group.split(trio.Cancelled)
-    return without_groups(others or group)
+    return unwrap_group(others or group)

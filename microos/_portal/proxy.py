@@ -22,8 +22,8 @@ from typing import Any, Protocol
 import trio
 
 from microos._base import forks
-from microos._base.exceptions import report_shutdown
-from microos._base.handle import Handle, call_with_bridge, is_for_any_thread
+from microos._base.exceptions import report_incomplete_shutdown
+from microos._base.handle import Handle, call_with_bridge, is_thread_safe
 from microos._portal.portal import Portal
 from microos.errors import ShutdownError
 
@@ -200,7 +200,7 @@ def _method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
     """Return a method of a handle as the program calls it."""
     function = method.__func__
     # Calling an `async def` function only creates a coroutine.
-    is_safe_here = iscoroutinefunction(function) or is_for_any_thread(function)
+    is_safe_here = iscoroutinefunction(function) or is_thread_safe(function)
     parameters = signature(method).parameters
     # Only a call takes a stream. Any other method gets an iterator as it is, as it does under trio.
     takes_stream = "callee" in parameters
@@ -232,7 +232,7 @@ def note_failure(block: RunningBlock, error: BaseException) -> None:
     try:
         block.result()
     except ShutdownError as failure:
-        report_shutdown(failure, error)
+        report_incomplete_shutdown(failure, error)
     except Exception as failure:
         error.add_note(f"before that, the block of the node ended with {failure!r}")
 

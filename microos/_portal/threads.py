@@ -23,7 +23,7 @@ import msgspec
 import trio
 
 from microos._base import forks, limits
-from microos._base.exceptions import about_request
+from microos._base.exceptions import mark_as_request_error
 from microos._base.handle import Handle, call_depth, call_with_bridge, runs_in_caller
 from microos._portal.activity import current_activity
 from microos._portal.portal import CANCELLED, Portal, Request, interrupted
@@ -171,7 +171,7 @@ class _HandlerPool:
                 "returned by their deadline; give what they wait for a timeout",
                 reason="shed",
             )
-            raise about_request(overloaded)
+            raise mark_as_request_error(overloaded)
 
 
 class ThreadBridge(Bridge):

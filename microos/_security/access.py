@@ -71,7 +71,7 @@ LEEWAY = 30.0
 """A token is still accepted for this time after its end, because clocks differ [s]."""
 
 
-Text = Annotated[str, msgspec.Meta(max_length=limits.ACCOUNT_TEXT)]
+Text = Annotated[str, msgspec.Meta(max_length=limits.ACCOUNT_STRING_LENGTH)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 62) - 1)]
 
 

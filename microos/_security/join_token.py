@@ -25,7 +25,7 @@ SECRET_SIZE = 16
 class JoinToken(msgspec.Struct, frozen=True, array_like=True):
     """The parts of a join token."""
 
-    label: Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_TEXT)]
+    label: Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_LENGTH)]
     """Of the cluster."""
     address: str
     """HOST:PORT of the node that has created the token."""

@@ -31,7 +31,7 @@ from math import inf
 
 import msgspec
 
-from microos._base.types import Random
+from microos._base.types import RandomSource
 from microos._storage.disk import Buffer
 from microos.errors import StorageError
 
@@ -101,7 +101,7 @@ class MemoryDisk:
         self._owner = None
         self._was_killed = True
 
-    def crash(self, random: Random) -> None:
+    def crash(self, random: RandomSource) -> None:
         """Simulate power loss. Each unsynced change is kept, lost or torn at random."""
         self._owner = None
         self._was_killed = False
@@ -324,7 +324,7 @@ class _Inode:
         self.sync_failed += self.unsynced
         self.unsynced.clear()
 
-    def power_loss(self, random: Random) -> None:
+    def power_loss(self, random: RandomSource) -> None:
         changes = [*self.sync_failed, *self.unsynced]
         if random.random() < 0.5:
             random.shuffle(changes)
@@ -348,7 +348,7 @@ def _apply_to_names(names: dict[str, _Inode], change: _Create | _Rename | _Remov
             names.pop(name, None)
 
 
-def _after_power_loss(change: _Write | _Resize, random: Random) -> list[_Write | _Resize]:
+def _after_power_loss(change: _Write | _Resize, random: RandomSource) -> list[_Write | _Resize]:
     """Return the parts of an unsynced change that remain after power loss."""
     outcome = random.randrange(5)
     match change:

@@ -30,8 +30,8 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from microos._base import limits
-from microos._base.exceptions import without_groups
-from microos._base.types import Random
+from microos._base.exceptions import unwrap_group
+from microos._base.types import RandomSource
 from microos._telemetry.log_record import text_of
 from microos._telemetry.span import Span, SpanEvent
 from microos._telemetry.trace_context import (
@@ -185,7 +185,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
 
     def _describe(self, error: BaseException) -> str:
         """Return the type and the text of an error. Keep the trace because of it."""
-        error = without_groups(error)
+        error = unwrap_group(error)
         if not isinstance(error, Exception):
             return CANCELLED  # Also by KeyboardInterrupt and SystemExit.
         if not isinstance(error, RejectedError):  # That is the fault of its caller.
@@ -231,7 +231,7 @@ class Recorder:
         self,
         now: Callable[[], float],
         wall: Callable[[], float],
-        random: Random,
+        random: RandomSource,
         settings: TraceSettings,
     ) -> None:
         self.now = now
@@ -490,7 +490,7 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
         fields: What distinguishes this request, such as its order.
     """
     found = {text_of(key): plain(value) for key, value in fields.items()} if fields else NOTHING
-    name = text_of(name)[: limits.SPAN_NAME_TEXT]
+    name = text_of(name)[: limits.SPAN_NAME_LENGTH]
     outer = _current.get()
     if outer is not None:
         recorder = outer._trace.recorder

@@ -9,13 +9,13 @@ from urllib.parse import urlsplit
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_text
+from microos._base.arguments import require_str
 from microos._base.handle import Handle, any_thread
 from microos._security.access import ADMIN
 from microos.auth import _passwords as passwords
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
-from microos.auth._messages import Create, Delete, StoredAccount, Update
+from microos.auth._messages import CreateAccount, DeleteAccount, StoredAccount, UpdateAccount
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 
 PASSWORD_MIN = 8
@@ -108,7 +108,7 @@ class Accounts(Handle):
         account = with_properties(account, scopes, redirects, metadata)
         chosen = self._driver.new_secret() if secret is None else secret
         account = await self._with_secret(account, chosen)
-        await self._log.submit(Create(self._log.about(), account), timeout)
+        await self._log.submit(CreateAccount(self._log.about(), account), timeout)
         return chosen
 
     async def update(
@@ -145,7 +145,7 @@ class Accounts(Handle):
         if can_administrate(present) and not can_administrate(account):
             self._expect_other_admin(present.name)
         ends = bool(secret is not None or disabled or set(present.scopes) - set(account.scopes))
-        await self._log.submit(Update(self._log.about(), account, ends), timeout)
+        await self._log.submit(UpdateAccount(self._log.about(), account, ends), timeout)
 
     async def delete(self, name: str, *, timeout: float = TIMEOUT) -> None:
         """Delete an account and invalidate its tokens.
@@ -156,7 +156,7 @@ class Accounts(Handle):
         """
         name = checked_name(name)
         self._expect_other_admin(name)
-        await self._log.submit(Delete(self._log.about(), name), timeout)
+        await self._log.submit(DeleteAccount(self._log.about(), name), timeout)
 
     async def authenticate(self, name: str, secret: str, *, address: str | None = None) -> Account:
         """Return the account if `secret` is correct. An unknown name takes as long to reject.
@@ -233,10 +233,10 @@ def checked_name(name: str) -> str:
     Raises:
         TypeError, ValueError: No account can have it.
     """
-    require_text("name", name)
+    require_str("name", name)
     if not NAME.fullmatch(name):
         raise ValueError(
-            f"an account name consists of letters, digits and . _ - @, up to {limits.LABEL_TEXT} "
+            f"an account name consists of letters, digits and . _ - @, up to {limits.LABEL_LENGTH} "
             f"characters; found {name!r}"
         )
     return name.lower()

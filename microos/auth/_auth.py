@@ -28,7 +28,7 @@ from microos.auth._driver import AuthDriver
 from microos.auth._issuer import Token
 from microos.auth._log import TIMEOUT
 from microos.auth._logins import Logins, login_of
-from microos.auth._messages import Revoke
+from microos.auth._messages import RevokeAccess
 from microos.auth._policy import AccessPolicy
 from microos.errors import UnauthorizedError
 
@@ -64,7 +64,7 @@ class Auth(Handle):
         *,
         scopes: Collection[str] | None = None,
         audience: Collection[str] = (),
-        lifetime: float | None = None,
+        ttl: float | None = None,
         address: str | None = None,
         issuer: str = "",
     ) -> Token:
@@ -73,7 +73,7 @@ class Auth(Handle):
         Args:
             scopes: A subset of the account's scopes; all of them by default.
             audience: The services that may accept the token; any service by default.
-            lifetime: Seconds until the token expires, from 1 to 3600; `auth.lifetime` by default.
+            ttl: Seconds until the token expires, from 1 to 3600; `auth.token_ttl` by default.
             address: As for `accounts.authenticate`.
             issuer: The URL of the authorization server that returns the token, for its `iss` claim;
                 `issuer()` by default. Every node accepts the token in either case.
@@ -88,12 +88,10 @@ class Auth(Handle):
         """
         require_list("scopes", scopes)
         require_list("audience", audience)
-        if lifetime is not None and not lifetime >= 1.0:
-            raise ValueError(f"lifetime must be at least 1 s, found {lifetime!r}")
+        if ttl is not None and not ttl >= 1.0:
+            raise ValueError(f"ttl must be at least 1 s, found {ttl!r}")
         account = await self._secrets.authenticate(name, secret, address)
-        return await self._issuer.issue(
-            account, scopes, audience=audience, lifetime=lifetime, issuer=issuer
-        )
+        return await self._issuer.issue(account, scopes, audience=audience, ttl=ttl, issuer=issuer)
 
     async def verify(self, token: str) -> Identity:
         """Return the identity that a token proves. This needs no I/O unless its signing key is new.
@@ -138,7 +136,7 @@ class Auth(Handle):
             raise UnauthorizedError(
                 f"the token belongs to {owner!r}, not to {client!r}", reason="unauthorized_client"
             )
-        await self._log.submit(Revoke(self._log.about(client or ""), id, name), timeout)
+        await self._log.submit(RevokeAccess(self._log.about(client or ""), id, name), timeout)
 
     async def token(self, *, timeout: float = TIMEOUT) -> str:
         """Return this service's own token (`auth.client_id`), waiting up to `timeout` seconds.

@@ -18,7 +18,7 @@ from microos.auth._accounts import require_list
 from microos.auth._log import TIMEOUT
 from microos.errors import RejectedError
 
-TOKEN_LIFETIME_MAX = 1e9
+JOIN_TOKEN_TTL_MAX = 1e9
 """The maximum lifetime of a join token, in seconds."""
 
 
@@ -55,7 +55,7 @@ class ClusterCredentials(Handle):
         self,
         *,
         services: Collection[str] = (),
-        lifetime: float = 3600.0,
+        ttl: float = 3600.0,
         uses: int = 1,
         timeout: float = TIMEOUT,
     ) -> str:
@@ -64,19 +64,19 @@ class ClusterCredentials(Handle):
         Args:
             services: The only services that the machine may announce. By default, it is
                 unrestricted.
-            lifetime: Seconds until the token expires.
+            ttl: Seconds until the token expires.
             uses: The number of machines that can join with the token.
         """
         require_list("services", services)
-        require_seconds("lifetime", lifetime)
+        require_seconds("ttl", ttl)
         require_count("uses", uses)
-        if not 1 <= lifetime <= TOKEN_LIFETIME_MAX:
-            raise ValueError(f"lifetime must be 1 to {TOKEN_LIFETIME_MAX:g} s, found {lifetime!r}")
+        if not 1 <= ttl <= JOIN_TOKEN_TTL_MAX:
+            raise ValueError(f"ttl must be 1 to {JOIN_TOKEN_TTL_MAX:g} s, found {ttl!r}")
         if not uses:
             raise ValueError("uses must be at least 1, found 0")
         if "" in services:
             raise ValueError("services contains an empty name; leave it out to allow all services")
-        return await self._admission().create_token(services, lifetime, uses, timeout)
+        return await self._admission().create_token(services, ttl, uses, timeout)
 
     async def revoke_member(self, node: str, *, timeout: float = TIMEOUT) -> None:
         """Permanently revoke a machine, identified by the name or id of its node.

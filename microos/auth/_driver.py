@@ -15,9 +15,9 @@ from microos._base.handle import Handle
 from microos._cluster.kernel import Kernel
 from microos._security.access import Identity
 from microos.auth import _tokens as tokens
-from microos.auth._issuer import Issuer
+from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog
-from microos.auth._own_token import OwnToken
+from microos.auth._own_token import ServiceToken
 from microos.auth._secrets import SecretChecker
 from microos.errors import MicroosError, UnauthorizedError
 from microos.settings import AuthSettings
@@ -49,9 +49,9 @@ class AuthDriver(Handle):
         self._settings = settings
         self._access = access = kernel.access
         self.log = AuthLog(kernel, name)
-        self.issuer = Issuer(kernel, settings, self.log, services)
+        self.issuer = TokenIssuer(kernel, settings, self.log, services)
         self.secrets = SecretChecker(kernel, self.log)
-        self.own_token = OwnToken(kernel, settings, self.log, self.issuer, self.secrets)
+        self.own_token = ServiceToken(kernel, settings, self.log, self.issuer, self.secrets)
         access.known, access.verify = self.issuer.tokens.known, self.issuer.verify
         access.learn = self._learn
         # Without a cluster secret, rules cannot be enforced.

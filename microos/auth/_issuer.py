@@ -17,8 +17,8 @@ from microos._security.access import Identity
 from microos._security.keyring import Keyring
 from microos.auth import _tokens as tokens
 from microos.auth._log import AuthLog
-from microos.auth._machine import ACCESS_LIFETIME
-from microos.auth._messages import AddKey, SigningKey, StoredAccount
+from microos.auth._machine import ACCESS_TOKEN_TTL_MAX
+from microos.auth._messages import AddSigningKey, SigningKey, StoredAccount
 from microos.errors import (
     LimitError,
     NoQuorumError,
@@ -29,7 +29,7 @@ from microos.errors import (
 from microos.raft.notes import LeaderChanged
 from microos.settings import AuthSettings
 
-KEY_LIFETIME = 30 * 24 * 3600.0
+KEY_ROTATION_INTERVAL = 30 * 24 * 3600.0
 """A signing key is replaced after this time [s]."""
 
 KEY_PAUSE = 1.0
@@ -53,7 +53,7 @@ class Token(msgspec.Struct, frozen=True):
         return f"<Token for {self.expires_in} s: {' '.join(self.scopes) or 'no scopes'}>"
 
 
-class Issuer:
+class TokenIssuer:
     """Issues and checks the tokens of one node.
 
     Args:
@@ -94,7 +94,7 @@ class Issuer:
         client: str = "",
         login: str = "",
         audience: Collection[str] = (),
-        lifetime: float | None = None,
+        ttl: float | None = None,
         issuer: str = "",
     ) -> Token:
         """Return a token for an account that has been authenticated.
@@ -104,7 +104,7 @@ class Issuer:
             client: The account of the program, if a user has logged in with it.
             login: The id of this login.
             audience: The services that may get the token. Default: all.
-            lifetime: [s]. Default: `auth.lifetime`.
+            ttl: [s]. Default: `auth.token_ttl`.
             issuer: The `iss` claim. Default: the cluster's name.
 
         Raises:
@@ -132,7 +132,7 @@ class Issuer:
                 f"the account {account.name!r} was changed at this moment; log in again",
                 reason="invalid_grant" if login else "invalid_client",
             )
-        lifetime = min(self._settings.lifetime if lifetime is None else lifetime, ACCESS_LIFETIME)
+        ttl = min(self._settings.token_ttl if ttl is None else ttl, ACCESS_TOKEN_TTL_MAX)
         text = self.tokens.sign(
             account,
             tuple(allowed),
@@ -142,17 +142,17 @@ class Issuer:
             client=client or account.name,
             login=login,
             audience=audience,
-            lifetime=lifetime,
+            ttl=ttl,
             issuer=issuer,
         )
-        return Token(text, int(lifetime), tuple(allowed))
+        return Token(text, int(ttl), tuple(allowed))
 
     def _expect_recent(self) -> None:
         """Raise a NoQuorumError if this node may have missed changes for too long."""
         now = self._clock.now()
         if self._kernel.log.has_leader:
             self._had_leader = now
-        elif now - self._had_leader > ACCESS_LIFETIME:
+        elif now - self._had_leader > ACCESS_TOKEN_TTL_MAX:
             since = "since its start" if self._had_leader == -inf else "for an hour"
             raise NoQuorumError(
                 f"no token was issued: this node has been cut off from the cluster {since}, so it "
@@ -179,7 +179,7 @@ class Issuer:
         """Return the newest signing key; create one if there is none, or if it is old."""
         keys = self._log.machine.keys
         newest = next(reversed(keys.values()), None)
-        if newest is None or newest.created / 1000 + KEY_LIFETIME < self._clock.wall():
+        if newest is None or newest.created / 1000 + KEY_ROTATION_INTERVAL < self._clock.wall():
             try:
                 await self.rotate(KEY_TIMEOUT)
             except UnavailableError:
@@ -192,7 +192,7 @@ class Issuer:
         newest = next(reversed(self._log.machine.keys), "")
         about = self._log.about()
         key = tokens.new_key(self._kernel.runtime.entropy, self.keyring(), about.time)
-        await self._log.submit(AddKey(about, key, newest), timeout)
+        await self._log.submit(AddSigningKey(about, key, newest), timeout)
 
     async def _seal_again(self) -> None:
         """Replace the signing key if an earlier cluster secret has sealed it."""

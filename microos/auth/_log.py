@@ -10,7 +10,7 @@ from microos._base.arguments import require_seconds
 from microos._cluster.kernel import Kernel
 from microos._security.access import AuditContext
 from microos.auth._machine import AuthMachine
-from microos.auth._messages import Command, Done, Granted
+from microos.auth._messages import AuthCommand, AuthCommandApplied, LoginGranted
 from microos.errors import MicroosError
 
 TIMEOUT = 5.0
@@ -50,7 +50,9 @@ class AuthLog:
         by = by or self._kernel.access.actor()
         return AuditContext(int(self._clock.wall() * 1000), by, self._name)
 
-    async def submit(self, command: Command, timeout: float) -> Done | Granted:
+    async def submit(
+        self, command: AuthCommand, timeout: float
+    ) -> AuthCommandApplied | LoginGranted:
         """Return the result of a command.
 
         Raises:

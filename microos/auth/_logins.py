@@ -16,7 +16,13 @@ from microos.auth._accounts import Accounts
 from microos.auth._driver import AuthDriver
 from microos.auth._issuer import Token
 from microos.auth._log import TIMEOUT
-from microos.auth._messages import Authorize, Code, Exchange, Granted, Refresh
+from microos.auth._messages import (
+    AuthorizationCode,
+    ExchangeCode,
+    IssueCode,
+    LoginGranted,
+    RefreshLogin,
+)
 from microos.errors import NoQuorumError, UnauthorizedError
 
 
@@ -55,7 +61,7 @@ class Logins(Handle):
         """
         user, code = self._accounts._stored(name), self._driver.new_secret()
         granted = tuple(scope for scope in dict.fromkeys(scopes) if scope in user.scopes)
-        record = Code(
+        record = AuthorizationCode(
             tokens.digest(code),
             client,
             user.name,
@@ -64,7 +70,7 @@ class Logins(Handle):
             challenge,
             valid_from=user.valid_from,
         )
-        await self._log.submit(Authorize(self._log.about(user.name), record), timeout)
+        await self._log.submit(IssueCode(self._log.about(user.name), record), timeout)
         return code
 
     async def exchange(
@@ -91,7 +97,7 @@ class Logins(Handle):
         refresh = f"{self._kernel.runtime.entropy(12).hex()}.{self._driver.new_secret()}"
         login = login_of(refresh)
         assert login is not None
-        command = Exchange(
+        command = ExchangeCode(
             self._log.about(client),
             digest,
             client,
@@ -118,7 +124,7 @@ class Logins(Handle):
             raise UnauthorizedError("this is no refresh token", reason="invalid_grant")
         await self._require_known(lambda: login in self._machine.logins, "refresh token")
         refresh = f"{token.partition('.')[0]}.{next}"
-        command = Refresh(
+        command = RefreshLogin(
             self._log.about(client), client, login, tokens.digest(token), tokens.digest(refresh)
         )
         return await self._grant(command, refresh, issuer, timeout)
@@ -147,10 +153,10 @@ class Logins(Handle):
         )
 
     async def _grant(
-        self, command: Exchange | Refresh, refresh: str, issuer: str, timeout: float
+        self, command: ExchangeCode | RefreshLogin, refresh: str, issuer: str, timeout: float
     ) -> Token:
         answer = await self._log.submit(command, timeout)
-        assert isinstance(answer, Granted)
+        assert isinstance(answer, LoginGranted)
         login = answer.login
         account = self._accounts._stored(login.account)
         scopes = [scope for scope in login.scopes if scope in account.scopes]

@@ -23,30 +23,30 @@ from collections.abc import Iterable
 import msgspec
 
 from microos._base import limits
-from microos._base.types import SessionId, packed
+from microos._base.types import SessionId, pack_position
 from microos._security.access import LEEWAY, Mode, Rule
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.auth._messages import (
-    AddKey,
     AddRule,
-    Authorize,
-    Changed,
-    Code,
-    Command,
-    Create,
-    Delete,
-    Done,
-    Exchange,
-    Granted,
-    Login,
-    Refresh,
+    AddSigningKey,
+    AuthCommand,
+    AuthCommandApplied,
+    AuthorizationCode,
+    AuthResult,
+    AuthStateChanged,
+    CreateAccount,
+    DeleteAccount,
+    ExchangeCode,
+    IssueCode,
+    LoginGranted,
+    RefreshLogin,
     RemoveRule,
-    Result,
-    Revoke,
-    SetMode,
+    RevokeAccess,
+    SetPolicyMode,
     SigningKey,
     StoredAccount,
-    Update,
+    StoredLogin,
+    UpdateAccount,
 )
 from microos.errors import (
     ConflictError,
@@ -62,53 +62,53 @@ NUMBER = 6
 SECOND = 1_000_000
 """Of log time [µs]."""
 
-ACCESS_LIFETIME = 3600
+ACCESS_TOKEN_TTL_MAX = 3600
 """Longest lifetime of an access token [s]."""
 
-KEPT = ACCESS_LIFETIME + 2 * int(LEEWAY)
+REVOCATION_RETENTION = ACCESS_TOKEN_TTL_MAX + 2 * int(LEEWAY)
 """Replaced keys and revocations are kept for this time [s]. The clock of the node that issues a
 token may be fast, and that of the node that checks it slow."""
 
-CODE_LIFETIME = 600
+CODE_TTL = 600
 """Of an authorization code [s]."""
 
-LOGIN_LIFETIME = 14 * 24 * 3600
+LOGIN_TTL = 14 * 24 * 3600
 """Of a refresh token that is not used [s]."""
 
 REPETITION = 10
 """A program may repeat a request for new tokens within this time [s]."""
 
-LOGINS_OF_ONE = 100
+LOGINS_PER_ACCOUNT = 100
 """If there are too many logins, those of an account with more than this end first."""
 
 LOGIN_ACTIONS = ("log in", "end login", "revoke token")
 """Any user can cause these, so they have their own trail and cannot evict other records."""
 
 
-class _State(msgspec.Struct, frozen=True, array_like=True):
+class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     revision: int = 0
     mode: Mode = "off"
     accounts: tuple[StoredAccount, ...] = ()
     keys: tuple[SigningKey, ...] = ()
     rules: tuple[Rule, ...] = ()
     last_rule: int = 0
-    codes: tuple[Code, ...] = ()
-    logins: tuple[Login, ...] = ()
+    codes: tuple[AuthorizationCode, ...] = ()
+    logins: tuple[StoredLogin, ...] = ()
     revoked: tuple[tuple[str, int], ...] = ()
     audit: AuditSnapshot | None = None
     login_audit: AuditSnapshot | None = None
 
 
-class AuthMachine(TypedMachine[Command, Result, _State]):
+class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
     """Accounts, keys, logins and rules of the cluster."""
 
     number = NUMBER
     name = "accounts"
 
     def __init__(self) -> None:
-        self.load(_State())
+        self.load(_AuthState())
 
-    def load(self, state: _State) -> None:
+    def load(self, state: _AuthState) -> None:
         self.revision = state.revision
         """Position of the last command in the log."""
         self.mode = state.mode
@@ -127,20 +127,20 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
         self.login_audit = AuditTrail(limits.ACCOUNT_CHANGES, state.login_audit)
 
     def execute(
-        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
-    ) -> Result:
+        self, command: AuthCommand, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> AuthResult:
         """Apply one command. Cost: O(1), apart from rare ones that are O(accounts or logins)."""
         self._forget(stamp.time)
-        self.revision = packed(stamp.epoch, stamp.index)
-        events.append(Changed())  # Even a rejected command can end a login.
+        self.revision = pack_position(stamp.epoch, stamp.index)
+        events.append(AuthStateChanged())  # Even a rejected command can end a login.
         result = self._apply(command, stamp.time)
-        if isinstance(result, Granted):
+        if isinstance(result, LoginGranted):
             events.clear()  # A new login does not change what is allowed.
         return result
 
-    def _apply(self, command: Command, now: int) -> Result:
+    def _apply(self, command: AuthCommand, now: int) -> AuthResult:
         match command:
-            case Create(_, account):
+            case CreateAccount(_, account):
                 self._expect_room("accounts", len(self.accounts), limits.ACCOUNTS_MAX)
                 if account.name in self.accounts:
                     raise ConflictError(
@@ -149,8 +149,8 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
                     )
                 self._put(account, version=1, ends_tokens=True)
                 self._log(command, "create account", account.name)
-                return Done(1)
-            case Update(_, account, ends_tokens):
+                return AuthCommandApplied(1)
+            case UpdateAccount(_, account, ends_tokens):
                 present = self._account(account.name)
                 if present.version != account.version:
                     raise ConflictError(
@@ -160,14 +160,14 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
                 changes = _differences(present, account)
                 self._put(account, version=present.version + 1, ends_tokens=ends_tokens)
                 self._log(command, "change account", account.name, changes)
-                return Done(present.version + 1)
-            case Delete(_, name):
+                return AuthCommandApplied(present.version + 1)
+            case DeleteAccount(_, name):
                 self._account(name)
                 del self.accounts[name]
                 self._end_logins_of(name)
                 self._log(command, "delete account", name)
-                return Done()
-            case AddKey():
+                return AuthCommandApplied()
+            case AddSigningKey():
                 return self._add_key(command, now)
             case AddRule(_, rule):
                 self._expect_room("rules", len(self.rules), limits.RULES_MAX)
@@ -177,19 +177,19 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
                     number = self._last_rule = self._last_rule + 1
                     self.rules[number] = msgspec.structs.replace(rule, number=number)
                     self._log(command, "add rule", str(number), str(self.rules[number]))
-                return Done(number)
+                return AuthCommandApplied(number)
             case RemoveRule(_, number):
                 if number not in self.rules:
                     raise RejectedError(
                         f"there is no rule {number}; `microos policy list` shows them"
                     )
                 self._log(command, "remove rule", str(number), str(self.rules.pop(number)))
-                return Done(number)
-            case SetMode(_, mode):
+                return AuthCommandApplied(number)
+            case SetPolicyMode(_, mode):
                 self.mode = mode
                 self._log(command, "set mode of the rules", mode)
-                return Done()
-            case Authorize(_, code):
+                return AuthCommandApplied()
+            case IssueCode(_, code):
                 user = self.accounts.get(code.account)
                 if user is None or user.valid_from != code.valid_from:
                     # The node has not known this yet, so it has accepted an old password.
@@ -197,19 +197,19 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
                 if len(self.codes) >= limits.CODES_MAX:
                     # Refusing the new one would let a single user keep all others out.
                     del self.codes[next(iter(self.codes))]
-                ends = now + CODE_LIFETIME * SECOND
+                ends = now + CODE_TTL * SECOND
                 self.codes.pop(code.digest, None)  # The new one comes last.
                 self.codes[code.digest] = msgspec.structs.replace(code, ends=ends, login="")
                 self._log(command, "log in", code.account, f"with {code.client}")
-                return Done()
-            case Exchange():
+                return AuthCommandApplied()
+            case ExchangeCode():
                 return self._exchange(command, now)
-            case Refresh():
+            case RefreshLogin():
                 return self._refresh(command, now)
-            case Revoke(_, id, account):
+            case RevokeAccess(_, id, account):
                 self._end(id, account, now)
                 self._log(command, "revoke token", account)
-                return Done()
+                return AuthCommandApplied()
 
     # Accounts and keys.
 
@@ -229,7 +229,7 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
             )
         return account
 
-    def _add_key(self, command: AddKey, now: int) -> Result:
+    def _add_key(self, command: AddSigningKey, now: int) -> AuthResult:
         newest = next(reversed(self.keys), "")
         if newest == command.after and command.key.id not in self.keys:
             if len(self.keys) >= limits.SIGNING_KEYS_MAX:
@@ -242,11 +242,11 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
                 self.keys[newest] = msgspec.structs.replace(self.keys[newest], replaced=max(1, now))
             self.keys[command.key.id] = msgspec.structs.replace(command.key, replaced=0)
             self._log(command, "replace signing key", command.key.id)
-        return Done()
+        return AuthCommandApplied()
 
     # Logins.
 
-    def _exchange(self, command: Exchange, now: int) -> Result:
+    def _exchange(self, command: ExchangeCode, now: int) -> AuthResult:
         code = self.codes.get(command.digest)
         if code is None or code.client != command.client:
             raise _invalid("the code is unknown, expired, or belongs to another client")
@@ -264,27 +264,27 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
         self._expect_active(code.account, code.client)
         if len(self.logins) >= limits.LOGINS_MAX:
             del self.logins[self._dispensable_login()]
-        login = Login(
+        login = StoredLogin(
             command.login,
             code.client,
             code.account,
             code.scopes,
             command.refresh,
-            now + LOGIN_LIFETIME * SECOND,
+            now + LOGIN_TTL * SECOND,
         )
         self.logins[login.id] = login
-        return Granted(login)
+        return LoginGranted(login)
 
     def _dispensable_login(self) -> str:
         """Return the login that ends because there are too many. Cost: O(logins)."""
         counts = Counter(login.account for login in self.logins.values())
         ((account, count),) = counts.most_common(1)
-        if count <= LOGINS_OF_ONE:
+        if count <= LOGINS_PER_ACCOUNT:
             return next(iter(self.logins))
         # One user must not end the logins of all others.
         return next(id for id, login in self.logins.items() if login.account == account)
 
-    def _refresh(self, command: Refresh, now: int) -> Result:
+    def _refresh(self, command: RefreshLogin, now: int) -> AuthResult:
         login = self.logins.get(command.login)
         if login is None or login.client != command.client:
             raise _invalid("the refresh token is unknown, expired, or belongs to another client")
@@ -295,7 +295,7 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
             raise _invalid("the refresh token was used before, so its login was ended")
         self._expect_active(login.account, login.client)
         del self.logins[login.id]
-        ends = now + LOGIN_LIFETIME * SECOND
+        ends = now + LOGIN_TTL * SECOND
         login = msgspec.structs.replace(
             login,
             refresh=command.next,
@@ -304,7 +304,7 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
             previous_ends=0 if is_repetition else now + REPETITION * SECOND,
         )
         self.logins[login.id] = login
-        return Granted(login)
+        return LoginGranted(login)
 
     def _expect_active(self, *names: str) -> None:
         for name in names:
@@ -321,7 +321,7 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
         self.logins.pop(id, None)
         self.revoked.pop(id, None)
         if len(self.revoked) < limits.REVOKED_MAX:
-            self.revoked[id] = now + KEPT * SECOND
+            self.revoked[id] = now + REVOCATION_RETENTION * SECOND
         elif name in self.accounts:
             self._put(self.accounts[name], version=self.accounts[name].version, ends_tokens=True)
 
@@ -346,7 +346,7 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
             del self.revoked[next(iter(self.revoked))]
         while self.keys:
             oldest = next(iter(self.keys.values()))
-            if not oldest.replaced or oldest.replaced + KEPT * SECOND > now:
+            if not oldest.replaced or oldest.replaced + REVOCATION_RETENTION * SECOND > now:
                 break
             del self.keys[oldest.id]
 
@@ -354,14 +354,14 @@ class AuthMachine(TypedMachine[Command, Result, _State]):
         if count >= most:
             raise LimitError(f"there are already {most} {what}; remove some first", reason="count")
 
-    def _log(self, command: Command, action: str, target: str, details: str = "") -> None:
+    def _log(self, command: AuthCommand, action: str, target: str, details: str = "") -> None:
         trail = self.login_audit if action in LOGIN_ACTIONS else self.audit
         trail.append(command.about.record(self.revision, action, target, details))
 
     # Snapshots and invariants.
 
-    def dump(self) -> _State:
-        return _State(
+    def dump(self) -> _AuthState:
+        return _AuthState(
             self.revision,
             self.mode,
             tuple(self.accounts.values()),

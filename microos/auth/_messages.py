@@ -13,8 +13,8 @@ import msgspec
 from microos._base import limits
 from microos._security.access import AuditContext, Mode, Number, Rule, Text
 
-Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_TEXT)]
-Texts = Annotated[tuple[Text, ...], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
+Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_LENGTH)]
+Strings = Annotated[tuple[Text, ...], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
 Metadata = Annotated[dict[Name, Text], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
 Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 """SHA-256 of a secret text."""
@@ -30,9 +30,9 @@ class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
     secret: Text = ""
     """The hash of its password or client secret. Empty: it has none. Then it gets tokens only for
     users who log in with it."""
-    scopes: Texts = ()
+    scopes: Strings = ()
     """The scopes that its tokens may have."""
-    redirects: Texts = ()
+    redirects: Strings = ()
     """The URLs to which a login may return. A program without any cannot use logins."""
     metadata: Metadata = {}
     """Copied into its tokens."""
@@ -61,13 +61,13 @@ class SigningKey(msgspec.Struct, frozen=True, array_like=True):
     """When a newer key replaced it; 0: it signs."""
 
 
-class Login(msgspec.Struct, frozen=True, array_like=True):
+class StoredLogin(msgspec.Struct, frozen=True, array_like=True):
     """A user who has logged in with a program. It ends when its refresh token is not used."""
 
     id: Name
     client: Name
     account: Name
-    scopes: Texts
+    scopes: Strings
     refresh: Digest
     """Of the refresh token that is valid now."""
     ends: LogTime
@@ -76,13 +76,13 @@ class Login(msgspec.Struct, frozen=True, array_like=True):
     previous_ends: LogTime = 0
 
 
-class Code(msgspec.Struct, frozen=True, array_like=True):
+class AuthorizationCode(msgspec.Struct, frozen=True, array_like=True):
     """An authorization code: a program exchanges it for tokens, once."""
 
     digest: Digest
     client: Name
     account: Name
-    scopes: Texts
+    scopes: Strings
     redirect: Text
     challenge: Text
     """Of PKCE, S256."""
@@ -96,14 +96,14 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
 # Commands.
 
 
-class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class CreateAccount(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Create an account. Its name must be free."""
 
     about: AuditContext
     account: StoredAccount
 
 
-class Update(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class UpdateAccount(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Replace an account of a certain version."""
 
     about: AuditContext
@@ -113,14 +113,14 @@ class Update(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Whether its tokens and logins end."""
 
 
-class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class DeleteAccount(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Delete an account, and end its tokens and logins."""
 
     about: AuditContext
     name: Name
 
 
-class AddKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class AddSigningKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Sign with a new key."""
 
     about: AuditContext
@@ -141,19 +141,19 @@ class RemoveRule(msgspec.Struct, frozen=True, array_like=True, tag=6):
     number: Number
 
 
-class SetMode(msgspec.Struct, frozen=True, array_like=True, tag=7):
+class SetPolicyMode(msgspec.Struct, frozen=True, array_like=True, tag=7):
     about: AuditContext
     mode: Mode
 
 
-class Authorize(msgspec.Struct, frozen=True, array_like=True, tag=8):
+class IssueCode(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """A user has logged in: store the code that the program will exchange."""
 
     about: AuditContext
-    code: Code
+    code: AuthorizationCode
 
 
-class Exchange(msgspec.Struct, frozen=True, array_like=True, tag=9):
+class ExchangeCode(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """Exchange a code for a login."""
 
     about: AuditContext
@@ -168,7 +168,7 @@ class Exchange(msgspec.Struct, frozen=True, array_like=True, tag=9):
     refresh: Digest
 
 
-class Refresh(msgspec.Struct, frozen=True, array_like=True, tag=10):
+class RefreshLogin(msgspec.Struct, frozen=True, array_like=True, tag=10):
     """Replace a refresh token by a new one. Using an old one ends the login, but the last use can
     be repeated once."""
 
@@ -179,7 +179,7 @@ class Refresh(msgspec.Struct, frozen=True, array_like=True, tag=10):
     next: Digest
 
 
-class Revoke(msgspec.Struct, frozen=True, array_like=True, tag=11):
+class RevokeAccess(msgspec.Struct, frozen=True, array_like=True, tag=11):
     """End an access token, or a login with all its tokens."""
 
     about: AuditContext
@@ -188,36 +188,36 @@ class Revoke(msgspec.Struct, frozen=True, array_like=True, tag=11):
     """For the audit."""
 
 
-Command = (
-    Create
-    | Update
-    | Delete
-    | AddKey
+AuthCommand = (
+    CreateAccount
+    | UpdateAccount
+    | DeleteAccount
+    | AddSigningKey
     | AddRule
     | RemoveRule
-    | SetMode
-    | Authorize
-    | Exchange
-    | Refresh
-    | Revoke
+    | SetPolicyMode
+    | IssueCode
+    | ExchangeCode
+    | RefreshLogin
+    | RevokeAccess
 )
 
 
-class Done(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class AuthCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The command was applied."""
 
     number: int = 0
     """The new version of an account, or the number of a rule."""
 
 
-class Granted(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The result of `Exchange` and `Refresh`."""
+class LoginGranted(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The result of `ExchangeCode` and `RefreshLogin`."""
 
-    login: Login
-
-
-Result = Done | Granted
+    login: StoredLogin
 
 
-class Changed(msgspec.Struct, frozen=True):
+AuthResult = AuthCommandApplied | LoginGranted
+
+
+class AuthStateChanged(msgspec.Struct, frozen=True):
     """Tokens that were valid may now be void, or rules have changed."""

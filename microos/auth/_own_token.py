@@ -11,7 +11,7 @@ import trio
 
 from microos._cluster.kernel import Kernel
 from microos._security.access import Identity, actor, has_user
-from microos.auth._issuer import Issuer
+from microos.auth._issuer import TokenIssuer
 from microos.auth._log import AuthLog
 from microos.auth._secrets import SecretChecker
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
@@ -27,7 +27,7 @@ REPLACEMENT_WAIT = 2.0
 """Longest wait of a refused call for the next token [s]."""
 
 
-class NoToken(msgspec.Struct, frozen=True):
+class ServiceTokenUnavailable(msgspec.Struct, frozen=True):
     """This service could not get a token. It tries again."""
 
     _logged_as = ("warning", "no_token")
@@ -36,7 +36,7 @@ class NoToken(msgspec.Struct, frozen=True):
     why: str
 
 
-class OwnToken:
+class ServiceToken:
     """Keeps `Access.own` valid."""
 
     def __init__(
@@ -44,7 +44,7 @@ class OwnToken:
         kernel: Kernel,
         settings: AuthSettings,
         log: AuthLog,
-        issuer: Issuer,
+        issuer: TokenIssuer,
         secrets: SecretChecker,
     ) -> None:
         self._kernel = kernel
@@ -72,7 +72,9 @@ class OwnToken:
                 pause = RENEW_AFTER * (own.expires - self._clock.wall())
             except MicroosError as error:
                 self._fault = str(error)
-                self._kernel.telemetry.note("auth", NoToken(self._settings.client_id, self._fault))
+                self._kernel.telemetry.note(
+                    "auth", ServiceTokenUnavailable(self._settings.client_id, self._fault)
+                )
             self.has_tried.set()
             with self._clock.timeout_at(self._clock.now() + pause):
                 await self._must_renew.wait()

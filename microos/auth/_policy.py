@@ -9,7 +9,7 @@ from microos._security.access import ANY_ACCOUNT, Authorizer, Decision, Mode, Ru
 from microos.auth._accounts import Accounts, can_administrate
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
-from microos.auth._messages import AddRule, Done, RemoveRule, SetMode
+from microos.auth._messages import AddRule, AuthCommandApplied, RemoveRule, SetPolicyMode
 from microos.errors import RejectedError
 
 
@@ -75,7 +75,7 @@ class AccessPolicy(Handle):
     async def _add(self, rule: Rule, timeout: float) -> Rule:
         check_resource(rule.resource)
         answer = await self._log.submit(AddRule(self._log.about(), rule), timeout)
-        assert isinstance(answer, Done)
+        assert isinstance(answer, AuthCommandApplied)
         return msgspec.structs.replace(rule, number=answer.number)
 
     async def remove_rule(self, number: int, *, timeout: float = TIMEOUT) -> None:
@@ -102,7 +102,7 @@ class AccessPolicy(Handle):
                 "no account has the scope 'admin', so no command could change the rules later; "
                 "create one with `microos account create NAME --scope admin`"
             )
-        await self._log.submit(SetMode(self._log.about(), mode), timeout)
+        await self._log.submit(SetPolicyMode(self._log.about(), mode), timeout)
 
     @any_thread
     def explain(

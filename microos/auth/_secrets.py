@@ -125,7 +125,7 @@ class GuessLimiter:
 
 
 def _key(name: str, address: str) -> tuple[str, bytes]:
-    return name[: limits.LABEL_TEXT].lower(), network_of(address)
+    return name[: limits.LABEL_LENGTH].lower(), network_of(address)
 
 
 def network_of(address: str) -> bytes:

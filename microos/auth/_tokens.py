@@ -27,7 +27,7 @@ from microos._base.codec import DECODE_ERRORS
 from microos._base.extras import missing_extra
 from microos._security.access import LEEWAY, Identity
 from microos._security.keyring import Keyring
-from microos.auth._machine import ACCESS_LIFETIME, AuthMachine
+from microos.auth._machine import ACCESS_TOKEN_TTL_MAX, AuthMachine
 from microos.auth._messages import SigningKey, StoredAccount
 from microos.errors import LimitError, UnauthorizedError
 
@@ -156,7 +156,7 @@ class Tokens:
         client: str,
         login: str = "",
         audience: Collection[str] = (),
-        lifetime: float,
+        ttl: float,
         issuer: str = "",
     ) -> str:
         """Return a new token. Its `iss` claim is `issuer`, or by default the cluster's name."""
@@ -171,7 +171,7 @@ class Tokens:
             "scope": " ".join(scopes),
             "aud": list(audience) or cluster,
             "iat": now,
-            "exp": now + int(min(lifetime, ACCESS_LIFETIME)),
+            "exp": now + int(min(ttl, ACCESS_TOKEN_TTL_MAX)),
             "jti": id,
             "rev": self._machine.revision,
         }

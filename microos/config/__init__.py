@@ -10,12 +10,12 @@ if TYPE_CHECKING:
     from microos.config._config import Config, ConfigItem, ConfigVersion
     from microos.config._layers import ConfigSource, Layer
     from microos.config._secrets import Secrets
-    from microos.config._value import ConfigFault, Value
+    from microos.config._value import ConfigErrorDetail, Value
 
 __all__ = [
     "AuditRecord",
     "Config",
-    "ConfigFault",
+    "ConfigErrorDetail",
     "ConfigItem",
     "ConfigSource",
     "ConfigVersion",

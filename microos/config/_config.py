@@ -27,9 +27,9 @@ from microos._base.handle import (
     in_caller,
     in_node,
     in_node_now,
-    run_here,
+    run_inline,
 )
-from microos._base.hlc import seconds
+from microos._base.hlc import to_unix_time
 from microos._base.watch import Watch
 from microos._cluster.kernel import Kernel
 from microos._security.audit import AuditRecord
@@ -43,7 +43,7 @@ from microos.config._resolver import ConfigResolver
 from microos.config._secrets import (
     Secrets,
 )
-from microos.config._value import ConfigFault, DeclaredValues, Value
+from microos.config._value import ConfigErrorDetail, DeclaredValues, Value
 
 T = TypeVar("T")
 
@@ -87,7 +87,11 @@ class Config(Handle):
     """Reads, watches and changes the cluster's configuration. It is available as `node.config`."""
 
     def __init__(
-        self, kernel: Kernel, name: str, services: Sequence[str] = (), executor: Executor = run_here
+        self,
+        kernel: Kernel,
+        name: str,
+        services: Sequence[str] = (),
+        executor: Executor = run_inline,
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
@@ -174,7 +178,7 @@ class Config(Handle):
     @in_caller
     async def check(
         self, name: str, value: Any, *, timeout: float = CHECK_TIMEOUT
-    ) -> tuple[ConfigFault, ...]:
+    ) -> tuple[ConfigErrorDetail, ...]:
         """Return what the running programs would refuse about a new value of a document.
 
         They compare it with the types that they have given to `value`. Nothing is changed.
@@ -264,7 +268,7 @@ class Config(Handle):
             ConfigVersion(
                 name,
                 item.version,
-                seconds(item.hlc),
+                to_unix_time(item.hlc),
                 item.author,
                 item.reason,
                 not item.document,

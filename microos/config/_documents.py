@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_text
+from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import encode_in_order
 from microos._base.hlc import HybridClock
 from microos._base.types import Version
@@ -26,7 +26,7 @@ from microos.config._layers import (
     merge,
 )
 from microos.config._machine import ConfigMachine
-from microos.config._messages import Delete, Patch, Put
+from microos.config._messages import DeleteDocument, PatchDocument, PutDocument
 from microos.config._paths import DEFAULT, parse_path
 from microos.config._secrets import (
     Secrets,
@@ -117,15 +117,15 @@ class ClusterDocuments:
         require_seconds("timeout", timeout)
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, found {if_version!r}")
-        require_text("reason", reason)
+        require_str("reason", reason)
         about = if_version, self._author(), self._hlc.tick(self._clock.wall()), reason
-        command: Put | Patch | Delete
+        command: PutDocument | PatchDocument | DeleteDocument
         if data is None:
-            command = Delete(namespace, name, tuple(fields), *about)
+            command = DeleteDocument(namespace, name, tuple(fields), *about)
         elif fields:
-            command = Patch(namespace, name, tuple(fields), data, *about)
+            command = PatchDocument(namespace, name, tuple(fields), data, *about)
         else:
-            command = Put(namespace, name, data, *about)
+            command = PutDocument(namespace, name, data, *about)
         with self._kernel.telemetry.recorder.span("config", f"change {name}"):
             return (await self._kernel.log.execute(ConfigMachine, command, timeout=timeout)).version
 
@@ -199,7 +199,7 @@ class ClusterDocuments:
             if new != old:
                 stamp = self._hlc.tick(self._clock.wall())
                 about = item.version, self._author(), stamp, "seal with the new secret"
-                command = Put(*item.key, encode_in_order(new), *about)
+                command = PutDocument(*item.key, encode_in_order(new), *about)
                 with suppress(ConflictError):  # The concurrent change has used the new secret.
                     await self._kernel.log.execute(ConfigMachine, command, timeout=TIMEOUT)
 
@@ -208,7 +208,7 @@ class ClusterDocuments:
         acting = actor.get()
         if acting is None or acting.identity is None:
             return self._node_name
-        account = acting.identity.name[: limits.LABEL_TEXT - len(self._node_name) - 1]
+        account = acting.identity.name[: limits.LABEL_LENGTH - len(self._node_name) - 1]
         return f"{account}@{self._node_name}"
 
     def _unclaimed(self) -> HandoverBacklog | None:

@@ -25,18 +25,18 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode_in_order
-from microos._base.hlc import seconds
-from microos._base.types import Revision, SessionId, Version, packed
+from microos._base.hlc import to_unix_time
+from microos._base.types import Revision, SessionId, Version, pack_position
 from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos._values.tags import is_tag, mark_as_set
 from microos.config._messages import (
-    Changed,
-    Command,
-    Delete,
-    Document,
-    Patch,
-    Put,
-    Written,
+    ConfigCommand,
+    DeleteDocument,
+    DocumentChanged,
+    DocumentWritten,
+    PatchDocument,
+    PutDocument,
+    StoredDocument,
 )
 from microos.errors import ConflictError, LimitError, RejectedError, RemoteProtocolError
 from microos.raft.entry import Stamp
@@ -47,19 +47,19 @@ NUMBER = 2
 _Key = tuple[str, str]
 """(namespace, name)."""
 
-_NEVER_WRITTEN = Document("", "", b"", Version(0), Revision(0))
+_NEVER_WRITTEN = StoredDocument("", "", b"", Version(0), Revision(0))
 _decode_value: Decoder[Any] = Decoder(Any)
 
 
-class _State(msgspec.Struct, frozen=True, array_like=True):
-    documents: tuple[Document, ...] = ()
+class _ConfigState(msgspec.Struct, frozen=True, array_like=True):
+    documents: tuple[StoredDocument, ...] = ()
     """Sorted by revision."""
     audit: AuditSnapshot | None = None
-    earlier: tuple[Document, ...] = ()
+    earlier: tuple[StoredDocument, ...] = ()
     """Earlier versions, in the order in which they were replaced."""
 
 
-class ConfigMachine(TypedMachine[Command, Written, _State]):
+class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
     """All documents of the cluster."""
 
     number = NUMBER
@@ -69,20 +69,20 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         self._clear()
 
     def _clear(self) -> None:
-        self._documents: dict[_Key, Document] = {}
-        self._deleted: dict[_Key, Document] = {}
+        self._documents: dict[_Key, StoredDocument] = {}
+        self._deleted: dict[_Key, StoredDocument] = {}
         """Deleted documents, oldest first."""
         self._bytes = 0
         """Size of all documents together."""
-        self._earlier: dict[Revision, Document] = {}
+        self._earlier: dict[Revision, StoredDocument] = {}
         """Earlier versions of all documents, in the order in which they were replaced."""
         self._earlier_of: dict[_Key, deque[Revision]] = {}
         self._earlier_bytes = 0
         self.audit = AuditTrail(limits.AUDIT_RECORDS_MAX)
 
     def execute(
-        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
-    ) -> Written:
+        self, command: ConfigCommand, session: SessionId, stamp: Stamp, events: list[object]
+    ) -> DocumentWritten:
         """Apply one command. Cost: O(document)."""
         _validate(command)
         key = (command.namespace, command.name)
@@ -91,24 +91,24 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         version, revision = before.version, before.revision
         _expect(command, present, version)
         document = _wanted(command, present)
-        if isinstance(command, Delete) and document == (present and present.document):
-            return Written(version, revision)  # Nothing to delete.
+        if isinstance(command, DeleteDocument) and document == (present and present.document):
+            return DocumentWritten(version, revision)  # Nothing to delete.
         self._expect_room(key, present, document)
         version = Version(version + 1)
-        revision = Revision(packed(stamp.epoch, stamp.index))
+        revision = Revision(pack_position(stamp.epoch, stamp.index))
         author, hlc, reason = command.author, command.hlc, command.reason
-        self._store(Document(*key, document or b"", version, revision, author, hlc, reason))
+        self._store(StoredDocument(*key, document or b"", version, revision, author, hlc, reason))
         if before.version:
             self._add_to_history(before)
         account, _, node = author.rpartition("@")
         action = "delete config" if document is None else "set config"
         self.audit.append(
             AuditRecord(
-                seconds(hlc), account, node, action, key[1], reason, revision, key[0], version
+                to_unix_time(hlc), account, node, action, key[1], reason, revision, key[0], version
             )
         )
-        events.append(Changed(*key, version, revision, document, author))
-        return Written(version, revision)
+        events.append(DocumentChanged(*key, version, revision, document, author))
+        return DocumentWritten(version, revision)
 
     # Changes of the tables. Only `_forget` and `_store` update them.
 
@@ -118,7 +118,7 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         if present is not None:
             self._bytes -= len(present.document)
 
-    def _store(self, item: Document) -> None:
+    def _store(self, item: StoredDocument) -> None:
         key = item.key
         self._forget(key)
         if not item.document:
@@ -132,7 +132,7 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         self._documents[key] = item
         self._bytes += len(item.document)
 
-    def _add_to_history(self, item: Document) -> None:
+    def _add_to_history(self, item: StoredDocument) -> None:
         """Keep an earlier version; remove the oldest ones beyond the limits."""
         self._earlier[item.revision] = item
         self._earlier_bytes += len(item.document)
@@ -155,7 +155,9 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         if not self._earlier_of[key]:
             del self._earlier_of[key]
 
-    def _expect_room(self, key: _Key, present: Document | None, document: bytes | None) -> None:
+    def _expect_room(
+        self, key: _Key, present: StoredDocument | None, document: bytes | None
+    ) -> None:
         """Refuse growth beyond the limits. Deleting and shrinking are always allowed."""
         if document is None:
             return
@@ -185,7 +187,7 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         """The number of documents."""
         return len(self._documents)
 
-    def get(self, namespace: str, name: str) -> Document | None:
+    def get(self, namespace: str, name: str) -> StoredDocument | None:
         """Return a document, or None if it does not exist."""
         return self._documents.get((namespace, name))
 
@@ -193,7 +195,7 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         """Return the number of changes of a document, including deletes; 0 if it never existed."""
         return self._known((namespace, name)).version
 
-    def history(self, namespace: str, name: str) -> tuple[Document, ...]:
+    def history(self, namespace: str, name: str) -> tuple[StoredDocument, ...]:
         """Return the versions of a document that are kept, oldest first."""
         key = (namespace, name)
         earlier = (self._earlier[revision] for revision in self._earlier_of.get(key, ()))
@@ -204,23 +206,23 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         """Return the names of all documents, sorted. Cost: O(n log n)."""
         return tuple(sorted(name for space, name in self._documents if space == namespace))
 
-    def documents(self) -> tuple[Document, ...]:
+    def documents(self) -> tuple[StoredDocument, ...]:
         """Return all documents."""
         return tuple(self._documents.values())
 
-    def _known(self, key: _Key) -> Document:
+    def _known(self, key: _Key) -> StoredDocument:
         """Return the current version of a document, which may be deleted or 0."""
         return self._documents.get(key) or self._deleted.get(key, _NEVER_WRITTEN)
 
     # Snapshots and invariants.
 
-    def dump(self) -> _State:
+    def dump(self) -> _ConfigState:
         documents = [*self._documents.values(), *self._deleted.values()]
         # A log entry changes at most one document, so revisions are unique.
         documents.sort(key=lambda item: item.revision)
-        return _State(tuple(documents), self.audit.snapshot(), tuple(self._earlier.values()))
+        return _ConfigState(tuple(documents), self.audit.snapshot(), tuple(self._earlier.values()))
 
-    def load(self, state: _State) -> None:
+    def load(self, state: _ConfigState) -> None:
         audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
         self._clear()
         self.audit = audit
@@ -246,27 +248,27 @@ class ConfigMachine(TypedMachine[Command, Written, _State]):
         self.audit.check()
 
 
-def _validate(command: Command) -> None:
+def _validate(command: ConfigCommand) -> None:
     """Reject a command that is invalid regardless of the state."""
-    path = () if isinstance(command, Put) else command.path
-    if not command.name or not all(path) or (isinstance(command, Patch) and not path):
+    path = () if isinstance(command, PutDocument) else command.path
+    if not command.name or not all(path) or (isinstance(command, PatchDocument) and not path):
         raise RejectedError("config: a path needs a name and no empty part")
-    if sum(len(part) + 1 for part in (command.name, *path)) - 1 > limits.CONFIG_PATH_TEXT:
+    if sum(len(part) + 1 for part in (command.name, *path)) - 1 > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
-            f"config: a path has at most {limits.CONFIG_PATH_TEXT} characters; shorten it"
+            f"config: a path has at most {limits.CONFIG_PATH_LENGTH} characters; shorten it"
         )
-    if len(command.namespace) > limits.NAME_TEXT or len(command.author) > limits.LABEL_TEXT:
+    if len(command.namespace) > limits.NAME_LENGTH or len(command.author) > limits.LABEL_LENGTH:
         raise LimitError(
-            f"config: a namespace has at most {limits.NAME_TEXT} characters "
-            f"and an author at most {limits.LABEL_TEXT}"
+            f"config: a namespace has at most {limits.NAME_LENGTH} characters "
+            f"and an author at most {limits.LABEL_LENGTH}"
         )
-    if len(command.reason) > limits.CONFIG_REASON_TEXT:
+    if len(command.reason) > limits.CONFIG_REASON_LENGTH:
         raise LimitError(
-            f"config: a reason has at most {limits.CONFIG_REASON_TEXT} characters; shorten it"
+            f"config: a reason has at most {limits.CONFIG_REASON_LENGTH} characters; shorten it"
         )
 
 
-def _expect(command: Command, present: Document | None, version: Version) -> None:
+def _expect(command: ConfigCommand, present: StoredDocument | None, version: Version) -> None:
     """Refuse a change that requires another version."""
     wanted = command.if_version
     if wanted is None or wanted == version or (wanted == 0 and present is None):
@@ -278,20 +280,20 @@ def _expect(command: Command, present: Document | None, version: Version) -> Non
     )
 
 
-def _wanted(command: Command, present: Document | None) -> bytes | None:
+def _wanted(command: ConfigCommand, present: StoredDocument | None) -> bytes | None:
     """Return the document after the command in canonical form, or None if it is deleted."""
     match command:
-        case Put():
+        case PutDocument():
             return _canonical(command.document)
-        case Delete(path=()):
+        case DeleteDocument(path=()):
             return None
-        case Delete():
+        case DeleteDocument():
             return None if present is None else _without(present.document, command.path)
-        case Patch():
+        case PatchDocument():
             return _with(present, (command.name, *command.path), _value(command.value))
 
 
-def _with(present: Document | None, path: tuple[str, ...], value: Any) -> bytes:
+def _with(present: StoredDocument | None, path: tuple[str, ...], value: Any) -> bytes:
     """Return a document with one field set.
 
     Args:

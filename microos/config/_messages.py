@@ -12,7 +12,7 @@ from microos._base.types import Revision, Version
 # Commands. `if_version` is the required version: 0 if the document must not exist, None for any.
 
 
-class Put(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class PutDocument(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Create or replace a document."""
 
     namespace: str
@@ -26,7 +26,7 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Why it was changed. Only displayed."""
 
 
-class Patch(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class PatchDocument(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Set one field of a document. Missing maps on its path are created."""
 
     namespace: str
@@ -39,7 +39,7 @@ class Patch(msgspec.Struct, frozen=True, array_like=True, tag=2):
     reason: str = ""
 
 
-class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class DeleteDocument(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Delete one field of a document, or the document if the path is empty."""
 
     namespace: str
@@ -51,12 +51,12 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
     reason: str = ""
 
 
-Command = Put | Patch | Delete
+ConfigCommand = PutDocument | PatchDocument | DeleteDocument
 
 # Results.
 
 
-class Written(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class DocumentWritten(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The command was applied."""
 
     version: Version
@@ -67,7 +67,7 @@ class Written(msgspec.Struct, frozen=True, array_like=True, tag=1):
 # Events.
 
 
-class Changed(msgspec.Struct, frozen=True):
+class DocumentChanged(msgspec.Struct, frozen=True):
     """A document was changed or deleted."""
 
     namespace: str
@@ -82,7 +82,7 @@ class Changed(msgspec.Struct, frozen=True):
 # Reads.
 
 
-class Document(msgspec.Struct, frozen=True, array_like=True):
+class StoredDocument(msgspec.Struct, frozen=True, array_like=True):
     """One version of a document."""
 
     namespace: str

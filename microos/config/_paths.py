@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from microos._base import limits
-from microos._base.arguments import require_text
+from microos._base.arguments import require_str
 from microos.errors import LimitError
 
 DEFAULT = "default"
@@ -22,11 +22,11 @@ def parse_path(path: str) -> list[str]:
         LimitError: If the path is too long or has an empty component.
         TypeError: If the path is not a string.
     """
-    require_text("path", path)
+    require_str("path", path)
     parts = path.split(".")
-    if not all(parts) or len(path) > limits.CONFIG_PATH_TEXT:
+    if not all(parts) or len(path) > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
-            f"a config path has 1 to {limits.CONFIG_PATH_TEXT} characters and no empty part, "
+            f"a config path has 1 to {limits.CONFIG_PATH_LENGTH} characters and no empty part, "
             f"found {path!r}; write names joined by dots, such as orders.limits"
         )
     return parts

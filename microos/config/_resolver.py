@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.watch import Watch, Watches
+from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._values import UNTYPED, Codec
@@ -26,7 +26,7 @@ from microos.config._layers import (
     documents_of,
     nested,
 )
-from microos.config._messages import Changed
+from microos.config._messages import DocumentChanged
 from microos.config._paths import DEFAULT, parse_path
 from microos.config._typed import parse_assignments
 from microos.errors import LimitError
@@ -39,7 +39,7 @@ FILE_INTERVAL = 0.5
 """Seconds between two polls of a config file."""
 
 
-class SourceFailed(msgspec.Struct, frozen=True):
+class ConfigSourceFailed(msgspec.Struct, frozen=True):
     """A source cannot be read. Its last good documents stay in use."""
 
     _logged_as = ("warning", "source_failed")
@@ -48,7 +48,7 @@ class SourceFailed(msgspec.Struct, frozen=True):
     why: str
 
 
-class SourceRecovered(msgspec.Struct, frozen=True):
+class ConfigSourceRecovered(msgspec.Struct, frozen=True):
     """A source can be read again."""
 
     _logged_as = ("info", "source_recovered")
@@ -72,7 +72,7 @@ class ConfigResolver:
         self._suffixes = ("", *dict.fromkeys(f"@{scope}" for scope in (*services, node_name)))
         self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
         self._machine = self.cluster.machine
-        self._watches = Watches()
+        self._watches = WatchRegistry()
         self._access.on_change.append(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
         self._below: list[Source] = []
@@ -229,13 +229,13 @@ class ConfigResolver:
                 self._source_failed(source, reason_of(error))
             else:
                 if source.error:
-                    self._kernel.runtime.observe("config", SourceRecovered(source.name))
+                    self._kernel.runtime.observe("config", ConfigSourceRecovered(source.name))
                 self._notify(source.replace(documents, self._clock.now()))
             await self._clock.sleep_until(self._clock.now() + interval)
 
     def _source_failed(self, source: Source, why: str) -> None:
         if source.error != why:
-            self._kernel.runtime.observe("config", SourceFailed(source.name, why))
+            self._kernel.runtime.observe("config", ConfigSourceFailed(source.name, why))
         source.error = why
 
     # Watches.
@@ -257,7 +257,7 @@ class ConfigResolver:
 
     def _on_event(self, event: object) -> None:
         match event:
-            case Changed():
+            case DocumentChanged():
                 key = f"{event.namespace}/{event.name}"
                 self._watches.notify(key)
                 base, at, _ = key.partition("@")

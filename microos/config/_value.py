@@ -42,14 +42,14 @@ from microos.errors import RejectedError
 T = TypeVar("T")
 
 
-class ConfigFault(msgspec.Struct, frozen=True):
+class ConfigErrorDetail(msgspec.Struct, frozen=True):
     """A field of a proposed value that a running process would reject."""
 
     path: str
     message: str
 
 
-class ValueIgnored(msgspec.Struct, frozen=True):
+class ConfigValueRejected(msgspec.Struct, frozen=True):
     """A value doesn't match its declared type, so the last valid value stays in use."""
 
     _logged_as = ("warning", "value_ignored")
@@ -58,7 +58,7 @@ class ValueIgnored(msgspec.Struct, frozen=True):
     why: str
 
 
-class _Snapshot(msgspec.Struct, frozen=True):
+class _ValueSnapshot(msgspec.Struct, frozen=True):
     """The value at a path before or after an update."""
 
     data: bytes
@@ -67,7 +67,7 @@ class _Snapshot(msgspec.Struct, frozen=True):
     """Version of the document."""
 
 
-class _UpdateTarget(msgspec.Struct, frozen=True):
+class _ValueUpdateTarget(msgspec.Struct, frozen=True):
     """Adapts one path to `_cluster/combiner.py`."""
 
     _kernel: Kernel
@@ -75,7 +75,7 @@ class _UpdateTarget(msgspec.Struct, frozen=True):
     _path: str
     _namespace: str
 
-    async def read(self, deadline: float) -> _Snapshot:
+    async def read(self, deadline: float) -> _ValueSnapshot:
         cluster, path, namespace = self._resolver.cluster, self._path, self._namespace
         await self._kernel.log.barrier(timeout=self._left(deadline))
         # Values of other layers must not be written to the cluster.
@@ -87,9 +87,9 @@ class _UpdateTarget(msgspec.Struct, frozen=True):
                 f"config {path!r} contains a secret, which `update` would store in clear; "
                 "use `set` with secret=True"
             )
-        return _Snapshot(data, cluster.machine.version_of(namespace, document_name(path)))
+        return _ValueSnapshot(data, cluster.machine.version_of(namespace, document_name(path)))
 
-    async def write(self, before: _Snapshot, after: _Snapshot, deadline: float) -> None:
+    async def write(self, before: _ValueSnapshot, after: _ValueSnapshot, deadline: float) -> None:
         await self._resolver.cluster.write(
             self._path, after.data, self._namespace, self._left(deadline), if_version=before.version
         )
@@ -149,7 +149,7 @@ class Value(Handle, Generic[T]):
             why, before = str(error.__cause__), self._fault
             self._fault = why
             if why != before:
-                self._kernel.runtime.observe("config", ValueIgnored(self._path, why))
+                self._kernel.runtime.observe("config", ConfigValueRejected(self._path, why))
             return self._typed(msgspec.msgpack.decode(self._valid))
         self._valid, self._fault = encode_in_order(plain), ""
         return value
@@ -201,15 +201,15 @@ class Value(Handle, Generic[T]):
         self._cluster.require("config.write", self._namespace, document_name(self._path))
         results: list[T] = []
 
-        def apply_change(before: _Snapshot) -> _Snapshot:
+        def apply_change(before: _ValueSnapshot) -> _ValueSnapshot:
             stored = msgspec.msgpack.decode(before.data)
             value = self._typed(stored)
             old = msgspec.msgpack.decode(self._encoded(value))
             results.append(change(value))
             new = msgspec.msgpack.decode(self._encoded(results[-1]))
-            return _Snapshot(encode_in_order(with_changes(stored, old, new)), before.version)
+            return _ValueSnapshot(encode_in_order(with_changes(stored, old, new)), before.version)
 
-        target = _UpdateTarget(self._kernel, self._resolver, self._path, self._namespace)
+        target = _ValueUpdateTarget(self._kernel, self._resolver, self._path, self._namespace)
         key = (self._namespace, self._path)
         await self._updates.update(key, target, apply_change, timeout, run=run)
         return results[-1]
@@ -235,24 +235,26 @@ class Value(Handle, Generic[T]):
                 "set a value, or use a type whose fields have defaults"
             ) from error
 
-    def _fault_of(self, plain: Any) -> ConfigFault | None:
+    def _fault_of(self, plain: Any) -> ConfigErrorDetail | None:
         """Return why a value does not fit the type; None if it does."""
         try:
             self._typed(plain)
         except RejectedError as error:
             if plain is None:
-                return ConfigFault(self._path, f"is missing, and {type_name(self._of)} needs it")
+                return ConfigErrorDetail(
+                    self._path, f"is missing, and {type_name(self._of)} needs it"
+                )
             cause = error.__cause__
             if isinstance(cause, InvalidValueError):
-                return ConfigFault(cause.path, cause.problem)
-            return ConfigFault(self._path, str(error))
+                return ConfigErrorDetail(cause.path, cause.problem)
+            return ConfigErrorDetail(self._path, str(error))
         return None
 
     def _encoded(self, value: T) -> bytes:
         return self._codec.encode(value, f"config {self._path!r}", "document")
 
 
-FAULTS = "microos.config.faults"
+CHECK_ENDPOINT = "microos.config.faults"
 """The endpoint at which every node validates a proposed document against its declared types."""
 
 _decode_check: Decoder[tuple[str, bytes]] = Decoder(tuple[str, bytes])
@@ -270,7 +272,7 @@ class DeclaredValues:
         self._resolver = resolver
         self._executor = executor
         runtime = kernel.runtime
-        self._updates: UpdateCombiner[_Snapshot] = UpdateCombiner(
+        self._updates: UpdateCombiner[_ValueSnapshot] = UpdateCombiner(
             "config.updates", runtime.clock, runtime.random("config.updates"), kernel.tasks.spawn
         )
         kernel.telemetry.add_queues(self._updates.queues)
@@ -279,7 +281,7 @@ class DeclaredValues:
             self._create
         )
         self._declared: deque[Value[Any]] = deque(maxlen=limits.CONFIG_VALUES)
-        kernel.calls.serve(FAULTS, self._serve_faults)
+        kernel.calls.serve(CHECK_ENDPOINT, self._serve_faults)
 
     def declare(self, path: str, of: type[T], namespace: str) -> Value[T]:
         """Return the handle for a path and type."""
@@ -294,11 +296,15 @@ class DeclaredValues:
             self._declared.append(value)
         return value
 
-    async def check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigFault, ...]:
+    async def check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigErrorDetail, ...]:
         """Ask every node to validate an encoded document. See `Config.check`."""
         self._resolver.cluster.protect_secrets(name, data, DEFAULT, is_secret=False)
         responses, _ = await call_all(
-            self._kernel, FAULTS, encode((name, data)), tuple[ConfigFault, ...], timeout
+            self._kernel,
+            CHECK_ENDPOINT,
+            encode((name, data)),
+            tuple[ConfigErrorDetail, ...],
+            timeout,
         )
         return tuple(dict.fromkeys(fault for found in responses.values() for fault in found))
 

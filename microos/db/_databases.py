@@ -17,7 +17,7 @@ from typing import Any, TypeVar, overload
 
 import msgspec
 
-from microos._base.arguments import require_count, require_text
+from microos._base.arguments import require_count, require_str
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
@@ -111,7 +111,7 @@ class Databases(Handle):
                 any. The table must exist then.
             database: The name under which nodes serve it (`serve`).
         """
-        require_text("database", database)
+        require_str("database", database)
         return Table(name, type, partial(self._call, database), self._events)
 
     async def _call(
@@ -173,8 +173,8 @@ class Databases(Handle):
         """
         from microos.db._service import ServedDatabase, service_of  # Few nodes need it.
 
-        require_text("name", name)
-        require_text("url", url)
+        require_str("name", name)
+        require_str("url", url)
         require_count("threads", threads)
         if not threads:
             raise ValueError(f"database {name!r}: threads must be 1 or more, found 0")

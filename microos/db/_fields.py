@@ -89,7 +89,9 @@ class IndexedFields:
                 value = str(value)
             if value is not None and value == value:  # No condition can match NaN.
                 value = self._indexed(field, value)
-                values[field] = value[: limits.DB_TEXT] if isinstance(value, str) else value
+                values[field] = (
+                    value[: limits.DB_STRING_LENGTH] if isinstance(value, str) else value
+                )
         return values
 
     def conditions(self, where: Mapping[str, Any]) -> tuple[FieldCondition, ...] | None:
@@ -143,9 +145,9 @@ class IndexedFields:
                 f"{self._where}: the field {field!r} has values of kind {kind}, and the search has "
                 f"a {type(value).__name__}"
             ) from None
-        if isinstance(found, str) and len(found) >= limits.DB_TEXT:
+        if isinstance(found, str) and len(found) >= limits.DB_STRING_LENGTH:
             raise LimitError(
-                f"{self._where}: only the first {limits.DB_TEXT} characters of {field!r} are "
+                f"{self._where}: only the first {limits.DB_STRING_LENGTH} characters of {field!r} are "
                 f"indexed; search for a shorter text with {field}__prefix"
             )
         return found

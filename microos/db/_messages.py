@@ -12,8 +12,10 @@ from microos.db._backend import FieldKind, StoredRow
 NAME = r"^[A-Za-z][A-Za-z0-9_]*(?!\n)$"
 """Of tables and fields. They become part of SQL statements."""
 
-Name = Annotated[str, msgspec.Meta(pattern=NAME, max_length=limits.DB_NAME_TEXT)]
-Id = Annotated[str, msgspec.Meta(pattern=r"^[^\0]*\Z", min_length=1, max_length=limits.DB_TEXT)]
+Name = Annotated[str, msgspec.Meta(pattern=NAME, max_length=limits.DB_NAME_LENGTH)]
+Id = Annotated[
+    str, msgspec.Meta(pattern=r"^[^\0]*\Z", min_length=1, max_length=limits.DB_STRING_LENGTH)
+]
 Data = Annotated[str, msgspec.Meta(max_length=limits.DB_DATA_MAX)]
 
 Mode = Literal["create", "update", "put"]

@@ -48,7 +48,7 @@ class MySQLBackend(SQLBackend):
     """A database on a MySQL or MariaDB server."""
 
     _types: Mapping[FieldKind, tuple[str, str]] = {
-        "text": ("varchar", f"({limits.DB_TEXT})"),
+        "text": ("varchar", f"({limits.DB_STRING_LENGTH})"),
         "integer": ("bigint", ""),
         "float": ("double", ""),
         "boolean": ("tinyint", ""),
@@ -100,7 +100,7 @@ class MySQLBackend(SQLBackend):
 
     def _creation(self, table: str) -> Iterator[str]:
         yield (
-            f'CREATE TABLE "{table}" (_id varchar({limits.DB_TEXT}) PRIMARY KEY, '
+            f'CREATE TABLE "{table}" (_id varchar({limits.DB_STRING_LENGTH}) PRIMARY KEY, '
             "_version bigint NOT NULL, _created bigint NOT NULL, _expires bigint NOT NULL, "
             "_data mediumtext NOT NULL, INDEX (_expires)) ENGINE InnoDB CHARACTER SET utf8mb4 "
             # These compare code points, and do not ignore spaces at the end.

@@ -20,7 +20,7 @@ from uuid import UUID
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_text
+from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, type_name
 from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._values import UNTYPED, Codec, InvalidValueError, codec_of
@@ -71,10 +71,10 @@ class Table(Handle, Generic[T]):
     """A handle to a table. Made by `node.db.table`."""
 
     def __init__(self, name: str, type: Any, call: Call, events: Events) -> None:
-        require_text("the name of a table", name)
+        require_str("the name of a table", name)
         if not _is_name(name):
             raise ValueError(
-                f"the name of a table has 1 to {limits.DB_NAME_TEXT} letters, digits and "
+                f"the name of a table has 1 to {limits.DB_NAME_LENGTH} letters, digits and "
                 f"underscores, and begins with a letter; found {name!r}"
             )
         self.name = name
@@ -335,17 +335,17 @@ class Table(Handle, Generic[T]):
 
 
 def _check_id(id: str) -> str:
-    require_text("the id of a record", id)
-    if not 0 < len(id) <= limits.DB_TEXT or "\0" in id:
+    require_str("the id of a record", id)
+    if not 0 < len(id) <= limits.DB_STRING_LENGTH or "\0" in id:
         raise ValueError(
-            f"the id of a record has 1 to {limits.DB_TEXT} characters and no zero character, "
+            f"the id of a record has 1 to {limits.DB_STRING_LENGTH} characters and no zero character, "
             f"found {id!r}"
         )
     return id
 
 
 def _is_name(name: str) -> bool:
-    return re.match(NAME, name) is not None and len(name) <= limits.DB_NAME_TEXT
+    return re.match(NAME, name) is not None and len(name) <= limits.DB_NAME_LENGTH
 
 
 def fields_of(codec: Codec[Any]) -> dict[str, FieldKind]:

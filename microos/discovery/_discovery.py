@@ -22,7 +22,7 @@ from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode
 from microos._base.handle import Handle, any_thread
 from microos._base.iterator import ClosableIterator, Release
 from microos._base.types import Address
-from microos._base.watch import Watch, Watches
+from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import Health, HealthAdvert, health_of
 from microos._cluster.membership.ring_membership import advert_of
@@ -169,8 +169,8 @@ class Discovery(Handle):
         self._listed: Mapping[str, tuple[ServiceRecord, ...]] = {}
         self._recent: dict[str, tuple[int, float]] = {}
         """By service: the result of `_count_recent` for the current members, and its expiry."""
-        self._watches = Watches()
-        self._history: deque[Change] = deque(maxlen=limits.CHANGES_KEPT)
+        self._watches = WatchRegistry()
+        self._history: deque[Change] = deque(maxlen=limits.INSTANCE_CHANGES_MAX)
         """The changes of the last hour, oldest first."""
         self._guard = Guard(kernel.settings.gossip)
         self._stop_timer: Callable[[], None] = do_nothing
@@ -213,9 +213,9 @@ class Discovery(Handle):
             TypeError: `version`, `port` or `labels` has a wrong type.
             ValueError: The port is out of range, or this node serves endpoints of that name.
         """
-        if not 0 < len(service) <= limits.SERVICE_NAME_TEXT:
+        if not 0 < len(service) <= limits.SERVICE_NAME_LENGTH:
             raise LimitError(
-                f"expected a service name of 1..{limits.SERVICE_NAME_TEXT} characters, "
+                f"expected a service name of 1..{limits.SERVICE_NAME_LENGTH} characters, "
                 f"found {len(service)}"
             )
         if not (

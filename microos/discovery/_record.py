@@ -7,8 +7,8 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import Decoder
 
-_Text = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_TEXT)]
-_Pattern = Annotated[str, msgspec.Meta(max_length=limits.TOPIC_TEXT)]
+_Text = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
+_Pattern = Annotated[str, msgspec.Meta(max_length=limits.TOPIC_LENGTH)]
 _Schema = Annotated[bytes, msgspec.Meta(max_length=limits.SCHEMA_MAX)]
 _EndpointCount = msgspec.Meta(max_length=limits.ENDPOINTS_PER_SERVICE)
 

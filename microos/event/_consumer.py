@@ -88,7 +88,7 @@ class DeadLetter(msgspec.Struct, frozen=True):
             **record.metadata,
             FAILED_ID: id_of(record, self.found.position),
             FAILED_GROUP: group,
-            FAILED_REASON: self.why[: limits.EVENT_TEXT],
+            FAILED_REASON: self.why[: limits.EVENT_STRING_LENGTH],
             FAILED_ATTEMPTS: str(self.attempts),
         }
         return msgspec.structs.replace(
@@ -248,7 +248,7 @@ class ConsumerCore:
         """Return (the position to read after, the partitions to read as bits), if there is room."""
         after, partitions = inf, 0
         self._lacks_read = False
-        has_room = self._bytes < limits.EVENTS_OPEN_BYTES
+        has_room = self._bytes < limits.EVENTS_PENDING_BYTES
         for each in self._partitions.values():  # There are 64, and this is done for each event.
             # `read_until` does not apply to partitions that are not read.
             each.is_read = (has_room and not each.open and not each.leaves) or self._can_read(each)
@@ -275,25 +275,25 @@ class ConsumerCore:
 
     def _can_read(self, partition: _PartitionCursor) -> bool:
         # One that had no room is read again once there is room for many events.
-        most = limits.EVENTS_OPEN if partition.is_read else limits.EVENTS_OPEN // 2
+        most = limits.EVENTS_PENDING if partition.is_read else limits.EVENTS_PENDING // 2
         return (
             not partition.leaves
             and len(partition.open) < most
-            and self._bytes < limits.EVENTS_OPEN_BYTES
+            and self._bytes < limits.EVENTS_PENDING_BYTES
         )
 
     def _room(self, key: int) -> int:
         """Return how many further events of a key may be in memory."""
         queue = self._queues.get(key) if self._ordered else None
         if queue is None:
-            return limits.EVENTS_OPEN_KEY
+            return limits.EVENTS_PENDING_PER_KEY
         has_failed = queue[0].attempts > queue[0].is_running
-        return 0 if has_failed else limits.EVENTS_OPEN_KEY - len(queue)
+        return 0 if has_failed else limits.EVENTS_PENDING_PER_KEY - len(queue)
 
     def _needs_more(self, key: int) -> bool:
         """Return whether it is time to read the next events of a key that is behind."""
         # Each time, the events of other keys are read again, too. So it is not done for a few.
-        return self._room(key) >= limits.EVENTS_OPEN_KEY // 2
+        return self._room(key) >= limits.EVENTS_PENDING_PER_KEY // 2
 
     def offer(self, found: StoredEvent) -> None:
         """Add the next event that was read."""

@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar, overload
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_count, require_seconds, require_text
+from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread, in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator
@@ -192,11 +192,11 @@ class Events(Handle):
         """
         # Dead letters need a longer topic and further metadata.
         for name, text in (("key", key), ("id", id), ("content_type", content_type)):
-            require_text(name, text)
-            if len(text) > limits.EVENT_TEXT // 2:
+            require_str(name, text)
+            if len(text) > limits.EVENT_STRING_LENGTH // 2:
                 raise LimitError(
                     f"cannot publish to {topic!r}: its {name} has {len(text)} characters, and the "
-                    f"limit is {limits.EVENT_TEXT // 2}"
+                    f"limit is {limits.EVENT_STRING_LENGTH // 2}"
                 )
         if not isinstance(metadata, Mapping):
             raise TypeError(f"metadata must be a dict of texts, found {metadata!r}")
@@ -206,12 +206,12 @@ class Events(Handle):
                 f"{limits.EVENT_METADATA_PAIRS - 4}"
             )
         for name, text in metadata.items():
-            require_text("a name of metadata", name)
-            require_text(f"metadata {name!r}", text)
-            if max(len(name), len(text)) > limits.EVENT_TEXT:
+            require_str("a name of metadata", name)
+            require_str(f"metadata {name!r}", text)
+            if max(len(name), len(text)) > limits.EVENT_STRING_LENGTH:
                 raise LimitError(
                     f"cannot publish to {topic!r}: the metadata {name[:40]!r} is longer than "
-                    f"{limits.EVENT_TEXT} characters"
+                    f"{limits.EVENT_STRING_LENGTH} characters"
                 )
         if content_type:
             data = value.encode() if isinstance(value, str) else value
@@ -320,8 +320,8 @@ class Events(Handle):
             UnauthorizedError: This program may not read it.
         """
         check_patterns([topic])
-        require_text("key", key)
-        require_text("origin", origin)
+        require_str("key", key)
+        require_str("origin", origin)
         require_read(self._access, [topic])
         require_seconds("since", since)
         require_seconds("until", until)
@@ -344,7 +344,7 @@ class Events(Handle):
 
     async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:
         """Return all events with a key, of all topics, in the order in which they were stored."""
-        require_text("key", key)
+        require_str("key", key)
         if not key:
             raise ValueError("chain: the key is empty; events without a key have no chain")
         pages = _PageIterator(self, EventFilter(key=key))
@@ -601,7 +601,7 @@ class Topic(Handle, Generic[T]):
         if after is not None:
             require_count("after", after)
         for name, text in (metadata or {}).items():
-            require_text(f"metadata {name!r}", text)
+            require_str(f"metadata {name!r}", text)
         selection = EventFilter(
             (self.name,), origin=origin, since=since or 0.0, metadata=dict(metadata or {})
         )

@@ -32,8 +32,8 @@ from microos.raft.machine import TypedMachine
 
 NUMBER = 4
 
-_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_TEXT)]
-_Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_TEXT)]
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH)]
+_Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 _Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
@@ -56,13 +56,15 @@ class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
     partition: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS)]
     position: _Position
     """All events up to here are handled, except the open ones."""
-    open: Annotated[tuple[UnackedEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_OPEN)] = ()
+    open: Annotated[
+        tuple[UnackedEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_PENDING)
+    ] = ()
     crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
     """How many owners in a row, up to two, lost their session with events in doubt."""
     gives: bool = False
     """The owner gives the partition back."""
     later: Annotated[
-        tuple[tuple[int, _Position], ...], msgspec.Meta(max_length=4 * limits.EVENTS_OPEN)
+        tuple[tuple[int, _Position], ...], msgspec.Meta(max_length=4 * limits.EVENTS_PENDING)
     ] = ()
     """Hashes of keys that are behind, and the position up to which their events are handled."""
 
@@ -243,9 +245,9 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 "use another group, or stop those members",
                 reason="exists",
             )
-        if len(group.members) >= limits.EVENT_MEMBERS_MAX:
+        if len(group.members) >= limits.EVENT_CONSUMERS_MAX:
             raise LimitError(
-                f"group {body.group!r} already has {limits.EVENT_MEMBERS_MAX} members",
+                f"group {body.group!r} already has {limits.EVENT_CONSUMERS_MAX} members",
                 reason="count",
             )
         if group.member(member) is None:

@@ -207,8 +207,8 @@ class EventLog:
                 missing += 1
                 continue
             indexes = chunk.indexes(after, reverse=reverse)
-            for begin in range(0, len(indexes), limits.EVENTS_TOGETHER):
-                part = indexes[begin : begin + limits.EVENTS_TOGETHER]
+            for begin in range(0, len(indexes), limits.EVENT_BATCH_SIZE):
+                part = indexes[begin : begin + limits.EVENT_BATCH_SIZE]
                 if take(chunk.select(selection, part)):
                     return missing
                 await trio.lowlevel.checkpoint()

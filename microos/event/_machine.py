@@ -22,7 +22,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.hashing import xxh3
-from microos._base.types import SessionId, packed
+from microos._base.types import SessionId, pack_position
 from microos.errors import LimitError, OverloadedError
 from microos.event._chunk import EventChunk, decode_chunk
 from microos.event._ids import IdWindow, IdWindowSnapshot
@@ -50,7 +50,7 @@ _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Append events to the log, all or none."""
 
-    records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENTS_TOGETHER)]
+    records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
 
 
 class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -65,9 +65,9 @@ class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
 class Retention(msgspec.Struct, frozen=True, array_like=True):
     """How long and how many events are kept."""
 
-    seconds: int = limits.EVENTS_KEPT_SECONDS
+    seconds: int = limits.EVENT_RETENTION_SECONDS
     """Older events are removed."""
-    size: int = limits.EVENTS_KEPT_BYTES
+    size: int = limits.EVENT_RETENTION_BYTES
     """If all events have more bytes, the oldest ones are removed."""
     quotas: dict[str, int] = {}
     """Most bytes of single topics. Further events of such a topic are refused."""
@@ -230,7 +230,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
                 repeated.append(len(positions))
                 positions.append(known)
                 continue
-            position = self.last = max(packed(stamp.epoch, stamp.index), self.last + 1)
+            position = self.last = max(pack_position(stamp.epoch, stamp.index), self.last + 1)
             positions.append(position)
             if event.id:
                 self._ids.add(event.topic, event.id, position, stamp.time)

@@ -25,7 +25,7 @@ FAILED_ATTEMPTS = "microos.attempts"
 FAILED_ID = "microos.id"
 """The id of the event that the group has failed to handle."""
 
-_Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_TEXT)]
+_Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 
 
 class Event(msgspec.Struct, Generic[T], frozen=True):
@@ -58,7 +58,7 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
 class EventRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An event in the log. Its position is kept beside it."""
 
-    topic: Annotated[str, msgspec.Meta(min_length=1, max_length=limits.EVENT_TEXT)]
+    topic: Annotated[str, msgspec.Meta(min_length=1, max_length=limits.EVENT_STRING_LENGTH)]
     key: _Text
     id: _Text
     """Empty if the publisher gave none. The position then serves as the id."""

@@ -178,7 +178,7 @@ class RedisLog:
         """Send all requests, those together that have come in the meantime."""
         while self._requests:
             requests, size = [], 0
-            while self._requests and size < limits.EVENTS_TOGETHER_BYTES:
+            while self._requests and size < limits.EVENT_BATCH_BYTES:
                 request = self._requests.popleft()
                 request.is_sent = True
                 requests.append(request)
@@ -220,7 +220,7 @@ class RedisLog:
         for data in records:
             record = decode_record(data)
             keys.append(f"{self._ids}:{record.topic}\0{record.id}" if record.id else self._stream)
-        kept = (WINDOW // 1000, limits.EVENTS_KEPT_SECONDS, limits.EVENTS_KEPT_BYTES)
+        kept = (WINDOW // 1000, limits.EVENT_RETENTION_SECONDS, limits.EVENT_RETENTION_BYTES)
         return ("EVAL", PUBLISH, len(keys), *keys, *kept, *records)
 
     async def keep(self, command: SetRetention, *, timeout: float) -> Retention:
@@ -245,7 +245,8 @@ class RedisLog:
             self._client.hset(self._state, mapping=changes)
         seconds, size = self._client.hmget(self._state, "seconds", "size")
         return Retention(
-            int(seconds or limits.EVENTS_KEPT_SECONDS), int(size or limits.EVENTS_KEPT_BYTES)
+            int(seconds or limits.EVENT_RETENTION_SECONDS),
+            int(size or limits.EVENT_RETENTION_BYTES),
         )
 
     # Reading.

@@ -92,7 +92,7 @@ def in_batches(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -
         records = records_of(item)
         added = sum(map(len, records))
         count, size = count + len(records), size + added
-        if part and (count > limits.EVENTS_TOGETHER or size > limits.EVENTS_TOGETHER_BYTES):
+        if part and (count > limits.EVENT_BATCH_SIZE or size > limits.EVENT_BATCH_BYTES):
             yield part
             part, count, size = [], len(records), added
         part.append(item)

@@ -16,7 +16,7 @@ from typing import Literal
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_text
+from microos._base.arguments import require_str
 from microos._security.access import Authorizer
 
 PLATFORM_PREFIX = "microos."
@@ -106,10 +106,10 @@ def require_read(access: Authorizer, patterns: Sequence[str]) -> None:
 
 
 def _check(text: str, what: str) -> None:
-    require_text(what, text)
-    if not all(text.split(".")) or len(text) > limits.TOPIC_TEXT:
+    require_str(what, text)
+    if not all(text.split(".")) or len(text) > limits.TOPIC_LENGTH:
         raise ValueError(
-            f"{what} is words joined by dots, with at most {limits.TOPIC_TEXT} characters; "
+            f"{what} is words joined by dots, with at most {limits.TOPIC_LENGTH} characters; "
             f"found {text!r}"
         )
 

@@ -26,7 +26,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.arguments import require_text
+from microos._base.arguments import require_str
 from microos._base.codec import Decoder, encode, type_name
 from microos._base.handle import in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator, Release
@@ -277,7 +277,7 @@ class MessageBus:
                         else:
                             alone.append((target,))
             found = (*alone, *map(tuple, groups.values()))
-            if len(self._targets) >= limits.TOPICS_KNOWN:
+            if len(self._targets) >= limits.TOPIC_CACHE_SIZE:
                 self._targets.clear()
             self._targets[topic] = found
         return found
@@ -440,7 +440,7 @@ class MessageBus:
     def subscribe(self, *patterns: str, type: Any, group: str) -> MessageReader[Any]:
         """Return a reader of the messages to these topics."""
         check_patterns(patterns)
-        require_text("group", group)
+        require_str("group", group)
         subscription = Subscription(f"{SERVICE}.{next(self._numbers)}", patterns, group)
         return MessageReader(self, subscription, type)
 

@@ -28,7 +28,7 @@ from typing import Any
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.types import Address, NodeId, Random
+from microos._base.types import Address, NodeId, RandomSource
 from microos.errors import LimitError, RejectedError
 from microos.gossip import notes
 from microos.gossip.exchange import Exchange
@@ -85,7 +85,7 @@ class Gossip:
         me: LocalMember,
         *,
         settings: GossipSettings,
-        random: Random,
+        random: RandomSource,
         now: float,
         wall_ms: int,
         remembered: MemberFile | None = None,
@@ -487,15 +487,15 @@ class Gossip:
 
 def _check_me(me: LocalMember) -> None:
     name_size, labels_size = len(me.name.encode()), len(encode(me.labels))
-    if not 0 < name_size <= limits.NAME_TEXT:
+    if not 0 < name_size <= limits.NAME_LENGTH:
         raise LimitError(
-            f"the node name {me.name[:40]!r} has {name_size} bytes; use 1..{limits.NAME_TEXT}",
+            f"the node name {me.name[:40]!r} has {name_size} bytes; use 1..{limits.NAME_LENGTH}",
             reason="size",
         )
-    if labels_size > limits.LABEL_TEXT or len(me.labels) > 64:
+    if labels_size > limits.LABEL_LENGTH or len(me.labels) > 64:
         raise LimitError(
             f"node {me.name!r} has {len(me.labels)} labels of {labels_size} bytes, but at most 64 "
-            f"labels and {limits.LABEL_TEXT} bytes are allowed; use fewer or shorter labels",
+            f"labels and {limits.LABEL_LENGTH} bytes are allowed; use fewer or shorter labels",
             reason="size",
         )
 

@@ -45,7 +45,7 @@ Counter = Annotated[Incarnation, Meta(ge=0, le=2**62)]
 
 Node = Annotated[NodeId, Meta(min_length=1, max_length=32)]
 Boot = Annotated[BootId, Meta(ge=0)]
-Name = Annotated[str, Meta(max_length=limits.NAME_TEXT)]
+Name = Annotated[str, Meta(max_length=limits.NAME_LENGTH)]
 Host = Annotated[str, Meta(max_length=255)]
 Text = Annotated[str, Meta(max_length=255)]
 Age = Annotated[float, Meta(ge=0.0, le=1e9)]

@@ -43,7 +43,7 @@ class Outbox:
     """Collects effects."""
 
     def __init__(self, datagram_size: int) -> None:
-        self.room = datagram_size - limits.DATAGRAM_HEAD - limits.DATAGRAM_TAG - HEADER_SIZE
+        self.room = datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG - HEADER_SIZE
         """Maximum bytes of messages in one packet."""
         self._messages: dict[Address, list[bytes]] = {}
         self._packets: list[tuple[Address, bytes]] = []

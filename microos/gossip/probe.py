@@ -21,7 +21,7 @@ from enum import IntEnum
 
 import msgspec
 
-from microos._base.types import Address, BootId, NodeId, Random
+from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos.settings import GossipSettings
 
 SAMPLES_MAX = 32
@@ -106,7 +106,7 @@ class Relay(msgspec.Struct):
 class Schedule:
     """Chooses the target of each period."""
 
-    def __init__(self, random: Random) -> None:
+    def __init__(self, random: RandomSource) -> None:
         self._random = random
         self._rotation: list[NodeId] = []
         self._position = 0

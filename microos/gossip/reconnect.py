@@ -18,7 +18,7 @@ from math import ceil
 import msgspec
 
 from microos._base.backoff import Backoff, jittered
-from microos._base.types import Address, NodeId, Random
+from microos._base.types import Address, NodeId, RandomSource
 
 SEEDS_MAX = 256
 SEED_SPACING = 0.05
@@ -47,7 +47,7 @@ class Seed(msgspec.Struct):
         self.wanted_since = now
         self.retries = 0
 
-    def next_delay(self, now: float, interval: float, random: Random) -> float:
+    def next_delay(self, now: float, interval: float, random: RandomSource) -> float:
         """Return the delay before the next dial [s]. It doubles up to a bound; jitter is 20 %."""
         eager = now - self.wanted_since < EAGER_TIME
         backoff = Backoff(FIRST_DELAY, min(EAGER_DELAY_MAX, interval))

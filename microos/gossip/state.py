@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.types import Address, BootId, Incarnation, NodeId, Random
+from microos._base.types import Address, BootId, Incarnation, NodeId, RandomSource
 from microos.gossip import notes
 from microos.gossip.awareness import Awareness
 from microos.gossip.broadcast import MESSAGES_MAX, Queue, Subject, pack, retransmit_limit
@@ -94,7 +94,7 @@ class GossipState:
         me: LocalMember,
         *,
         settings: GossipSettings,
-        random: Random,
+        random: RandomSource,
         now: float,
         wall_ms: int,
         remembered: MemberFile | None,

@@ -19,7 +19,7 @@ import msgspec.inspect
 
 from microos._admin.operations.service_statistics import signature_of
 from microos._admin.parameters import UnixTime
-from microos._base.fields import docstrings
+from microos._base.fields import field_docstrings
 from microos._node.node import Node
 from microos.http._endpoint import ETAG, HttpBinding
 from microos.http._events import BATCH, EVENT, JSON
@@ -172,7 +172,7 @@ def _structs(info: Any) -> Iterator[type]:
 
 @cache
 def _field_descriptions(struct: type) -> list[tuple[str, str]]:
-    return list(docstrings(struct))
+    return list(field_docstrings(struct))
 
 
 def _add_endpoints(schemas: Schema, endpoints: Mapping[str, Schema]) -> None:

@@ -27,7 +27,7 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_text
+from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import type_name
 from microos._base.handle import (
     Executor,
@@ -36,7 +36,7 @@ from microos._base.handle import (
     caller_executor,
     in_caller,
     in_node,
-    run_here,
+    run_inline,
 )
 from microos._base.types import Version
 from microos._values import Codec, InvalidValueError, codec_of
@@ -97,10 +97,10 @@ class Bucket(Handle, Generic[T]):
 
     def __init__(self, options: BucketOptions) -> None:
         name, type, ttl, consistency, timeout = options
-        require_text("a bucket name", name)
-        if not name or "\0" in name or len(name.encode()) > limits.KV_BUCKET_TEXT:
+        require_str("a bucket name", name)
+        if not name or "\0" in name or len(name.encode()) > limits.KV_BUCKET_LENGTH:
             raise ValueError(
-                f"a bucket name has 1 to {limits.KV_BUCKET_TEXT} bytes and no zero byte, "
+                f"a bucket name has 1 to {limits.KV_BUCKET_LENGTH} bytes and no zero byte, "
                 f"found {name!r}"
             )
         self.name = name
@@ -232,7 +232,7 @@ class Bucket(Handle, Generic[T]):
             if not page.names:
                 page = await self._find(start, last, wait)
             # A server returns all its names at once. Their values may not fit into the memory.
-            names, rest = page.names[: limits.KV_TOGETHER_MAX], page.names[limits.KV_TOGETHER_MAX :]
+            names, rest = page.names[: limits.KV_BULK_KEYS], page.names[limits.KV_BULK_KEYS :]
             keys: Any = [self._text_of(name) for name in names] if as_text else names
             by_key = dict(zip(keys, names, strict=True))
             found = await self._read_values(by_key, self._is_one(None), wait)
@@ -479,7 +479,7 @@ class Bucket(Handle, Generic[T]):
         It is an `update`, with the same arguments and errors: each call that returns has counted
         exactly once. After an `UncertainError` it has counted once or not at all.
         """
-        executor = run_here if self._codec.is_primitive else caller_executor()
+        executor = run_inline if self._codec.is_primitive else caller_executor()
         return await in_node(self._update(key, lambda n: n + amount, 0, ttl, timeout, executor))
 
     async def expire(self, key: str | bytes, ttl: float, *, timeout: float | None = None) -> bool:
@@ -499,7 +499,7 @@ class Bucket(Handle, Generic[T]):
             return pack(NO_VERSION, end=left, flags=0, value=value_of(entry))
 
         try:
-            await self._change(_key(key), with_ttl, self._wait(timeout), run_here)
+            await self._change(_key(key), with_ttl, self._wait(timeout), run_inline)
         except _NoValue:
             return False
         return True
@@ -607,7 +607,7 @@ def batches(
     start = size = 0
     for end, (key, value) in enumerate(values, 1):
         size += len(key) + len(value)
-        if end - start == limits.KV_TOGETHER_MAX or size >= size_max or end == len(values):
+        if end - start == limits.KV_BULK_KEYS or size >= size_max or end == len(values):
             yield values[start:end], size
             start, size = end, 0
 

@@ -24,7 +24,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import Decoder
 from microos._base.hashing import xxh3
-from microos._base.types import unpacked
+from microos._base.types import unpack_position
 from microos._cluster.consensus.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
@@ -69,7 +69,7 @@ _Revision = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Get(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    names: Annotated[Sequence[Name], msgspec.Meta(max_length=limits.KV_TOGETHER_MAX)]
+    names: Annotated[Sequence[Name], msgspec.Meta(max_length=limits.KV_BULK_KEYS)]
 
 
 class Find(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -178,7 +178,7 @@ class DurableStore:
     async def get(self, names: Sequence[bytes], wait: float) -> list[bytes | None]:
         """Return the entries of keys, waiting up to `wait` seconds for each response."""
         entries: list[bytes | None] = []
-        while rest := names[len(entries) : len(entries) + limits.KV_TOGETHER_MAX]:
+        while rest := names[len(entries) : len(entries) + limits.KV_BULK_KEYS]:
             response = await self._reads.ask(Get(rest), self._clock.now() + wait)
             entries += response.entries[: len(rest)]
         return entries
@@ -322,7 +322,7 @@ class DurableStore:
                         break
                 return ReadResponse(entries)
             case Find(prefix, after):
-                return ReadResponse(names=machine.find(prefix, after, limits.KV_TOGETHER_MAX))
+                return ReadResponse(names=machine.find(prefix, after, limits.KV_BULK_KEYS))
             case EndTurn(name):
                 self._turns.end(name)
                 return ReadResponse()
@@ -344,7 +344,7 @@ class DurableStore:
             with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
                 await self._applied.wait()
         revision = self.machine.revision
-        is_same_epoch = unpacked(after)[0] == unpacked(revision)[0]
+        is_same_epoch = unpack_position(after)[0] == unpack_position(revision)[0]
         if not (is_same_epoch and self._recent_after <= after <= revision):
             return ChangedKeys(revision, None)
         hashes = []

@@ -147,7 +147,7 @@ class DurableBucket(Bucket[T]):
             last = self._prefix + after if after else b""
             names = await self._store.find(self._prefix + prefix, last, deadline)
         keys = [name.removeprefix(self._prefix) for name in names]
-        return Page(keys, len(keys) < limits.KV_TOGETHER_MAX)
+        return Page(keys, len(keys) < limits.KV_BULK_KEYS)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         # The read that follows reports an error, and checks the access rules again.

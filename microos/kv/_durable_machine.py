@@ -22,7 +22,7 @@ import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
-from microos._base.types import SessionId, packed, unpacked
+from microos._base.types import SessionId, pack_position, unpack_position
 from microos.errors import LimitError
 from microos.raft.entry import Stamp
 from microos.raft.machine import TypedMachine
@@ -53,14 +53,14 @@ _Value = Annotated[bytes, msgspec.Meta(max_length=limits.KV_VALUE_MAX)]
 Entry = Annotated[bytes, msgspec.Meta(min_length=HEAD)]
 _Version = Annotated[bytes, msgspec.Meta(min_length=VERSION, max_length=VERSION)]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-_Bucket = Annotated[str, msgspec.Meta(max_length=limits.KV_BUCKET_TEXT)]
+_Bucket = Annotated[str, msgspec.Meta(max_length=limits.KV_BUCKET_LENGTH)]
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Set or delete keys atomically."""
 
     items: Annotated[
-        tuple[tuple[Name, _Value | None], ...], msgspec.Meta(max_length=limits.KV_TOGETHER_MAX)
+        tuple[tuple[Name, _Value | None], ...], msgspec.Meta(max_length=limits.KV_BULK_KEYS)
     ]
     """Names with their new values; None deletes."""
     ttl: _Number | None = 0
@@ -135,9 +135,9 @@ class DurableMachine(TypedMachine[Command, Result, _State]):
         self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
     ) -> Result:
         log_time = stamp.time // 1000
-        if unpacked(self.revision)[0] == stamp.epoch:
+        if unpack_position(self.revision)[0] == stamp.epoch:
             self.clock += max(0, log_time - self._log_time)
-        self.revision, self._log_time = packed(stamp.epoch, stamp.index), log_time
+        self.revision, self._log_time = pack_position(stamp.epoch, stamp.index), log_time
         touched: list[bytes] = []
         while self._expiries and self._expiries[0][0] <= self.clock and len(touched) < EXPIRED_MAX:
             touched.append(self._expiries[0][1])
@@ -256,7 +256,7 @@ class DurableNames(TypedMachine[Declare, Written, list[str]]):
                 reason="count",
             )
         self.names |= {command.bucket}
-        return Written(packed(stamp.epoch, stamp.index))
+        return Written(pack_position(stamp.epoch, stamp.index))
 
     def dump(self) -> list[str]:
         return sorted(self.names)

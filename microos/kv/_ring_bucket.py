@@ -69,8 +69,8 @@ class RingBucket(Bucket[T]):
     ) -> Sequence[bytes | None]:
         self._check("kv.read")
         entries: list[Any] = []
-        for start in range(0, len(keys), limits.KV_TOGETHER_MAX):
-            some = keys[start : start + limits.KV_TOGETHER_MAX]
+        for start in range(0, len(keys), limits.KV_BULK_KEYS):
+            some = keys[start : start + limits.KV_BULK_KEYS]
             entries += await self._read_together(some, one, wait)
         return entries
 
@@ -154,7 +154,7 @@ class RingBucket(Bucket[T]):
     ) -> Sequence[Version | MicroosError]:
         self._check("kv.write")
         results: list[Any] = []
-        for some, size in batches(values, limits.KV_TOGETHER_BYTES):
+        for some, size in batches(values, limits.KV_BULK_BYTES):
             deadline = self._driver.deadline_after(wait)
             begin = [self._writing(key, value, left, None, one, deadline) for key, value in some]
             results += await self._driver.run_all(f"put_many {self.name}", begin, deadline, size)

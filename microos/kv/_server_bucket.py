@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeVar, cast, overload
 
 import trio
 
-from microos._base.handle import Executor, Handle, run_here
+from microos._base.handle import Executor, Handle, run_inline
 from microos._base.types import Version
 from microos._cluster.combiner import CONFLICT_BACKOFF
 from microos._portal.proxy import Bridge, Proxy, make_proxy
@@ -232,7 +232,7 @@ class ServerBucket(Bucket[T]):
         return known
 
     async def _pause(self, seconds: float) -> None:
-        if self._run_blocking is run_here:
+        if self._run_blocking is run_inline:
             time.sleep(seconds)  # noqa: ASYNC251 - a bucket for threads has no event loop
         elif trio.lowlevel.in_trio_task():
             await trio.sleep(seconds)
@@ -311,4 +311,4 @@ class ServerBuckets:
 
     def blocking_bucket(self, name: str, type: Any = Any, *, ttl: float | None = None) -> Any:
         """Return a bucket for threads: the same methods, which block."""
-        return _Blocking().wrap(ServerBucket(self._server, run_here, name, type, ttl))
+        return _Blocking().wrap(ServerBucket(self._server, run_inline, name, type, ttl))

@@ -129,7 +129,7 @@ def newest(lines: Iterable[Line], limit: int) -> list[Line]:
     size = 0
     for line in lines:
         size += line.size
-        if len(found) >= limit or size > limits.LOG_ANSWER_MAX:
+        if len(found) >= limit or size > limits.LOG_RESPONSE_MAX:
             break
         found.append(line)
     return found[::-1]

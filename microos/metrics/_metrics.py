@@ -18,7 +18,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode_in_order
-from microos._base.exceptions import by_name
+from microos._base.exceptions import error_from_name
 from microos._base.handle import Handle
 from microos._base.types import BootId
 from microos._cluster.calls.broadcast import call_all
@@ -226,7 +226,7 @@ class Metrics(Handle):
             member.boot for member in self._kernel.members.all() if member.state is State.ALIVE
         }
         counters, ended = self._counters.get(name, {}), {}
-        left = limits.SERIES_ENDED_MAX
+        left = limits.SERIES_RETIRED_MAX
         for process in reversed(list(counters)):  # The newest first.
             if process not in alive:
                 left -= len(counters[process].samples)
@@ -286,7 +286,7 @@ class Metrics(Handle):
 def _with_outcome(calls: EndpointCalls, outcome: str) -> Distribution:
     if outcome == "ok":
         return calls.success
-    was_dropped = isinstance(by_name(outcome, "", ""), UnavailableError)
+    was_dropped = isinstance(error_from_name(outcome, "", ""), UnavailableError)
     return calls.dropped if was_dropped else calls.error
 
 

@@ -260,7 +260,7 @@ class Monitor(Handle):
                 times[refused] = max(last, times.get(refused, 0.0))
         refusals = [
             Refusal(**msgspec.structs.asdict(refused), count=count, last=times[refused])
-            for refused, count in counts.most_common(limits.REFUSALS_KEPT)
+            for refused, count in counts.most_common(limits.DENIAL_KINDS_MAX)
         ]
         return FoundRefusals(refusals, missing)
 

@@ -36,7 +36,7 @@ from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
 from microos._cluster.notes import NodeReady
 from microos._telemetry.span_recorder import OWN
-from microos.config._messages import Changed
+from microos.config._messages import DocumentChanged
 from microos.errors import MicroosError
 from microos.event._events import Events
 from microos.gossip.members import Member, State
@@ -99,7 +99,7 @@ class PlatformEvents:
         kernel.telemetry.follow(NodeReady, self._joined)
         kernel.telemetry.follow(BecameLeader, self._leads)
         kernel.telemetry.follow(BreakerMoved, self._breaker_moved)
-        kernel.telemetry.follow(Changed, self._config_changed)
+        kernel.telemetry.follow(DocumentChanged, self._config_changed)
         kernel.telemetry.follow(EpochProposed, self._ring_changed)
         kernel.telemetry.follow(LockLost, self._lock_lost)
         kernel.tasks.on_start(self._run)
@@ -217,7 +217,7 @@ class PlatformEvents:
             value = {"service": service, "node": member.name}
             self._add(f"service.{kind_of_services}", service, value, f"{id}.{service}")
 
-    def _config_changed(self, event: Changed) -> None:
+    def _config_changed(self, event: DocumentChanged) -> None:
         value = {
             "name": event.name,
             "namespace": event.namespace,

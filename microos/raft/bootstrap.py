@@ -33,7 +33,16 @@ import msgspec
 from microos._base.backoff import jittered
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
-from microos._base.types import LEAP, LEAP_INTERVAL, Address, Index, NodeId, Random, Term, is_leap
+from microos._base.types import (
+    LEAP,
+    LEAP_INTERVAL,
+    Address,
+    Index,
+    NodeId,
+    RandomSource,
+    Term,
+    is_leap,
+)
 from microos.raft.entry import Configuration, SnapshotMark
 from microos.settings import RaftSettings
 
@@ -206,7 +215,7 @@ class Bootstrap:
         state: BootstrapState | None,
         *,
         settings: RaftSettings,
-        random: Random,
+        random: RandomSource,
         cluster_id: bytes,
         now: float,
     ) -> None:

@@ -44,7 +44,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from microos._base.types import LEAP, LEAP_INTERVAL, Index, NodeId, Random, Term, is_leap
+from microos._base.types import LEAP, LEAP_INTERVAL, Index, NodeId, RandomSource, Term, is_leap
 from microos.raft import configuration as configurations
 from microos.raft import notes
 from microos.raft.apply_queue import ApplyQueue
@@ -124,7 +124,7 @@ class Raft:
         *,
         applied: Index,
         settings: RaftSettings,
-        random: Random,
+        random: RandomSource,
         now: float,
         grant_after: float = -math.inf,
     ) -> None:

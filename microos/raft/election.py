@@ -23,7 +23,7 @@ import math
 from enum import Enum
 
 from microos._base.backoff import jittered
-from microos._base.types import Index, NodeId, Random, Term
+from microos._base.types import Index, NodeId, RandomSource, Term
 from microos.raft.entry import Configuration, HardState
 from microos.raft.log import Log
 from microos.raft.messages import PreVote, PreVoteAnswer, Vote, VoteAnswer
@@ -46,7 +46,7 @@ class Role(Enum):
     LEADER = "leader"
 
 
-def draw_timeout(timeout_max: float, random: Random) -> float:
+def draw_timeout(timeout_max: float, random: RandomSource) -> float:
     """Return a random timeout in [E/2, E) [s], where E is `timeout_max`."""
     return jittered(timeout_max, (0.5, 1.0), random)
 
@@ -71,7 +71,7 @@ class Timer:
     """The election timer of a member, and the leader lease that it respects."""
 
     def __init__(
-        self, settings: RaftSettings, random: Random, now: float, *, grant_after: float
+        self, settings: RaftSettings, random: RandomSource, now: float, *, grant_after: float
     ) -> None:
         """Start the timer.
 

@@ -12,7 +12,7 @@ from typing import Generic, Protocol, TypeVar, get_args
 import msgspec
 
 from microos._base.codec import Decoder, encode
-from microos._base.exceptions import by_name, name_of
+from microos._base.exceptions import error_from_name, public_error_name
 from microos._base.types import NodeId, SessionId
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.raft.entry import Stamp
@@ -32,7 +32,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
     def to_error(self) -> MicroosError:
         """Return the exception that the submitter of the command raises."""
-        return by_name(self.error, self.message, self.reason)
+        return error_from_name(self.error, self.message, self.reason)
 
 
 def refused(error: str, reason: str, message: str) -> bytes:
@@ -145,7 +145,7 @@ class TypedMachine(ABC, Generic[C, R, S]):
                 "versions",
             )
         except MicroosError as error:
-            result = refused(name_of(error), error.reason, str(error))
+            result = refused(public_error_name(error), error.reason, str(error))
         return Outcome(result, tuple(events))
 
     def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:

@@ -43,7 +43,7 @@ AnyIndex = Annotated[Index, Meta(ge=0, lt=(1 << INDEX_BITS) - ENTRIES_MAX)]
 TIME_MAX = (1 << 62) - 1
 """Latest log time in a received message [µs]."""
 _Command = Annotated[bytes, Meta(max_length=limits.COMMAND_MAX)]
-AnyNode = Annotated[NodeId, Meta(min_length=1, max_length=limits.NAME_TEXT)]
+AnyNode = Annotated[NodeId, Meta(min_length=1, max_length=limits.NAME_LENGTH)]
 
 
 class _VoteRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -25,7 +25,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos._base.types import BootId, NodeId, SessionId, packed
+from microos._base.types import BootId, NodeId, SessionId, pack_position
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import Command, Stamp, decode_command
 from microos.raft.machine import Refused, refused
@@ -222,12 +222,12 @@ class Sessions:
             return result  # The command closed its own session.
         assert command.sequence > record.answered
         assert command.sequence not in record.kept
-        if len(result) > limits.RESULT_KEPT_MAX:
+        if len(result) > limits.CACHED_RESULT_MAX:
             result = refused(
                 "UncertainError",
                 "size",
                 f"the command was applied, but its result of {len(result)} bytes exceeds the "
-                f"limit of {limits.RESULT_KEPT_MAX} bytes",
+                f"limit of {limits.CACHED_RESULT_MAX} bytes",
             )
         record.kept[command.sequence] = result
         return result
@@ -261,7 +261,7 @@ class Sessions:
                 "queue_full",
                 f"expected at most {limits.SESSIONS_MAX} sessions; try again once some have ended",
             ), tuple(ended)
-        session = SessionId(packed(stamp.epoch, stamp.index))
+        session = SessionId(pack_position(stamp.epoch, stamp.index))
         info = SessionInfo(command.ttl, command.node, command.boot)
         self._infos[session] = info
         self._sessions[session] = _Session()

@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 
 from microos._base import limits
-from microos._base.deadlines import Deadlines
-from microos._base.types import BootId, NodeId, Random, Revision, Version, is_in_region
+from microos._base.deadlines import DeadlineQueue
+from microos._base.types import BootId, NodeId, RandomSource, Revision, Version, is_in_region
 from microos.errors import (
     MicroosError,
     RemoteProtocolError,
@@ -153,7 +153,7 @@ class StoreCore:
         me: Owner,
         settings: KvSettings,
         *,
-        random: Random,
+        random: RandomSource,
         now: float,
         wall: float,
         last_operation: int = 0,
@@ -189,7 +189,7 @@ class StoreCore:
         self._number = last_operation
         self._token = 0
         self._operations: dict[int, Operation] = {}
-        self._timers: Deadlines[int] = Deadlines()
+        self._timers: DeadlineQueue[int] = DeadlineQueue()
         self._armed: dict[int, float] = {}
         self._asked: dict[int, tuple[Operation, Owner, int] | tuple[Requester, Owner, None]] = {}
         self._queues: dict[tuple[int, bytes], deque[ConditionalWrite]] = {}

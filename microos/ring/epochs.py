@@ -288,7 +288,7 @@ def _refusal(state: RingState, command: Propose) -> Denied | None:
     if not all(is_sound(member) for member in members):
         return _bad_request(
             f"members with a node, a boot, a weight of 1..{limits.RING_WEIGHT_MAX} "
-            f"and a zone of at most {limits.LABEL_TEXT} bytes, with its region or none"
+            f"and a zone of at most {limits.LABEL_LENGTH} bytes, with its region or none"
         )
     if any(owner in proposed for owner in command.gone):
         return _bad_request("gone owners that are not members")
@@ -306,10 +306,10 @@ def _refusal(state: RingState, command: Propose) -> Denied | None:
 def is_sound(member: Member) -> bool:
     """Return whether every field of a member is within its range."""
     return (
-        0 < len(member.node.encode()) <= limits.NAME_TEXT
+        0 < len(member.node.encode()) <= limits.NAME_LENGTH
         and 0 < member.boot < 1 << 64
         and 1 <= member.weight <= limits.RING_WEIGHT_MAX
-        and len(member.zone.encode()) <= limits.LABEL_TEXT
+        and len(member.zone.encode()) <= limits.LABEL_LENGTH
         and member.region in ("", region_of(member.zone))
         and 0 <= member.incarnation < 1 << 63
     )
@@ -400,8 +400,8 @@ def _gone(state: RingState, command: Gone, revision: Revision) -> Applied:
 
 
 def _pause(state: RingState, command: Pause, revision: Revision) -> Applied:
-    if not 0 < len(command.reason) <= limits.LABEL_TEXT:
-        return Applied(state, _bad_request(f"a reason of 1..{limits.LABEL_TEXT} characters"))
+    if not 0 < len(command.reason) <= limits.LABEL_LENGTH:
+        return Applied(state, _bad_request(f"a reason of 1..{limits.LABEL_LENGTH} characters"))
     if state.paused == command.reason:
         return Applied(state, _done(state))
     after = msgspec.structs.replace(state, revision=revision, paused=command.reason)

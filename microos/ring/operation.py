@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from microos._base.backoff import Backoff
-from microos._base.types import NodeId, Random, Version
+from microos._base.types import NodeId, RandomSource, Version
 from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
 from microos.ring.entry import incoming, is_newer, is_tombstone, outgoing
 from microos.ring.messages import Answer, AnyAnswer, Code, Request
@@ -41,7 +41,7 @@ class OperationContext(Protocol):
 
     me: Owner
     stamps: VersionClock
-    random: Random
+    random: RandomSource
     writer: int
     """The part of this node's id that versions contain."""
     now: float

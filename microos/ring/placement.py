@@ -224,4 +224,4 @@ def digest(members: Iterable[Member], replicas: int) -> int:
     return xxh3(b"".join(parts))
 
 
-assert limits.RING_REPLICAS < 256 and limits.RING_WEIGHT_MAX < 256 and limits.LABEL_TEXT < 256
+assert limits.RING_REPLICAS < 256 and limits.RING_WEIGHT_MAX < 256 and limits.LABEL_LENGTH < 256

@@ -26,7 +26,7 @@ from msgspec import field
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.exceptions import by_name
+from microos._base.exceptions import error_from_name
 from microos._base.types import NodeId, Version
 from microos.errors import OverloadedError
 from microos.ring.conditional_write import uncertain
@@ -153,7 +153,7 @@ class Relay(Operation, eq=False, kw_only=True):
             self.links.forwarder[self._coordinator.node] = owner
         version = number_of(answer.version)
         if answer.error:
-            error = by_name(answer.error, answer.message, answer.reason)
+            error = error_from_name(answer.error, answer.message, answer.reason)
             if version:
                 error.facts["version"] = version
             self.context.finish(self, error)
@@ -273,10 +273,10 @@ class Deduplicator:
         id, writes = self._running.pop(number)
         if writes:
             self._outcomes[id] = result
-        if len(self._outcomes) > limits.KV_OUTCOMES_KEPT:
+        if len(self._outcomes) > limits.KV_OUTCOMES_MAX:
             (node, boot, evicted), _ = self._outcomes.popitem(last=False)
             self._watermarks[node, boot] = max(evicted, self._watermarks.pop((node, boot), 0))
-            if len(self._watermarks) > limits.KV_OUTCOMES_KEPT:
+            if len(self._watermarks) > limits.KV_OUTCOMES_MAX:
                 self._watermarks.popitem(last=False)
         return self._waiting.pop(id)
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
 from microos._base import limits
-from microos._base.types import Random
+from microos._base.types import RandomSource
 from microos.ring.entry import is_conditional, is_evictable, is_tombstone, outgoing, version_of
 from microos.ring.messages import (
     Answer,
@@ -42,7 +42,7 @@ class AntiEntropyContext(Protocol):
     """The part of `StoreCore` that anti-entropy uses."""
 
     replica: Replica
-    random: Random
+    random: RandomSource
 
     def ask_for(self, requester: Requester, owner: Owner, request: Request) -> None:
         """Send a request; its answer goes to `requester.answered`, once."""

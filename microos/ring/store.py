@@ -26,7 +26,7 @@ from typing import Any
 
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
-from microos._base.deadlines import Deadlines
+from microos._base.deadlines import DeadlineQueue
 from microos._base.hashing import xxh3
 from microos.ring.entry import (
     FLAGS,
@@ -92,7 +92,7 @@ class Store:
         self._floors: dict[int, bytes] = {}
         self._slots: dict[int, dict[bytes, bytes]] = {}
         self._digests: dict[int, int] = {}
-        self._ends: Deadlines[tuple[int, bytes]] = Deadlines()
+        self._ends: DeadlineQueue[tuple[int, bytes]] = DeadlineQueue()
         self._names: Any = SortedList()
         """The names of all values, without tombstones."""
         self._evictable: OrderedDict[bytes, int] = OrderedDict()

@@ -13,7 +13,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
 from microos._base import limits
-from microos._base.deadlines import Deadlines
+from microos._base.deadlines import DeadlineQueue
 from microos._base.types import NodeId
 from microos.ring.messages import Code, Watch
 
@@ -47,7 +47,7 @@ class Watchers:
         self._streams: dict[NodeId, ChangeStream] = {}
         self._by_name: dict[bytes, dict[ChangeStream, None]] = {}
         self._count = 0
-        self._timers: Deadlines[ChangeStream] = Deadlines()
+        self._timers: DeadlineQueue[ChangeStream] = DeadlineQueue()
         self.ready: dict[ChangeStream, None] = {}
         """Streams whose waiting poll should return now. Read-only."""
 

@@ -34,7 +34,7 @@ from types import MappingProxyType
 import msgspec
 
 from microos._base.backoff import Backoff
-from microos._base.types import Random
+from microos._base.types import RandomSource
 from microos.router._pick import Candidate
 from microos.router._policy import COOLDOWN_MAX, Breaker
 
@@ -143,7 +143,7 @@ class Circuit:
                 return True
         return False
 
-    def fail(self, now: float, weight: float, random: Random) -> bool:
+    def fail(self, now: float, weight: float, random: RandomSource) -> bool:
         """Count a failure of a call of this generation.
 
         Args:
@@ -163,7 +163,7 @@ class Circuit:
             return True
         return False
 
-    def _open(self, now: float, random: Random) -> None:
+    def _open(self, now: float, random: RandomSource) -> None:
         cooldown = Backoff(self._settings.cooldown, COOLDOWN_MAX, jitter=(0.5, 1.5))
         self.until = now + cooldown.jittered_delay(self._openings, random)
         self._openings += 1
@@ -244,7 +244,11 @@ class Circuits:
     """The circuits of one endpoint, by node."""
 
     def __init__(
-        self, endpoint: str, settings: Breaker, random: Random, observe: Callable[[object], None]
+        self,
+        endpoint: str,
+        settings: Breaker,
+        random: RandomSource,
+        observe: Callable[[object], None],
     ) -> None:
         self._endpoint = endpoint
         self._settings = settings

@@ -21,7 +21,7 @@ from math import inf
 from typing import Any
 
 from microos._base.handle import Executor
-from microos._base.types import Random
+from microos._base.types import RandomSource
 from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor
@@ -75,7 +75,7 @@ class Caller:
     def __init__(
         self,
         kernel: Kernel,
-        random: Random,
+        random: RandomSource,
         endpoint: Callable[[str], EndpointView],
         middleware: Sequence[CallMiddleware],
         timeout: float,

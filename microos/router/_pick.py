@@ -38,7 +38,7 @@ from itertools import islice
 from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.hashing import u64
-from microos._base.types import NodeId, Random
+from microos._base.types import NodeId, RandomSource
 from microos.rpc.messages import Load
 
 CANDIDATES_MAX = 32
@@ -153,7 +153,7 @@ class Pool:
         random: For ties, jitter and exploration.
     """
 
-    def __init__(self, caller: str, random: Random) -> None:
+    def __init__(self, caller: str, random: RandomSource) -> None:
         self._caller = caller
         self._random = random
         self._by_node: dict[str, Candidate] = {}

@@ -26,7 +26,7 @@ Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beye
 from __future__ import annotations
 
 from microos._base.backoff import Backoff
-from microos._base.types import Random
+from microos._base.types import RandomSource
 from microos.errors import (
     LeaseLostError,
     MicroosError,
@@ -89,7 +89,7 @@ class Tries:
         return True
 
     def pause(
-        self, now: float, budget: Budget, random: Random, *, has_others: bool
+        self, now: float, budget: Budget, random: RandomSource, *, has_others: bool
     ) -> float | None:
         """Return how long to wait before the next attempt [s], or None if the call has failed.
 

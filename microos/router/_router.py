@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from microos._base import limits
-from microos._base.handle import Executor, Handle, run_here
+from microos._base.handle import Executor, Handle, run_inline
 from microos._base.types import is_in_region
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.kernel import Kernel
@@ -47,7 +47,7 @@ class Router(Handle):
         middleware: Sequence[CallMiddleware] = (),
         timeout: float,
         zone: str = "",
-        executor: Executor = run_here,
+        executor: Executor = run_inline,
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery

@@ -25,7 +25,7 @@ from typing import Any
 
 import msgspec
 
-from microos._base.arguments import require_text
+from microos._base.arguments import require_str
 from microos._base.codec import encode
 from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import call_all
@@ -109,7 +109,7 @@ class Routes(Handle):
                 no value.
             NoQuorumError, UncertainError: As of `node.config.set`.
         """
-        require_text("service", service)
+        require_str("service", service)
         _, has_conditions, conditions = service.partition("@")
         if has_conditions and not all("=" in condition for condition in conditions.split(",")):
             raise ValueError(

@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from microos._base.arguments import require_text
+from microos._base.arguments import require_str
 from microos.discovery._discovery import Instance
 
 Fallback = Literal["none", "any"]
@@ -35,15 +35,15 @@ class Selection(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.node is not None:
-            require_text("node", self.node)
+            require_str("node", self.node)
         if self.version is not None:
-            require_text("version", self.version)
+            require_str("version", self.version)
         if not isinstance(self.labels, Mapping):
             raise TypeError(
                 f'labels must be a dict such as {{"tier": "gold"}}; found {self.labels!r}'
             )
         for name, value in self.labels.items():
-            require_text(f"the label {name!r}", value)
+            require_str(f"the label {name!r}", value)
 
     def includes(self, instance: Instance) -> bool:
         """Return whether the instance has all these properties."""

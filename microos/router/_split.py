@@ -23,7 +23,7 @@ from collections.abc import Mapping
 import msgspec
 
 from microos._base.hashing import u64
-from microos._base.types import Random
+from microos._base.types import RandomSource
 from microos.discovery._discovery import Instance
 from microos.router._selection import ANY, Selection
 from microos.rpc.metadata import Metadata
@@ -82,7 +82,7 @@ class Split:
         found = Metadata(metadata)
         return all(found.get(key) == value for key, value in self._conditions)
 
-    def choose(self, key: str | None, random: Random) -> Selection:
+    def choose(self, key: str | None, random: RandomSource) -> Selection:
         """Return the instances for one call."""
         point = random.random() if key is None else u64(f"{self.service}:{key}".encode()) / STEPS
         for rule, share in self.shares.items():

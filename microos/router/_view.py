@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from microos._base.types import Random, is_in_region
+from microos._base.types import RandomSource, is_in_region
 from microos.discovery._discovery import Instance
 from microos.errors import (
     CircuitOpenError,
@@ -84,7 +84,7 @@ NO_NODES: Mapping[str, None] = MappingProxyType({})
 class View:
     """One service."""
 
-    def __init__(self, service: str, caller: str, random: Random) -> None:
+    def __init__(self, service: str, caller: str, random: RandomSource) -> None:
         self.service = service
         self.pool = Pool(caller, random)
         self.budget = Budget()
@@ -155,7 +155,7 @@ class View:
         only: Selection | None,
         key: str | None,
         metadata: Mapping[str, str],
-        random: Random,
+        random: RandomSource,
     ) -> Selection | None:
         """Return the instances for a call: those that it selects, or those of a split."""
         split = self.split_of(metadata)
@@ -215,7 +215,7 @@ class EndpointView:
         name: str,
         view: View,
         policy: Policy,
-        random: Random,
+        random: RandomSource,
         observe: Callable[[object], None],
     ) -> None:
         self.name = name

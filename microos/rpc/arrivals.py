@@ -81,8 +81,8 @@ class Arrivals(Generic[First]):
             return Progress.MISSING
         size = len(chunk.data)
         if (
-            self.size_bytes + size > limits.RPC_ARRIVING_MAX
-            or self._total.size_bytes + size > limits.RPC_ARRIVING_TOTAL
+            self.size_bytes + size > limits.RPC_REASSEMBLY_MAX
+            or self._total.size_bytes + size > limits.RPC_REASSEMBLY_TOTAL
         ):
             return Progress.FULL
         body += chunk.data

@@ -196,10 +196,10 @@ class Connection:
                 "needs 0.001 s; nothing was sent, so call again with a longer timeout",
                 reason="deadline",
             )
-        if len(endpoint) > limits.ENDPOINT_TEXT:
+        if len(endpoint) > limits.ENDPOINT_LENGTH:
             raise LimitError(
                 f"the name of endpoint {endpoint[:40]!r}… has {len(endpoint)} characters; use at "
-                f"most {limits.ENDPOINT_TEXT}"
+                f"most {limits.ENDPOINT_LENGTH}"
             )
         if len(body) > limits.RPC_BODY_MAX:
             raise _too_large(f"arguments of {endpoint}", len(body))
@@ -565,7 +565,7 @@ class Connection:
         lane.running += 1
         if frame.size:
             self._partial_calls.deadlines[id] = deadline
-            self._set_running(id, min(deadline, now + limits.RPC_ARRIVING_SECONDS))
+            self._set_running(id, min(deadline, now + limits.RPC_REASSEMBLY_TIMEOUT))
         else:
             self._start_or_hold(frame, frame.body, token, deadline, now)
 
@@ -630,8 +630,8 @@ class Connection:
         progress = self._partial_calls.add(chunk)
         deadline = self._running[chunk.id]
         if progress is Progress.MORE:
-            if deadline - now < limits.RPC_ARRIVING_SECONDS / 2:
-                self._set_running(chunk.id, min(callers, now + limits.RPC_ARRIVING_SECONDS))
+            if deadline - now < limits.RPC_REASSEMBLY_TIMEOUT / 2:
+                self._set_running(chunk.id, min(callers, now + limits.RPC_REASSEMBLY_TIMEOUT))
             return
         found = self._partial_calls.pop(chunk.id)
         assert found is not None
@@ -812,7 +812,7 @@ def _checked(metadata: Mapping[str, str]) -> dict[str, str]:
 def _incomplete(call: Call) -> UnavailableError:
     return UnavailableError(
         f"cannot start {call.endpoint}: its deadline passed before all of its {call.size} bytes "
-        f"arrived, or nothing arrived for {limits.RPC_ARRIVING_SECONDS:g} s; call again with a "
+        f"arrived, or nothing arrived for {limits.RPC_REASSEMBLY_TIMEOUT:g} s; call again with a "
         "longer timeout",
         reason="deadline",
     )
@@ -834,5 +834,5 @@ def _result_too_large(size: int) -> RemoteError:
 
 def _cause(progress: Progress) -> str:
     if progress is Progress.FULL:
-        return f"incomplete bodies already take {limits.RPC_ARRIVING_MAX} bytes"
+        return f"incomplete bodies already take {limits.RPC_REASSEMBLY_MAX} bytes"
     return "a chunk was lost"

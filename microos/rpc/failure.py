@@ -11,7 +11,7 @@ from __future__ import annotations
 from msgspec.structs import asdict
 
 from microos._base.codec import encode
-from microos._base.exceptions import by_name, name_of
+from microos._base.exceptions import error_from_name, public_error_name
 from microos.errors import MicroosError, _causes
 from microos.rpc.messages import (
     CAUSES_MAX,
@@ -68,7 +68,7 @@ def _pack(error: MicroosError, room: int, message_bytes: int) -> Cause:
         after = -1.0
     sendable = _sendable(facts, room)
     return Cause(
-        name_of(error),
+        public_error_name(error),
         _truncate(error.reason, ERROR_TEXT),
         _truncate(error, message_bytes),
         after,
@@ -79,7 +79,7 @@ def _pack(error: MicroosError, room: int, message_bytes: int) -> Cause:
 
 
 def _unpack(packed: Failure | Cause) -> MicroosError:
-    error = by_name(packed.error, packed.message, packed.reason)
+    error = error_from_name(packed.error, packed.message, packed.reason)
     error.facts.update(packed.facts or {})
     error.facts.update(packed.blobs or {})
     if packed.retry_after >= 0.0:

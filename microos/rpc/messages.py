@@ -55,7 +55,7 @@ Id = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Milliseconds = Annotated[int, Meta(ge=0, le=FOREVER_MS)]
 Piece = Annotated[bytes, Meta(max_length=limits.RPC_CHUNK)]
-Endpoint = Annotated[str, Meta(max_length=limits.ENDPOINT_TEXT)]
+Endpoint = Annotated[str, Meta(max_length=limits.ENDPOINT_LENGTH)]
 Metadata = Annotated[
     dict[
         Annotated[str, Meta(max_length=METADATA_KEY_TEXT)],

@@ -20,7 +20,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS, encode, type_name
-from microos._base.exceptions import about_request
+from microos._base.exceptions import mark_as_request_error
 from microos._values import UNTYPED, InvalidValueError, codec_of
 from microos._values.writer import Format
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
@@ -72,9 +72,9 @@ class TypedContract:
         yields: bool = False,
     ) -> None:
         service, _, function = name.rpartition(".")
-        if not service or not function or len(name) > limits.ENDPOINT_TEXT:
+        if not service or not function or len(name) > limits.ENDPOINT_LENGTH:
             raise ValueError(
-                f"an endpoint is named service.function, in at most {limits.ENDPOINT_TEXT} "
+                f"an endpoint is named service.function, in at most {limits.ENDPOINT_LENGTH} "
                 f"characters; found {name!r}"
             )
         if timeout is not None and (math.isnan(timeout) or timeout <= 0):
@@ -269,7 +269,9 @@ class Endpoint(TypedContract):
             )
         if fault:
             message = f"{self.name} was not called: {fault}"
-            raise about_request(RejectedError(message, reason="bad_request", endpoint=self.name))
+            raise mark_as_request_error(
+                RejectedError(message, reason="bad_request", endpoint=self.name)
+            )
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
         """Return the arguments in the body of a call, without those left to their defaults.
@@ -290,7 +292,7 @@ class Endpoint(TypedContract):
             for codec, part in zip(self._codecs, parts, strict=False):
                 arguments.append(codec.decode(part, format, is_foreign=is_json))
         except InvalidValueError as error:
-            raise about_request(self._invalid_argument(len(arguments), error)) from None
+            raise mark_as_request_error(self._invalid_argument(len(arguments), error)) from None
         if self._has_field_defaults:  # Left to itself, the handler would get a `FieldInfo`.
             arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
         return tuple(arguments)
@@ -307,7 +309,9 @@ class Endpoint(TypedContract):
         )
 
     def _wrong_arity(self, problem: str) -> MicroosError:
-        return about_request(self._rejection(f"expected {self._arity}", InvalidValueError(problem)))
+        return mark_as_request_error(
+            self._rejection(f"expected {self._arity}", InvalidValueError(problem))
+        )
 
     @property
     def _arity(self) -> str:

@@ -29,7 +29,7 @@ from typing import Any, TypeVar, get_origin, overload
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_count, require_seconds, require_text
+from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.types import Address
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
 from microos.event._record import Event
@@ -112,15 +112,15 @@ class Service:
         labels: Mapping[str, str] | None = None,
         adaptive_limit: bool = False,
     ) -> None:
-        require_text("the name of a service", name)
-        require_text("the version of a service", version)
+        require_str("the name of a service", name)
+        require_str("the version of a service", version)
         if is_internal(name) and not self._is_reserved:
             raise ValueError(
                 f"the service name {name!r} is reserved for microos itself; choose another name"
             )
-        if not 0 < len(name) <= limits.SERVICE_NAME_TEXT:
+        if not 0 < len(name) <= limits.SERVICE_NAME_LENGTH:
             raise ValueError(
-                f"a service name has 1..{limits.SERVICE_NAME_TEXT} characters; found {name!r}"
+                f"a service name has 1..{limits.SERVICE_NAME_LENGTH} characters; found {name!r}"
             )
         self.name = name
         """The name by which callers find the service."""
@@ -166,8 +166,8 @@ class Service:
         """
         from microos.service._external import address_of, health_check  # Few programs need it.
 
-        require_text("url", url)
-        require_text("health", health)
+        require_str("url", url)
+        require_str("health", health)
         service = cls(name, version=version, labels={**(labels or {}), "url": url})
         service._address = address_of(name, url)
         if health:
@@ -307,7 +307,7 @@ class Service:
         if patterns and callable(patterns[0]):
             raise TypeError(f'{self.name}: write @service.on("topic"), with a topic in parentheses')
         check_patterns(patterns)
-        require_text("group", group)
+        require_str("group", group)
         require_count("attempts", attempts)
         if not 1 <= attempts <= limits.EVENT_ATTEMPTS_MAX:
             raise ValueError(
@@ -326,10 +326,10 @@ class Service:
 
         def declare(handler: Callable[..., Any]) -> Any:
             endpoint = _Subscriber(self.name, handler, timeout)
-            if len(group) > limits.SERVICE_NAME_TEXT:
+            if len(group) > limits.SERVICE_NAME_LENGTH:
                 raise ValueError(
                     f"{endpoint.name}: the name of its group has {len(group)} characters, and the "
-                    f"limit is {limits.SERVICE_NAME_TEXT}; pass a shorter one as `group`"
+                    f"limit is {limits.SERVICE_NAME_LENGTH}; pass a shorter one as `group`"
                 )
             kinds = [parameter.kind for parameter in endpoint.parameters]
             has_streams = endpoint.yields or endpoint.stream_index is not None

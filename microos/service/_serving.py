@@ -4,7 +4,7 @@
 
 An error must tell the caller the truth about *its* request, so only these are sent unchanged:
 
-- an error of microos about the request itself, such as invalid arguments (`about_request`);
+- an error of microos about the request itself, such as invalid arguments (`mark_as_request_error`);
 - a `RejectedError` that the application has created, or whose class it has defined;
 - an `UnavailableError` that middleware creates before the handler has started.
 
@@ -35,7 +35,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.contexts import in_context
-from microos._base.exceptions import about_request, without_groups
+from microos._base.exceptions import mark_as_request_error, unwrap_group
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.activity import activity_context
@@ -276,7 +276,7 @@ def _bind(
             finally:
                 del access.streams[scope.cancel]
         message = f"{name}: the token has expired or was revoked; call again with a new one"
-        raise about_request(UnauthorizedError(message, reason="unauthenticated"))
+        raise mark_as_request_error(UnauthorizedError(message, reason="unauthenticated"))
 
     async def answer(incoming: IncomingCall) -> bytes | Reply:
         identity = None
@@ -333,7 +333,7 @@ async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
         return await chain(call)
     except UnavailableError as error:
         if not has_started and error._origin == "application":
-            about_request(error)
+            mark_as_request_error(error)
         raise
 
 
@@ -457,7 +457,7 @@ class _ErrorBoundary(NamedTuple):
 
     def error_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> MicroosError:
         """Return the error that tells the caller the truth about what a handler has raised."""
-        found = without_groups(error)  # A nursery puts exceptions into groups.
+        found = unwrap_group(error)  # A nursery puts exceptions into groups.
         if isinstance(found, MicroosError) and (
             self.passes_errors_through or _is_for_caller(found)
         ):
@@ -469,7 +469,7 @@ class _ErrorBoundary(NamedTuple):
     def remote_error(self, called: Endpoint, error: Exception | SystemExit) -> RemoteError:
         """Report that a handler raised `error`; return the error for its caller."""
         id, endpoint = self.entropy(ID_BYTES).hex(), called.name
-        cause = without_groups(error)
+        cause = unwrap_group(error)
         # Leave out the frames of microos that called the handler.
         frame = error.__traceback__
         while frame is not None and frame.tb_frame.f_code is not called.handler.__code__:
@@ -477,10 +477,10 @@ class _ErrorBoundary(NamedTuple):
         # `str(error)` may raise too, because it is the user's code. `traceback` handles that.
         explained = traceback.TracebackException(type(error), error, frame or error.__traceback__)
         text = without_pydantic_input(f"{type(cause).__name__}: {text_of(cause)}")
-        text = text[: limits.HANDLER_ERROR_TEXT]
+        text = text[: limits.HANDLER_ERROR_LENGTH]
         # Keep the end: it has the innermost frame and the error itself.
         frames = without_pydantic_input("".join(explained.format()))
-        frames = _sendable(frames)[-limits.TRACEBACK_TEXT :]
+        frames = _sendable(frames)[-limits.TRACEBACK_LENGTH :]
         self.observe("service", HandlerFailed(endpoint, id, text, frames))
         facts: dict[str, object] = {
             "type": f"{type(cause).__module__}.{type(cause).__qualname__}",

@@ -25,7 +25,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos._base.exceptions import without_groups
+from microos._base.exceptions import unwrap_group
 from microos._base.types import FencingToken
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import Activity
@@ -117,10 +117,10 @@ class LeaderTasks:
                     finally:
                         del self._leases[lease]
             except Exception as error:
-                cause = without_groups(error)
-                why = f"{type(cause).__name__}: {text_of(cause)}"[: limits.HANDLER_ERROR_TEXT]
+                cause = unwrap_group(error)
+                why = f"{type(cause).__name__}: {text_of(cause)}"[: limits.HANDLER_ERROR_LENGTH]
                 if not isinstance(cause, MicroosError):
-                    trace = "".join(format_exception(error))[-limits.TRACEBACK_TEXT :]
+                    trace = "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :]
             if self._stopping.is_reached and not trace:
                 return
             if self._clock.now() - began >= RESTART_BACKOFF.maximum:

@@ -30,12 +30,12 @@ from types import TracebackType
 import trio
 
 from microos._base import forks, limits
-from microos._base.arguments import require_seconds, require_text
+from microos._base.arguments import require_seconds, require_str
 from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.handle import Handle, any_thread
 from microos._base.types import FencingToken, SessionId
-from microos._base.watch import Watch, Watches
+from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.consensus.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.leases import ShutdownPhase
@@ -149,7 +149,7 @@ class Sync(Handle):
         )
         self._owners = count(1)
         self._locks: dict[tuple[SessionId, int], Lock] = {}
-        self._watches = Watches()
+        self._watches = WatchRegistry()
         """Of elections."""
         kernel.machines.register(self._machine, self._on_event)
         kernel.telemetry.add_queues(self._queues)
@@ -198,12 +198,12 @@ class Sync(Handle):
         """
         ttl = self._settings.ttl if ttl is None else ttl
         wait = self._settings.wait if wait is None else wait
-        require_text("a lock name", name)
+        require_str("a lock name", name)
         require_seconds("ttl", ttl)
         require_seconds("wait", wait)
-        if not 0 < len(name) <= limits.LOCK_NAME_TEXT:
+        if not 0 < len(name) <= limits.LOCK_NAME_LENGTH:
             raise LimitError(
-                f"a lock name has 1 to {limits.LOCK_NAME_TEXT} characters, found {len(name)}"
+                f"a lock name has 1 to {limits.LOCK_NAME_LENGTH} characters, found {len(name)}"
             )
         if not (ttl > 0 and math.isfinite(ttl)):
             raise ValueError(f"ttl must be positive and finite, found {ttl}")

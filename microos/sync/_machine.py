@@ -34,7 +34,7 @@ from collections import OrderedDict
 import msgspec
 
 from microos._base import limits
-from microos._base.types import FencingToken, SessionId, packed
+from microos._base.types import FencingToken, SessionId, pack_position
 from microos.errors import LimitError, OverloadedError, RejectedError
 from microos.raft.entry import Stamp
 from microos.raft.machine import TypedMachine
@@ -118,9 +118,9 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
     ) -> Result:
         """Apply one command. Cost: O(owners of the lock), or O(waiters) to repeat `AcquireLock`."""
         for text in (command.namespace, command.name):
-            if len(text) > limits.LOCK_NAME_TEXT:
+            if len(text) > limits.LOCK_NAME_LENGTH:
                 raise LimitError(
-                    f"a lock name and its namespace have at most {limits.LOCK_NAME_TEXT} "
+                    f"a lock name and its namespace have at most {limits.LOCK_NAME_LENGTH} "
                     f"characters each, found {len(text)}"
                 )
         if not command.name:
@@ -243,7 +243,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
     def _next_token(self, stamp: Stamp) -> FencingToken:
         # The token exceeds the index by at most the number of waiters. Each waiter had a separate
         # entry, so the tokens cannot outrun the log.
-        token = max(packed(stamp.epoch, stamp.index), self._last_token + 1)
+        token = max(pack_position(stamp.epoch, stamp.index), self._last_token + 1)
         self._last_token = FencingToken(token)
         return self._last_token
 

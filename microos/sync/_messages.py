@@ -26,7 +26,7 @@ class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """False: do not join the queue if the lock is taken."""
     limit: Annotated[int, Meta(ge=1)] = 1
     """Most owners of the lock, this one included, while this one holds it."""
-    node: Annotated[str, Meta(max_length=limits.LABEL_TEXT)] = ""
+    node: Annotated[str, Meta(max_length=limits.LABEL_LENGTH)] = ""
     """The name of the owner's node."""
     time: Annotated[int, Meta(ge=0)] = 0
     """The wall clock of that node [µs since 1970]."""

@@ -241,8 +241,8 @@ class Traces(Handle):
             limit: Return at most this many. For older ones, pass the last time as `until`.
             timeout: Nodes that answer later are named in `missing` [s].
         """
-        if not 1 <= limit <= limits.TRACES_FOUND_MAX:
-            raise ValueError(f"limit must be 1 to {limits.TRACES_FOUND_MAX}, found {limit}")
+        if not 1 <= limit <= limits.TRACE_RESULTS_MAX:
+            raise ValueError(f"limit must be 1 to {limits.TRACE_RESULTS_MAX}, found {limit}")
         query = Query(service, text, failed, slower, since, until, limit)
         answers, missing = await call_all(
             self._kernel, SEARCH, encode(query), list[TraceSummary], timeout
@@ -364,7 +364,7 @@ class Traces(Handle):
 
     async def _copy_list(self) -> None:
         """Learn from the other nodes which traces are stored. A restart has deleted the list."""
-        query = encode(Query("", "", False, 0.0, 0.0, inf, limits.TRACES_COPIED))
+        query = encode(Query("", "", False, 0.0, 0.0, inf, limits.TRACE_INDEX_BACKFILL))
         answers, _ = await call_all(self._kernel, SEARCH, query, list[TraceSummary], TIMEOUT)
         for trace in sorted(
             (trace for traces in answers.values() for trace in traces if trace.spans),
@@ -413,7 +413,7 @@ class Traces(Handle):
         oldest = self._clock.wall() - self._ttl
         self._listed[trace.id] = trace
         first = next(iter(self._listed.values()))
-        if len(self._listed) > limits.TRACES_LISTED or first.time < oldest:
+        if len(self._listed) > limits.TRACE_INDEX_SIZE or first.time < oldest:
             del self._listed[first.id]
         return b""
 

@@ -125,7 +125,7 @@ def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> N
         ]
 
         # Any member can admit machines. Each token is refused by name once it is used up.
-        expired = await cluster[2].auth.cluster.create_join_token(lifetime=1.0)
+        expired = await cluster[2].auth.cluster.create_join_token(ttl=1.0)
         double = await cluster[2].auth.cluster.create_join_token(uses=2)
         await cluster.sleep(2.0)
         assert [await ask(cluster, token) for token in used] == ["token_used"] * 2
@@ -154,9 +154,9 @@ def test_a_join_token_that_admits_no_machine_is_not_created() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
         create = cluster[0].auth.cluster.create_join_token
-        for lifetime in (0.0, inf):
-            with pytest.raises(ValueError, match="lifetime must be"):
-                await create(lifetime=lifetime)
+        for ttl in (0.0, inf):
+            with pytest.raises(ValueError, match="ttl must be"):
+                await create(ttl=ttl)
         with pytest.raises(ValueError, match="uses must be"):
             await create(uses=0)
         with pytest.raises(ValueError, match="empty name"):
@@ -359,7 +359,7 @@ def test_a_refusal_by_a_member_that_was_cut_off_is_forgotten() -> None:
 def test_a_stranger_with_an_expired_token_does_not_fill_the_log() -> None:
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
-        token = await cluster[0].auth.cluster.create_join_token(lifetime=1.0)
+        token = await cluster[0].auth.cluster.create_join_token(ttl=1.0)
         await cluster.sleep(2.0)
         group = cluster[0]._kernel.log.group
         assert isinstance(group, MemberGroup)

@@ -20,7 +20,7 @@ from microos._security.keyring import Keyring, format_key
 from microos._telemetry.log_record import record_of
 from microos.auth import _issuer as issuer
 from microos.auth import _passwords as passwords
-from microos.auth._issuer import Issuer, Token
+from microos.auth._issuer import Token, TokenIssuer
 from microos.auth._machine import REPETITION
 from microos.auth._messages import SigningKey
 from microos.auth._tokens import base64url, challenge_of, claims_of
@@ -168,7 +168,7 @@ def test_every_node_issues_and_checks_tokens_also_after_the_leader_has_crashed(
         await c.auth.accounts.create("web", secret="", redirects=[REDIRECT])
 
         # The token has the scopes and the lifetime that were asked for.
-        token = await a.auth.issue("billing", secret, scopes=["write"], lifetime=600)
+        token = await a.auth.issue("billing", secret, scopes=["write"], ttl=600)
         identity = await b.auth.verify(token.access_token)
         assert (identity.name, token.expires_in) == ("billing", 600)
         assert identity.scopes == {"write"}
@@ -383,18 +383,18 @@ def test_tokens_with_unknown_keys_cost_few_messages(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_secret_that_is_replaced_meanwhile_gets_no_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Issuer._signing_key
+    original = TokenIssuer._signing_key
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
         secret = await node.auth.accounts.create("billing")
 
-        async def find_key(self: Issuer) -> SigningKey:
+        async def find_key(self: TokenIssuer) -> SigningKey:
             await node.auth.accounts.update("billing", secret="another secret")
             return await original(self)
 
-        monkeypatch.setattr(Issuer, "_signing_key", find_key)
+        monkeypatch.setattr(TokenIssuer, "_signing_key", find_key)
 
         assert await reasons(lambda: node.auth.issue("billing", secret)) == ["invalid_client"]
 
@@ -452,7 +452,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
 
         # In a chain of calls, each service sees the user and its direct caller.
         await a.auth.accounts.create("ann", secret="correct horse", scopes=["write"], user=True)
-        token = await a.auth.issue("ann", "correct horse", lifetime=3)
+        token = await a.auth.issue("ann", "correct horse", ttl=3)
         identity = await a.auth.verify(token.access_token)
         with acting_as(identity):
             seen = await a.call(FOLLOW[1], [2, 0])
@@ -518,7 +518,7 @@ def test_a_new_node_decides_nothing_before_it_knows_the_rules() -> None:
 
 
 def test_a_node_that_is_cut_off_issues_tokens_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(issuer, "ACCESS_LIFETIME", 6)
+    monkeypatch.setattr(issuer, "ACCESS_TOKEN_TTL_MAX", 6)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

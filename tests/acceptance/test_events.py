@@ -375,7 +375,7 @@ def test_stalled_subscriber_slows_down_no_other_and_misses_nothing() -> None:
             await cluster.sleep(5.0)
         assert slow.values == [0]
         partitions = cluster[0].event._groups_of_node.machine.groups["slow"].partitions
-        assert sum(len(each.progress.open) for each in partitions) == limits.EVENTS_OPEN_KEY
+        assert sum(len(each.progress.open) for each in partitions) == limits.EVENTS_PENDING_PER_KEY
 
         resumed.set()
         await cluster.wait_until(lambda: slow.values == [*range(400)], 10.0)

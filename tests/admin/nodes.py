@@ -27,7 +27,7 @@ from microos._base.types import (
     SessionId,
     Version,
 )
-from microos._base.watch import Watch, Watches
+from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
 from microos._net.handshake import Hello
 from microos._net.links import Links
@@ -39,7 +39,7 @@ from microos._security.keyring import Keyring
 from microos.config._config import ConfigItem
 from microos.config._layers import ConfigSource
 from microos.config._secrets import Secrets
-from microos.config._value import ConfigFault
+from microos.config._value import ConfigErrorDetail
 from microos.discovery._discovery import Change, Heartbeat, Instance, changes_between
 from microos.errors import (
     ConflictError,
@@ -96,7 +96,7 @@ class FakeConfig:
     def __init__(self) -> None:
         self.states: dict[str, ConfigItem] = {}
         self.quorum = True
-        self._watches = Watches()
+        self._watches = WatchRegistry()
 
     def read(self, path: str, *, secrets: Secrets = "open") -> ConfigItem:
         return self.states.get(path, ConfigItem(None, 0, 0))
@@ -105,10 +105,12 @@ class FakeConfig:
         await self._ask(timeout)
         return self.read(path)
 
-    async def check(self, name: str, value: Any, *, timeout: float) -> tuple[ConfigFault, ...]:
+    async def check(
+        self, name: str, value: Any, *, timeout: float
+    ) -> tuple[ConfigErrorDetail, ...]:
         """Refuse a limit that is no number."""
         is_wrong = name == "limit" and isinstance(value, str)
-        return (ConfigFault(name, "is no number"),) if is_wrong else ()
+        return (ConfigErrorDetail(name, "is no number"),) if is_wrong else ()
 
     def paths(self) -> tuple[str, ...]:
         return tuple(sorted(self.states))

@@ -14,41 +14,41 @@ from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos._security.access import AuditContext, Rule
 from microos.auth._machine import (
-    ACCESS_LIFETIME,
-    CODE_LIFETIME,
-    KEPT,
-    LOGIN_LIFETIME,
-    LOGINS_OF_ONE,
+    ACCESS_TOKEN_TTL_MAX,
+    CODE_TTL,
+    LOGIN_TTL,
+    LOGINS_PER_ACCOUNT,
     REPETITION,
+    REVOCATION_RETENTION,
     SECOND,
     AuthMachine,
 )
 from microos.auth._messages import (
-    AddKey,
     AddRule,
-    Authorize,
-    Code,
-    Command,
-    Create,
-    Delete,
-    Done,
-    Exchange,
-    Granted,
-    Refresh,
+    AddSigningKey,
+    AuthCommand,
+    AuthCommandApplied,
+    AuthorizationCode,
+    AuthResult,
+    CreateAccount,
+    DeleteAccount,
+    ExchangeCode,
+    IssueCode,
+    LoginGranted,
+    RefreshLogin,
     RemoveRule,
-    Result,
-    Revoke,
-    SetMode,
+    RevokeAccess,
+    SetPolicyMode,
     SigningKey,
     StoredAccount,
-    Update,
+    UpdateAccount,
 )
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
 
 ABOUT = AuditContext(0, "ann", "n0")
 NAMES = ("ann", "web", "billing")
-PAUSES = (0, 1, 300, ACCESS_LIFETIME, 10 * 24 * 3600)
+PAUSES = (0, 1, 300, ACCESS_TOKEN_TTL_MAX, 10 * 24 * 3600)
 """Between two commands [s]."""
 
 
@@ -65,7 +65,7 @@ class Log:
         self.index = 0
         self.now = 0
 
-    def do(self, command: Command | bytes) -> Result | Refused:
+    def do(self, command: AuthCommand | bytes) -> AuthResult | Refused:
         body = command if isinstance(command, bytes) else encode(command)
         self.index += 1
         stamp = Stamp(1, Index(self.index), Term(1), self.now * SECOND)
@@ -79,12 +79,14 @@ class Log:
             assert self.machine.freeze() == frozen
         return AuthMachine.decode_result(outcome.result)
 
-    def authorize(self, number: int, client: str, user: str, *, age: int = 0) -> Result | Refused:
+    def authorize(
+        self, number: int, client: str, user: str, *, age: int = 0
+    ) -> AuthResult | Refused:
         """Issue a code for a user, as a node does that has missed `age` changes."""
         valid_from = self.machine.accounts.get(user, StoredAccount(user)).valid_from - age
-        code = Code(secret(number), client, user, ("read",), "https://x", "challenge")
+        code = AuthorizationCode(secret(number), client, user, ("read",), "https://x", "challenge")
         code = msgspec.structs.replace(code, valid_from=max(0, valid_from))
-        return self.do(Authorize(ABOUT, code))
+        return self.do(IssueCode(ABOUT, code))
 
 
 class Login:
@@ -125,7 +127,7 @@ class Model:
 
     def create(self, one: int, two: int) -> None:
         name = NAMES[one % 3]
-        answer = self.log.do(Create(ABOUT, StoredAccount(name)))
+        answer = self.log.do(CreateAccount(ABOUT, StoredAccount(name)))
         assert isinstance(answer, Refused) == (name in self.disabled)
         if name not in self.disabled:
             self.disabled[name] = False
@@ -138,9 +140,11 @@ class Model:
         account = StoredAccount(
             name, version=present.version - (two % 4 == 3), is_disabled=disabled
         )
-        answer = self.log.do(Update(ABOUT, account, disabled)) if account.version >= 0 else None
+        answer = (
+            self.log.do(UpdateAccount(ABOUT, account, disabled)) if account.version >= 0 else None
+        )
         if name in self.disabled and account.version == present.version:
-            assert answer == Done(present.version + 1)
+            assert answer == AuthCommandApplied(present.version + 1)
             self.disabled[name] = disabled
             if disabled:
                 self.end_all(name)
@@ -149,8 +153,8 @@ class Model:
 
     def delete(self, one: int, two: int) -> None:
         name = NAMES[one % 3]
-        answer = self.log.do(Delete(ABOUT, name))
-        assert isinstance(answer, Done) == (name in self.disabled)
+        answer = self.log.do(DeleteAccount(ABOUT, name))
+        assert isinstance(answer, AuthCommandApplied) == (name in self.disabled)
         self.disabled.pop(name, None)
         self.end_all(name)
 
@@ -170,9 +174,9 @@ class Model:
         """Issue a code, also on a node that does not know the last change of the user."""
         client, user = NAMES[one % 3], NAMES[two % 3]
         answer = self.log.authorize(len(self.codes), client, user, age=two == 0)
-        assert isinstance(answer, Done) == (user in self.disabled and two != 0)
-        if isinstance(answer, Done):
-            self.codes.append((client, user, self.log.now + CODE_LIFETIME))
+        assert isinstance(answer, AuthCommandApplied) == (user in self.disabled and two != 0)
+        if isinstance(answer, AuthCommandApplied):
+            self.codes.append((client, user, self.log.now + CODE_TTL))
 
     def exchange(self, one: int, two: int) -> None:
         if not self.codes:
@@ -183,7 +187,7 @@ class Model:
         id, token = f"login-{len(self.tokens)}", len(self.tokens)
         self.tokens.append((id, client))
         answer = self.log.do(
-            Exchange(ABOUT, secret(code), sender, "https://x", "challenge", id, secret(token))
+            ExchangeCode(ABOUT, secret(code), sender, "https://x", "challenge", id, secret(token))
         )
         is_valid = False
         if ends > self.log.now and sender == client:
@@ -193,9 +197,9 @@ class Model:
             else:
                 self.used[code] = id
                 is_valid = self.is_active(client, user)
-        assert isinstance(answer, Granted) == is_valid
+        assert isinstance(answer, LoginGranted) == is_valid
         if is_valid:
-            self.logins[id] = Login(client, user, token, self.log.now + LOGIN_LIFETIME)
+            self.logins[id] = Login(client, user, token, self.log.now + LOGIN_TTL)
 
     def refresh(self, one: int, two: int) -> None:
         if not self.tokens:
@@ -204,7 +208,7 @@ class Model:
         id, client = self.tokens[used]
         sender, next = client if two % 4 else "other", len(self.tokens)
         self.tokens.append((id, client))
-        answer = self.log.do(Refresh(ABOUT, sender, id, secret(used), secret(next)))
+        answer = self.log.do(RefreshLogin(ABOUT, sender, id, secret(used), secret(next)))
         login = self.logins.get(id)
         if login is None or sender != client:
             assert isinstance(answer, Refused)
@@ -213,7 +217,7 @@ class Model:
             assert [*self.log.machine.login_audit][-1].action == "end login"
             del self.logins[id]
         elif self.is_active(login.client, login.user):
-            assert isinstance(answer, Granted)
+            assert isinstance(answer, LoginGranted)
             if used == login.token:
                 assert used not in self.spent
                 self.spent.add(used)
@@ -221,7 +225,7 @@ class Model:
             else:
                 self.repeated += 1
                 login.repeatable = (-1, 0)
-            login.token, login.ends = next, self.log.now + LOGIN_LIFETIME
+            login.token, login.ends = next, self.log.now + LOGIN_TTL
 
     def is_repetition(self, login: Login, token: int) -> bool:
         last, until = login.repeatable
@@ -229,7 +233,7 @@ class Model:
 
     def revoke(self, one: int, two: int) -> None:
         id = self.tokens[one % len(self.tokens)][0] if self.tokens else "unknown"
-        assert self.log.do(Revoke(ABOUT, id)) == Done()
+        assert self.log.do(RevokeAccess(ABOUT, id)) == AuthCommandApplied()
         assert id in self.log.machine.revoked
         self.logins.pop(id, None)
 
@@ -237,12 +241,14 @@ class Model:
         """Send commands about keys and rules."""
         newest = next(reversed(self.log.machine.keys), "")
         after = newest if one % 4 else "another"
-        self.log.do(AddKey(ABOUT, SigningKey(f"key-{self.log.index}", bytes(32), b""), after))
+        self.log.do(
+            AddSigningKey(ABOUT, SigningKey(f"key-{self.log.index}", bytes(32), b""), after)
+        )
         rule = Rule(f"orders.{one}", two % 2 == 0)
         added = self.log.do(AddRule(ABOUT, rule))
         assert self.log.do(AddRule(ABOUT, rule)) == added
         self.log.do(RemoveRule(ABOUT, two))
-        self.log.do(SetMode(ABOUT, "permissive"))
+        self.log.do(SetPolicyMode(ABOUT, "permissive"))
 
 
 ACTIONS = {
@@ -271,7 +277,7 @@ def test_random_commands_have_the_same_results_as_a_simple_model(seed: int) -> N
 @given(st.binary(max_size=60))
 def test_commands_that_cannot_be_decoded_are_refused(command: bytes) -> None:
     log = Log()
-    log.do(Create(ABOUT, StoredAccount("ann")))
+    log.do(CreateAccount(ABOUT, StoredAccount("ann")))
 
     log.do(command)
 
@@ -280,14 +286,14 @@ def test_commands_that_cannot_be_decoded_are_refused(command: bytes) -> None:
 
 def test_a_revocation_outlives_every_token_that_it_ends() -> None:
     log = Log()
-    log.do(Revoke(ABOUT, "token"))
+    log.do(RevokeAccess(ABOUT, "token"))
 
     # The token was issued by a node whose clock is fast, and is checked where it is slow.
-    log.now = ACCESS_LIFETIME + 59
-    log.do(SetMode(ABOUT, "off"))
+    log.now = ACCESS_TOKEN_TTL_MAX + 59
+    log.do(SetPolicyMode(ABOUT, "off"))
     assert "token" in log.machine.revoked
     log.now += 1
-    log.do(SetMode(ABOUT, "off"))
+    log.do(SetPolicyMode(ABOUT, "off"))
     assert "token" not in log.machine.revoked
 
 
@@ -295,13 +301,13 @@ def test_a_replaced_key_is_kept_until_its_last_token_has_ended() -> None:
     log = Log()
     log.now = 1
     for id, after in (("old", ""), ("new", "old"), ("late", "old")):
-        log.do(AddKey(ABOUT, SigningKey(id, bytes(32), b""), after))
+        log.do(AddSigningKey(ABOUT, SigningKey(id, bytes(32), b""), after))
 
-    log.now = KEPT
-    log.do(SetMode(ABOUT, "off"))
+    log.now = REVOCATION_RETENTION
+    log.do(SetPolicyMode(ABOUT, "off"))
     assert list(log.machine.keys) == ["old", "new"]
-    log.now = KEPT + 1
-    log.do(SetMode(ABOUT, "off"))
+    log.now = REVOCATION_RETENTION + 1
+    log.do(SetPolicyMode(ABOUT, "off"))
     assert list(log.machine.keys) == ["new"]
 
 
@@ -309,16 +315,16 @@ def test_a_faulty_member_that_repeats_ids_breaks_no_invariant() -> None:
     """`Log` checks them after each command."""
     log = Log()
     for id, after in (("old", ""), ("new", "old"), ("old", "new")):
-        log.do(AddKey(ABOUT, SigningKey(id, bytes(32), b""), after))
+        log.do(AddSigningKey(ABOUT, SigningKey(id, bytes(32), b""), after))
     assert [*log.machine.keys] == ["old", "new"]
 
     for name in ("web", "ann"):
-        log.do(Create(ABOUT, StoredAccount(name)))
-    log.do(Revoke(ABOUT, "ended"))
-    for code, login, kind in ((1, "one", Granted), (2, "one", Refused), (3, "ended", Refused)):
+        log.do(CreateAccount(ABOUT, StoredAccount(name)))
+    log.do(RevokeAccess(ABOUT, "ended"))
+    for code, login, kind in ((1, "one", LoginGranted), (2, "one", Refused), (3, "ended", Refused)):
         log.authorize(code, "web", "ann")
         found = log.do(
-            Exchange(ABOUT, secret(code), "web", "https://x", "challenge", login, secret(9))
+            ExchangeCode(ABOUT, secret(code), "web", "https://x", "challenge", login, secret(9))
         )
         assert isinstance(found, kind)
 
@@ -333,13 +339,13 @@ def test_revocations_and_logins_work_while_there_are_too_many_revocations(
     monkeypatch.setattr(limits, "REVOKED_MAX", 1)
     log = Log()
     for name in ("web", "ann", "bob"):
-        log.do(Create(ABOUT, StoredAccount(name)))
-    log.do(Revoke(ABOUT, "token", "bob"))
+        log.do(CreateAccount(ABOUT, StoredAccount(name)))
+    log.do(RevokeAccess(ABOUT, "token", "bob"))
     log.authorize(1, "web", "ann")
-    exchange = Exchange(ABOUT, secret(1), "web", "https://x", "challenge", "login", secret(2))
-    assert isinstance(log.do(exchange), Granted)
+    exchange = ExchangeCode(ABOUT, secret(1), "web", "https://x", "challenge", "login", secret(2))
+    assert isinstance(log.do(exchange), LoginGranted)
 
-    assert log.do(Revoke(ABOUT, "another", "bob")) == Done()
+    assert log.do(RevokeAccess(ABOUT, "another", "bob")) == AuthCommandApplied()
 
     machine = log.machine
     assert [*machine.revoked] == ["token"]
@@ -351,26 +357,26 @@ def test_one_user_cannot_keep_others_from_logging_in(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(limits, "CODES_MAX", 3)
     log = Log()
     for name in ("web", "ann", "bob"):
-        log.do(Create(ABOUT, StoredAccount(name)))
+        log.do(CreateAccount(ABOUT, StoredAccount(name)))
     for number in range(5):
         log.authorize(number, "web", "bob")
 
-    assert log.authorize(5, "web", "ann") == Done()
-    exchange = Exchange(ABOUT, secret(5), "web", "https://x", "challenge", "login", secret(6))
-    assert isinstance(log.do(exchange), Granted)
+    assert log.authorize(5, "web", "ann") == AuthCommandApplied()
+    exchange = ExchangeCode(ABOUT, secret(5), "web", "https://x", "challenge", "login", secret(6))
+    assert isinstance(log.do(exchange), LoginGranted)
 
 
 def test_one_user_cannot_end_the_logins_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "LOGINS_MAX", LOGINS_OF_ONE + 2)
+    monkeypatch.setattr(limits, "LOGINS_MAX", LOGINS_PER_ACCOUNT + 2)
     log = Log()
     for name in ("web", "ann", "bob"):
-        log.do(Create(ABOUT, StoredAccount(name)))
-    for number, user in enumerate(["ann"] + ["bob"] * 2 * LOGINS_OF_ONE):
+        log.do(CreateAccount(ABOUT, StoredAccount(name)))
+    for number, user in enumerate(["ann"] + ["bob"] * 2 * LOGINS_PER_ACCOUNT):
         log.authorize(number, "web", user)
-        exchange = Exchange(
+        exchange = ExchangeCode(
             ABOUT, secret(number), "web", "https://x", "challenge", f"{user}-{number}", secret(0)
         )
-        assert isinstance(log.do(exchange), Granted)
+        assert isinstance(log.do(exchange), LoginGranted)
 
     assert "ann-0" in log.machine.logins
 
@@ -379,13 +385,13 @@ def test_logins_do_not_remove_other_changes_from_the_audit(monkeypatch: pytest.M
     monkeypatch.setattr(limits, "ACCOUNT_CHANGES", 5)
     log = Log()
     for name in ("web", "ann"):
-        log.do(Create(ABOUT, StoredAccount(name)))
+        log.do(CreateAccount(ABOUT, StoredAccount(name)))
     for number in range(10):
         log.authorize(number, "web", "ann")
-        log.do(Revoke(ABOUT, f"token-{number}"))
+        log.do(RevokeAccess(ABOUT, f"token-{number}"))
 
     assert [record.target for record in log.machine.audit] == ["web", "ann"]
     assert len(list(log.machine.login_audit)) == 5
     for mode in ("off", "enforce") * 4:
-        log.do(SetMode(ABOUT, mode))
+        log.do(SetPolicyMode(ABOUT, mode))
     assert [record.action for record in log.machine.audit] == ["set mode of the rules"] * 5

@@ -46,7 +46,7 @@ class Issuer:
         return key
 
     def token(self, **options: Any) -> str:
-        options = {"id": "t1", "client": "ann", "lifetime": 900, **options}
+        options = {"id": "t1", "client": "ann", "ttl": 900, **options}
         return self.tokens.sign(self.account, ["read"], key=self.key, keyring=KEYRING, **options)
 
     def signed(self, header: dict[str, Any] | None = None, **claims: Any) -> str:
@@ -155,7 +155,7 @@ def test_malformed_tokens_are_refused(token: str) -> None:
 
 def test_a_token_is_valid_until_its_end_plus_the_leeway() -> None:
     issuer = Issuer()
-    token = issuer.token(lifetime=900)
+    token = issuer.token(ttl=900)
 
     assert issuer.tokens.verify(token).scopes == {"read"}
     issuer.now += 929

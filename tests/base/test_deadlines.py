@@ -7,13 +7,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from microos._base.deadlines import BUCKETS_MIN, Deadlines
+from microos._base.deadlines import BUCKETS_MIN, DeadlineQueue
 
 times = st.floats(0.0, 1e6) | st.integers(0, 300).map(lambda tick: tick * 0.01)
 
 
 def test_due_returns_oldest_tick_first_then_in_order_of_adding() -> None:
-    deadlines: Deadlines[str] = Deadlines()
+    deadlines: DeadlineQueue[str] = DeadlineQueue()
     for key, at in (("c", 2.0), ("a", 1.001), ("b", 1.004), ("later", 2.001)):
         deadlines.add(key, at)
 
@@ -24,7 +24,7 @@ def test_due_returns_oldest_tick_first_then_in_order_of_adding() -> None:
 
 
 def test_deadline_is_the_earliest_remaining_one() -> None:
-    deadlines: Deadlines[str] = Deadlines(tick=0.5)
+    deadlines: DeadlineQueue[str] = DeadlineQueue(tick=0.5)
     deadlines.add("first", 1.2)
     deadlines.add("second", 7.0)
 
@@ -36,7 +36,7 @@ def test_deadline_is_the_earliest_remaining_one() -> None:
 
 
 def test_infinite_deadline_is_ignored() -> None:
-    deadlines: Deadlines[int] = Deadlines()
+    deadlines: DeadlineQueue[int] = DeadlineQueue()
 
     deadlines.add(1, inf)
     deadlines.remove(1, inf)
@@ -47,7 +47,7 @@ def test_infinite_deadline_is_ignored() -> None:
 
 
 def test_empty_buckets_are_removed() -> None:
-    deadlines: Deadlines[int] = Deadlines()
+    deadlines: DeadlineQueue[int] = DeadlineQueue()
     deadlines.add(-1, 0.5)
 
     for key in range(10_000):
@@ -63,7 +63,7 @@ def test_empty_buckets_are_removed() -> None:
 @given(at=times)
 @example(at=5445.740000000001)  # Dividing by 0.01 rounds down to the previous tick.
 def test_deadlines_expire_at_most_one_tick_late(tick: float, at: float) -> None:
-    deadlines: Deadlines[int] = Deadlines(tick)
+    deadlines: DeadlineQueue[int] = DeadlineQueue(tick)
 
     deadlines.add(1, at)
 
@@ -74,11 +74,11 @@ def test_deadlines_expire_at_most_one_tick_late(tick: float, at: float) -> None:
 
 
 class CompareWithList(RuleBasedStateMachine):
-    """Compares `Deadlines` with a plain list of (tick, order of adding, deadline)."""
+    """Compares `DeadlineQueue` with a plain list of (tick, order of adding, deadline)."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.deadlines: Deadlines[int] = Deadlines(tick=0.25)
+        self.deadlines: DeadlineQueue[int] = DeadlineQueue(tick=0.25)
         self.model: list[tuple[int, int, float]] = []
         self.added = 0
 

@@ -19,7 +19,7 @@ def test_timestamps_increase_even_if_wall_time_does_not(steps: list[float]) -> N
     for wall in steps:
         timestamp = clock.tick(wall)
         assert timestamp > given_out
-        assert hlc.seconds(timestamp) >= int(wall * 1000) / 1000
+        assert hlc.to_unix_time(timestamp) >= int(wall * 1000) / 1000
         given_out = timestamp
 
 
@@ -29,4 +29,4 @@ def test_counter_overflows_into_the_milliseconds() -> None:
     timestamps = [clock.tick(1000.0) for _ in range(70_000)]
 
     assert timestamps == list(range(timestamps[0], timestamps[0] + 70_000))
-    assert hlc.seconds(timestamps[-1]) == pytest.approx(1000.001)
+    assert hlc.to_unix_time(timestamps[-1]) == pytest.approx(1000.001)

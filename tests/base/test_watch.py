@@ -6,11 +6,11 @@ import pytest
 import trio
 import trio.testing
 
-from microos._base.watch import Watches
+from microos._base.watch import WatchRegistry
 
 
 async def test_a_watch_gives_the_current_state_first_then_only_the_newest() -> None:
-    watches = Watches()
+    watches = WatchRegistry()
     state = [1]
     async with watches.watch("a", lambda: state[0]) as states:
         first = await anext(states)
@@ -25,7 +25,7 @@ async def test_a_watch_gives_the_current_state_first_then_only_the_newest() -> N
 
 
 async def test_a_cancelled_wait_loses_no_change(autojump_clock: trio.testing.MockClock) -> None:
-    watches = Watches()
+    watches = WatchRegistry()
     async with watches.watch("a", lambda: 1) as states:
         await anext(states)
         with trio.move_on_after(1.0):
@@ -36,7 +36,7 @@ async def test_a_cancelled_wait_loses_no_change(autojump_clock: trio.testing.Moc
 
 
 async def test_a_watch_is_entered_once() -> None:
-    watches = Watches()
+    watches = WatchRegistry()
     watch = watches.watch("a", lambda: 1)
     async with watch:
         assert len(watches) == 1
@@ -48,7 +48,7 @@ async def test_a_watch_is_entered_once() -> None:
 
 
 async def test_an_abandoned_watch_is_forgotten() -> None:
-    watches = Watches()
+    watches = WatchRegistry()
     async for state in watches.watch("a", lambda: 1):
         assert (state, len(watches)) == (1, 1)
         break
@@ -58,7 +58,7 @@ async def test_an_abandoned_watch_is_forgotten() -> None:
 
 
 async def test_a_change_wakes_the_watches_of_its_key_and_closed_watches_are_forgotten() -> None:
-    watches = Watches()
+    watches = WatchRegistry()
     async with watches.watch("a", lambda: "a") as first, watches.watch("b", lambda: "b") as second:
         await anext(first)
         await anext(second)

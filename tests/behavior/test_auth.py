@@ -54,7 +54,7 @@ async def test_a_token_is_valid_on_every_node_until_it_is_revoked(app: App) -> N
             return True
         return False
 
-    token = await issuer.issue("billing", secret, scopes=["write"], lifetime=600)
+    token = await issuer.issue("billing", secret, scopes=["write"], ttl=600)
     identity = await verifier.verify(token.access_token)
 
     assert (identity.name, {*identity.scopes}, token.expires_in) == ("billing", {"write"}, 600)

@@ -12,7 +12,16 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.hashing import xxh3
-from microos._base.types import Address, BootId, Incarnation, Index, NodeId, Revision, Term, packed
+from microos._base.types import (
+    Address,
+    BootId,
+    Incarnation,
+    Index,
+    NodeId,
+    Revision,
+    Term,
+    pack_position,
+)
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.streams import PullRequest
 from microos._cluster.consensus.driver import SnapshotRestoreFailed
@@ -269,7 +278,7 @@ def test_a_node_survives_nonsense_on_every_channel(seed: int) -> None:
         endpoints = sorted({*calls._inline, *calls._handlers})
         nonsense = Nonsense(
             rng,
-            lambda: [packed(1, 5)],
+            lambda: [pack_position(1, 5)],
             {"node": lambda: stranger, "boot": lambda: kernel.local.boot},
         )
         for number in range(1, 1500):

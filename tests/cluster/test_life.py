@@ -22,7 +22,7 @@ from microos._net.notes import Foreign
 from microos._node.open import open_in_runtime
 from microos.config._config import ConfigItem
 from microos.config._machine import ConfigMachine
-from microos.config._messages import Put
+from microos.config._messages import PutDocument
 from microos.errors import LeaseLostError, LimitError, MicroosError, UnavailableError
 from microos.gossip import members
 from microos.gossip.notes import Died
@@ -568,7 +568,7 @@ def test_a_member_that_repeats_a_command_of_a_session_is_refused() -> None:
         leader = cluster.leader()
         faulty = cluster[(leader + 1) % 3]._kernel
         session = await faulty.log.session(10.0, timeout=5.0)
-        body = encode(Put("default", "name", encode(1)))
+        body = encode(PutDocument("default", "name", encode(1)))
         command = encode(Command(ConfigMachine.number, session.id, 1000, 0, body))
         outcomes: list[str] = []
 

@@ -269,9 +269,9 @@ async def test_a_change_names_what_a_running_program_refuses() -> None:
         wrong = await invoke(node, "config.set", path="orders.limits.per_minute", value="x")
         right = await invoke(node, "config.set", path="orders.limits.per_minute", value=7)
 
-    (fault,) = wrong["faults"]
+    (fault,) = wrong["errors"]
     assert fault == {"path": "orders.limits.per_minute", "message": "Expected `int`, got `str`"}
-    assert "faults" not in right
+    assert "errors" not in right
 
 
 def test_variables_are_values_of_documents() -> None:

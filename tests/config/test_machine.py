@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.types import Index, Revision, SessionId, Term, Version, packed
+from microos._base.types import Index, Revision, SessionId, Term, Version, pack_position
 from microos.config._machine import ConfigMachine
 from microos.config._messages import (
-    Changed,
-    Command,
-    Delete,
-    Patch,
-    Put,
-    Written,
+    ConfigCommand,
+    DeleteDocument,
+    DocumentChanged,
+    DocumentWritten,
+    PatchDocument,
+    PutDocument,
 )
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import Stamp
@@ -34,35 +34,39 @@ class Log:
         self.index = 0
         self.events: list[object] = []
 
-    def do(self, command: Command) -> Written | Refused:
+    def do(self, command: ConfigCommand) -> DocumentWritten | Refused:
         return self.raw(encode(command))
 
-    def raw(self, command: bytes) -> Written | Refused:
+    def raw(self, command: bytes) -> DocumentWritten | Refused:
         self.index += 1
         stamp = Stamp(1, Index(self.index), Term(1), 0)
         outcome = self.machine.apply(SessionId(1), command, stamp)
         self.events += outcome.events
         return ConfigMachine.decode_result(outcome.result)
 
-    def put(self, value: Any, if_version: int | None = None, name: str = "d") -> Written | Refused:
-        return self.do(Put("", name, encode(value), if_version, "ann", self.index))
+    def put(
+        self, value: Any, if_version: int | None = None, name: str = "d"
+    ) -> DocumentWritten | Refused:
+        return self.do(PutDocument("", name, encode(value), if_version, "ann", self.index))
 
-    def patch(self, path: str, value: Any, if_version: int | None = None) -> Written | Refused:
-        return self.do(Patch("", "d", tuple(path.split(".")), encode(value), if_version))
+    def patch(
+        self, path: str, value: Any, if_version: int | None = None
+    ) -> DocumentWritten | Refused:
+        return self.do(PatchDocument("", "d", tuple(path.split(".")), encode(value), if_version))
 
-    def delete(self, path: str = "", if_version: int | None = None) -> Written | Refused:
-        return self.do(Delete("", "d", tuple(path.split(".")) if path else (), if_version))
+    def delete(self, path: str = "", if_version: int | None = None) -> DocumentWritten | Refused:
+        return self.do(DeleteDocument("", "d", tuple(path.split(".")) if path else (), if_version))
 
     def value(self) -> Any:
         document = self.machine.get("", "d")
         return None if document is None else msgspec.msgpack.decode(document.document)
 
 
-def written(log: Log, version: int) -> Written:
-    return Written(Version(version), Revision(packed(1, log.index)))
+def written(log: Log, version: int) -> DocumentWritten:
+    return DocumentWritten(Version(version), Revision(pack_position(1, log.index)))
 
 
-def reason(answer: Written | Refused) -> str:
+def reason(answer: DocumentWritten | Refused) -> str:
     assert isinstance(answer, Refused)
     return answer.reason
 
@@ -123,21 +127,21 @@ def test_deleting_a_field_or_a_document_emits_an_event() -> None:
     log.delete()
 
     left, gone = log.events
-    assert isinstance(left, Changed)
-    assert isinstance(gone, Changed)
+    assert isinstance(left, DocumentChanged)
+    assert isinstance(gone, DocumentChanged)
     assert left.document == encode({"a": {"c": 2}})
-    assert gone == Changed("", "d", Version(3), Revision(packed(1, 3)), None)
+    assert gone == DocumentChanged("", "d", Version(3), Revision(pack_position(1, 3)), None)
 
 
 def test_deleting_a_missing_document_or_field_changes_nothing() -> None:
     log = Log()
-    assert log.delete() == Written(Version(0), Revision(0))
+    assert log.delete() == DocumentWritten(Version(0), Revision(0))
     log.put({"a": 1})
-    assert log.delete("b.c") == Written(Version(1), Revision(packed(1, 2)))
+    assert log.delete("b.c") == DocumentWritten(Version(1), Revision(pack_position(1, 2)))
     log.delete()
     before = log.machine.freeze()
 
-    assert log.delete() == Written(Version(2), Revision(packed(1, 4)))
+    assert log.delete() == DocumentWritten(Version(2), Revision(pack_position(1, 4)))
 
     assert log.machine.freeze() == before
     assert len(log.events) == 2
@@ -146,8 +150,8 @@ def test_deleting_a_missing_document_or_field_changes_nothing() -> None:
 def test_the_checksum_does_not_depend_on_the_encoding_that_was_put() -> None:
     one, other = Log(), Log()
 
-    one.do(Put("", "d", b"\x82\xa1a\x01\xa1b\x02"))
-    other.do(Put("", "d", b"\xde\x00\x02\xd9\x01a\xcd\x00\x01\xa1b\x02"))
+    one.do(PutDocument("", "d", b"\x82\xa1a\x01\xa1b\x02"))
+    other.do(PutDocument("", "d", b"\xde\x00\x02\xd9\x01a\xcd\x00\x01\xa1b\x02"))
 
     assert one.machine.get("", "d") == other.machine.get("", "d")
     assert one.machine.freeze() == other.machine.freeze()
@@ -170,9 +174,9 @@ def test_the_checksum_does_not_depend_on_the_encoding_that_was_put() -> None:
 def test_invalid_values_are_all_refused_with_the_same_answer(data: bytes) -> None:
     log = Log()
 
-    answer = log.do(Put("", "d", data))
+    answer = log.do(PutDocument("", "d", data))
 
-    assert answer == log.do(Patch("", "d", ("a",), data))
+    assert answer == log.do(PatchDocument("", "d", ("a",), data))
     assert reason(answer) == "bad_request"
     assert log.machine.names("") == ()
 
@@ -181,8 +185,8 @@ def test_a_value_nested_to_the_limit_is_stored() -> None:
     log = Log()
     data = b"\x91" * limits.DOCUMENT_DEPTH_MAX + b"\xc0"
 
-    assert log.do(Put("", "d", data)) == written(log, 1)
-    assert reason(log.do(Patch("", "e", ("a",), data))) == "bad_request"
+    assert log.do(PutDocument("", "d", data)) == written(log, 1)
+    assert reason(log.do(PatchDocument("", "e", ("a",), data))) == "bad_request"
 
 
 @pytest.mark.parametrize(
@@ -218,11 +222,11 @@ def test_invalid_commands_are_refused() -> None:
 
     assert reason(log.raw(b"\xc1")) == "bad_request"
     assert reason(log.put(1, name="")) == "bad_request"
-    assert reason(log.do(Patch("", "d", (), encode(1)))) == "bad_request"
+    assert reason(log.do(PatchDocument("", "d", (), encode(1)))) == "bad_request"
     assert reason(log.patch("a..b", 1)) == "bad_request"
     assert reason(log.patch("a", 1)) == "bad_request"
     assert reason(log.put(1, name="x" * 257)) == "size"
-    assert reason(log.do(Put("n" * 129, "d", encode(1)))) == "size"
+    assert reason(log.do(PutDocument("n" * 129, "d", encode(1)))) == "size"
     assert log.value() == 5
 
 
@@ -240,8 +244,8 @@ def test_growth_beyond_a_limit_is_refused_but_deleting_is_not(
     log.put("x", name="e")
     assert reason(log.put(1, name="f")) == "count"
     log.machine.check()
-    assert isinstance(log.delete(), Written)
-    assert isinstance(log.put(1, name="f"), Written)
+    assert isinstance(log.delete(), DocumentWritten)
+    assert isinstance(log.put(1, name="f"), DocumentWritten)
 
 
 def test_the_number_of_remembered_deletes_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -249,7 +253,7 @@ def test_the_number_of_remembered_deletes_is_limited(monkeypatch: pytest.MonkeyP
     log = Log()
     for name in ("a", "b", "c"):
         log.put(1, name=name)
-        log.do(Delete("", name))
+        log.do(DeleteDocument("", name))
 
     assert [log.machine.version_of("", name) for name in "abc"] == [0, 2, 2]
     log.machine.check()
@@ -259,7 +263,7 @@ def test_names_are_listed_by_namespace() -> None:
     log = Log()
     for name in ("orders", "order", "users"):
         log.put(name, name=name)
-    log.do(Put("other", "orders", encode(1)))
+    log.do(PutDocument("other", "orders", encode(1)))
 
     assert log.machine.names("") == ("order", "orders", "users")
     assert log.machine.names("other") == ("orders",)
@@ -282,12 +286,14 @@ def test_an_altered_audit_record_is_detected_and_named(monkeypatch: pytest.Monke
     log = Log()
     for n in range(5):
         log.put(n)
-    assert [record.revision for record in log.machine.audit] == [packed(1, n) for n in (3, 4, 5)]
+    assert [record.revision for record in log.machine.audit] == [
+        pack_position(1, n) for n in (3, 4, 5)
+    ]
 
     state = msgspec.msgpack.decode(log.machine.freeze())
     state[1][1][1][2] = "eve"
 
-    with pytest.raises(RemoteProtocolError, match=f"{packed(1, 4):#x}"):
+    with pytest.raises(RemoteProtocolError, match=f"{pack_position(1, 4):#x}"):
         ConfigMachine().restore(encode(state))
 
 
@@ -301,9 +307,9 @@ _names = st.sampled_from(["d", "e"])
 _paths = st.lists(st.sampled_from("abc"), max_size=3).map(tuple)
 _ifs = st.none() | st.integers(0, 3)
 _commands = st.one_of(
-    st.builds(Put, st.just(""), _names, _data, _ifs),
-    st.builds(Patch, st.just(""), _names, _paths, _data, _ifs),
-    st.builds(Delete, st.just(""), _names, _paths, _ifs),
+    st.builds(PutDocument, st.just(""), _names, _data, _ifs),
+    st.builds(PatchDocument, st.just(""), _names, _paths, _data, _ifs),
+    st.builds(DeleteDocument, st.just(""), _names, _paths, _ifs),
 ).map(encode)
 
 
@@ -325,5 +331,7 @@ def test_a_machine_restored_from_a_snapshot_behaves_like_the_original(
         assert restored.machine.freeze() == log.machine.freeze()
         restored.machine.check()
     for name in ("d", "e"):
-        versions = [e.version for e in log.events if isinstance(e, Changed) and e.name == name]
+        versions = [
+            e.version for e in log.events if isinstance(e, DocumentChanged) and e.name == name
+        ]
         assert versions == list(range(1, len(versions) + 1))

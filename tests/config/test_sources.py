@@ -24,7 +24,7 @@ from microos._base.codec import encode
 from microos.config import _sources as sources
 from microos.config._config import Config
 from microos.config._layers import ConfigSource
-from microos.config._resolver import SourceRecovered
+from microos.config._resolver import ConfigSourceRecovered
 from microos.config._sources import FileReader, UrlReader
 from microos.settings import Settings
 
@@ -105,7 +105,7 @@ async def test_files_are_read_again_and_a_broken_one_keeps_its_last_good_values(
         assert (url.layer, url.state) == ("url", "failed")
         assert "refused" in url.error
         assert [source.state for source in config.sources()[:3]] == ["ok"] * 3
-        recovered = [note.source for note in notes if isinstance(note, SourceRecovered)]
+        recovered = [note.source for note in notes if isinstance(note, ConfigSourceRecovered)]
         # The first file may have been read while it was half written.
         assert [name for name in recovered if name != str(file)] == [str(missing), str(other)]
 

@@ -204,7 +204,7 @@ def test_nodes_can_add_fields_to_one_table_at_the_same_time(server: Server) -> N
         list(pool.map(prepare, range(len(backends))))
 
     assert backends[0].tables()["wide"] == dict.fromkeys(names, "text")
-    values = dict.fromkeys(names, "🙂" * limits.DB_TEXT)
+    values = dict.fromkeys(names, "🙂" * limits.DB_STRING_LENGTH)
     assert backends[0].write([RowWrite("wide", StoredRow("a", 1, 1, NEVER, "{}"), values, 0)])
     for backend in backends:
         backend.close()

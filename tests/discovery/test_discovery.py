@@ -27,13 +27,13 @@ def test_history_has_the_newest_changes_of_an_hour() -> None:
     members = Members()
     discovery = members.discovery
 
-    for version in range(limits.CHANGES_KEPT + 1):
+    for version in range(limits.INSTANCE_CHANGES_MAX + 1):
         members.time += 0.5
         discovery.announce("orders", version=str(version))
     discovery.announce("stock")
 
-    found = discovery.history(limit=limits.CHANGES_KEPT + 1)
-    assert len(found) == limits.CHANGES_KEPT
+    found = discovery.history(limit=limits.INSTANCE_CHANGES_MAX + 1)
+    assert len(found) == limits.INSTANCE_CHANGES_MAX
     assert [(c.kind, c.service) for c in found[:2]] == [("created", "stock"), ("changed", "orders")]
     assert found[1].after == discovery.instances("orders")[0]
     assert discovery.history("orders", limit=2, offset=1) == found[2:4]

@@ -308,7 +308,7 @@ def test_partition_without_room_misses_no_events_while_others_are_read() -> None
             core.read_until(len(events))
         running.extend(core.take(0.0))
 
-    for key in (*[0] * (limits.EVENTS_OPEN + 40), 1):
+    for key in (*[0] * (limits.EVENTS_PENDING + 40), 1):
         events.append(StoredEvent(len(events) + 1, key, b""))
         read()
     handled = []

@@ -9,7 +9,7 @@ import pytest
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import Index, SessionId, Term, packed
+from microos._base.types import Index, SessionId, Term, pack_position
 from microos.event._ids import BLOCK_DURATION, WINDOW, IdWindow, IdWindowSnapshot
 from microos.event._machine import EventMachine, PublishEvents, PublishResult, Result, SetRetention
 from microos.event._record import EventRecord
@@ -18,7 +18,7 @@ from microos.raft.machine import Refused
 
 RECORD = EventRecord("order.placed", "", "", 0, "shop", b"\xc0")
 
-FIRST = packed(1, 1)
+FIRST = pack_position(1, 1)
 """Position of the first event."""
 
 
@@ -85,7 +85,12 @@ def test_full_topic_accepts_the_repetition_of_an_event() -> None:
 
 @pytest.mark.parametrize(
     "fields",
-    [{"topic": ""}, {"time": 1 << 57}, {"origin": "a" * (limits.EVENT_TEXT + 1)}, {"data": "text"}],
+    [
+        {"topic": ""},
+        {"time": 1 << 57},
+        {"origin": "a" * (limits.EVENT_STRING_LENGTH + 1)},
+        {"data": "text"},
+    ],
 )
 def test_event_that_readers_could_not_decode_is_refused(fields: dict[str, object]) -> None:
     log = Log()

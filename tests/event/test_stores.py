@@ -192,7 +192,7 @@ def test_events_in_the_log_conform() -> None:
 def test_search_of_many_events_lets_other_tasks_run() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].event.topic("many").publish_many([None] * 8 * limits.EVENTS_TOGETHER)
+        await cluster[0].event.topic("many").publish_many([None] * 8 * limits.EVENT_BATCH_SIZE)
         turns = 0
 
         async def count() -> None:
@@ -440,7 +440,7 @@ def test_settings_of_the_backend_are_checked(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setitem(sys.modules, "redis", None)
     with pytest.raises(SettingsError) as raised:
         settings.validate()
-    port, extra = raised.value.faults
+    port, extra = raised.value.errors
     assert "hunter2" not in port
     assert "the `redis` extra; run pip install 'redis>=" in extra
     assert "hunter2" not in repr(settings) + settings.explain()

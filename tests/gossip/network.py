@@ -15,7 +15,7 @@ from itertools import count
 from typing import TypeVar
 
 from microos._base.codec import encode
-from microos._base.limits import DATAGRAM_HEAD, DATAGRAM_TAIL
+from microos._base.limits import DATAGRAM_HEADER, DATAGRAM_TRAILER
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip
 from microos.gossip.members import LocalMember, Member, MemberFile, State
@@ -225,7 +225,7 @@ class World:
         if effects.persist is not None:
             process.remembered = effects.persist
         for to, payload in effects.datagrams:
-            size = len(payload) + DATAGRAM_HEAD + DATAGRAM_TAIL
+            size = len(payload) + DATAGRAM_HEADER + DATAGRAM_TRAILER
             assert size <= self.settings.datagram_size
             process.packets += 1
             process.bytes += size

@@ -360,7 +360,9 @@ def test_healthy_nodes_send_next_to_nothing_about_their_health() -> None:
         about_health = [
             len(encode(message))
             for data in gossip
-            for message in decode_datagram(data[limits.DATAGRAM_HEAD : -limits.DATAGRAM_TAIL])[0]
+            for message in decode_datagram(data[limits.DATAGRAM_HEADER : -limits.DATAGRAM_TRAILER])[
+                0
+            ]
             if isinstance(message, UserState) and message.kind == STATE_HEALTH
         ]
         assert sum(about_health) < sum(map(len, gossip)) / 10

@@ -21,7 +21,7 @@ def test_datagram_round_trips(boot: BootId, counter: int, payload: bytes) -> Non
     data = wire.pack_datagram(LABEL, boot, counter, payload)
 
     assert wire.unpack_datagram(data, LABEL) == wire.Datagram(boot, counter, payload)
-    assert len(data) == limits.DATAGRAM_HEAD + len(payload) + limits.DATAGRAM_TAIL
+    assert len(data) == limits.DATAGRAM_HEADER + len(payload) + limits.DATAGRAM_TRAILER
 
 
 def test_datagram_header_has_the_documented_offsets() -> None:

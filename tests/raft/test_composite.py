@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import BootId, Index, NodeId, SessionId, Term, packed
+from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos.errors import RemoteProtocolError
 from microos.raft.composite import Done, Machines, Restored
 from microos.raft.entry import Command, Configuration, Entry, Kind, SnapshotMark, Stamp
@@ -186,7 +186,7 @@ def test_opening_a_session_emits_an_event_and_lists_the_session() -> None:
     assert isinstance(event, SessionOpened)
     assert done.session == 0
     assert done.sequence == 12
-    assert log.machines.sessions()[SessionId(packed(1, 1))] == event.info
+    assert log.machines.sessions()[SessionId(pack_position(1, 1))] == event.info
 
 
 def test_a_snapshot_of_several_chunks_restores_the_state() -> None:
@@ -237,11 +237,13 @@ def test_an_invalid_snapshot_raises_a_protocol_error(chunks: list[bytes]) -> Non
 
 _bodies = st.one_of(
     st.binary(max_size=12),
-    st.integers(1, 6).map(lambda n: encode(Open(5.0, NODE, BootId(2), (SessionId(packed(1, n)),)))),
-    st.integers(1, 6).map(lambda n: encode(Close(SessionId(packed(1, n))))),
-    st.integers(1, 6).map(lambda n: encode(Expire((SessionId(packed(1, n)),)))),
+    st.integers(1, 6).map(
+        lambda n: encode(Open(5.0, NODE, BootId(2), (SessionId(pack_position(1, n)),)))
+    ),
+    st.integers(1, 6).map(lambda n: encode(Close(SessionId(pack_position(1, n))))),
+    st.integers(1, 6).map(lambda n: encode(Expire((SessionId(pack_position(1, n)),)))),
 )
-_sessions = st.one_of(st.just(0), st.integers(1, 6).map(lambda n: packed(1, n)))
+_sessions = st.one_of(st.just(0), st.integers(1, 6).map(lambda n: pack_position(1, n)))
 _commands = st.builds(
     Command,
     st.sampled_from([0, 0, 7, 8]),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.types import BootId, Index, NodeId, SessionId, Term, packed
+from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos.raft.entry import Command, Stamp
 from microos.raft.machine import Refused
 from microos.raft.sessions import (
@@ -44,7 +44,7 @@ def refusal(answer: bytes | None) -> Refused:
 
 
 def test_a_session_id_contains_the_epoch_and_index_of_its_opening() -> None:
-    assert opened(Sessions(), 7) == packed(1, 7)
+    assert opened(Sessions(), 7) == pack_position(1, 7)
 
 
 def test_a_retried_command_gets_its_first_result() -> None:
@@ -95,7 +95,7 @@ def test_a_result_too_large_to_keep_is_replaced_by_an_uncertain_error() -> None:
     sessions = Sessions()
     session = opened(sessions, 1)
 
-    result = sessions.keep(command(session, 1), b"x" * (limits.RESULT_KEPT_MAX + 1))
+    result = sessions.keep(command(session, 1), b"x" * (limits.CACHED_RESULT_MAX + 1))
 
     assert refusal(result).reason == "size"
     assert sessions.admit(command(session, 1)) == result

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from microos._base import limits
-from microos._base.types import Random
+from microos._base.types import RandomSource
 from microos.ring.anti_entropy import (
     EXTRA_SOURCES_WAIT,
     LEAVING_GRACE,
@@ -69,7 +69,7 @@ class Harness:
     def __init__(self, *epochs: str, me: str = "a", rate: int = RATE) -> None:
         self.now = START
         self.stamps = VersionClock(WALL, START)
-        self.random: Random = random.Random(1)
+        self.random: RandomSource = random.Random(1)
         self.replica = Replica(owner(me), Store(1 << 24), self.stamps)
         self.up = "abcdef"
         self.asks: list[tuple[Any, Owner, Any]] = []

@@ -70,10 +70,10 @@ def test_the_bytes_of_incomplete_bodies_are_bounded() -> None:
         found += [arrivals.add(chunk(n * limits.RPC_CHUNK, data, id)) for n in range(chunks)]
         arrivals.check()
 
-    room = limits.RPC_ARRIVING_MAX // limits.RPC_CHUNK
+    room = limits.RPC_REASSEMBLY_MAX // limits.RPC_CHUNK
     assert found == [Progress.MORE] * room + found[room:]
     assert Progress.FULL in found
-    assert arrivals.size_bytes <= limits.RPC_ARRIVING_MAX
+    assert arrivals.size_bytes <= limits.RPC_REASSEMBLY_MAX
 
 
 def test_the_bytes_of_incomplete_bodies_on_all_links_are_bounded() -> None:
@@ -85,7 +85,7 @@ def test_the_bytes_of_incomplete_bodies_on_all_links_are_bounded() -> None:
             for offset in range(0, limits.RPC_BODY_MAX - limits.RPC_CHUNK, limits.RPC_CHUNK):
                 arrivals.add(chunk(offset, data, id))
 
-    assert total.size_bytes <= limits.RPC_ARRIVING_TOTAL
+    assert total.size_bytes <= limits.RPC_REASSEMBLY_TOTAL
     for arrivals in links:
         arrivals.clear()
     assert total.size_bytes == 0

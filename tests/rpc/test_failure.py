@@ -153,7 +153,7 @@ def test_facts_of_unsupported_types_arrive_as_text() -> None:
         "huge": str(2**64),
         "many": "(1, 2)",
     }
-    assert "two" in str(sent_and_decoded(SettingsError(["one", "two"])).facts["faults"])
+    assert "two" in str(sent_and_decoded(SettingsError(["one", "two"])).facts["errors"])
 
 
 def test_long_texts_are_truncated_and_excess_facts_dropped() -> None:

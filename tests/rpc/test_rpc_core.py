@@ -137,7 +137,7 @@ def test_an_invalid_call_raises_and_sends_nothing() -> None:
     with pytest.raises(LimitError, match="arguments") as large:
         core.call("s.f", b"x" * (limits.RPC_BODY_MAX + 1), deadline=101.0, now=100.0)
     with pytest.raises(LimitError, match="endpoint"):
-        core.call("s" * (limits.ENDPOINT_TEXT + 1), b"", **ok)
+        core.call("s" * (limits.ENDPOINT_LENGTH + 1), b"", **ok)
     with pytest.raises(LimitError, match="metadata"):
         core.call("s.f", b"", **ok, metadata={str(n): "" for n in range(65)})
     with pytest.raises(LimitError, match="metadata"):

@@ -140,7 +140,7 @@ def test_the_memory_for_incomplete_calls_is_bounded() -> None:
 
     victim.core.check()
     statistics = in_flight(victim.core)
-    assert statistics.arriving_bytes <= limits.RPC_ARRIVING_MAX
+    assert statistics.arriving_bytes <= limits.RPC_REASSEMBLY_MAX
     assert statistics.running <= limits.RPC_CALLS_MAX
 
 
@@ -149,7 +149,7 @@ def test_a_call_whose_arguments_never_arrive_is_dropped() -> None:
     call = Call(1, "f", FOREVER_MS, 1, None, limits.RPC_BODY_MAX, b"x")
     victim.core.receive(encode(call), victim.now)
 
-    victim.core.wake(victim.now + limits.RPC_ARRIVING_SECONDS)
+    victim.core.wake(victim.now + limits.RPC_REASSEMBLY_TIMEOUT)
 
     assert in_flight(victim.core) == (0, 0, 0)
     assert len(victim.core.take().frames) == 1
@@ -157,7 +157,7 @@ def test_a_call_whose_arguments_never_arrive_is_dropped() -> None:
 
 def test_slow_arguments_arrive_as_long_as_the_caller_waits() -> None:
     core = Connection(count(1))
-    seconds, budget_ms = 10 * int(limits.RPC_ARRIVING_SECONDS), 10_000_000
+    seconds, budget_ms = 10 * int(limits.RPC_REASSEMBLY_TIMEOUT), 10_000_000
     core.receive(encode(Call(1, "f", budget_ms, 1, None, seconds + 1, b"x")), 0.0)
     for now in range(1, seconds + 1):
         core.wake(now)

@@ -61,7 +61,7 @@ def test_another_msgpack_library_reads_and_writes_the_same_frames(frame: msgspec
         st.builds(
             Call,
             id=st.integers(1, 2**63 - 1),
-            endpoint=st.text(max_size=limits.ENDPOINT_TEXT),
+            endpoint=st.text(max_size=limits.ENDPOINT_LENGTH),
             budget_ms=st.integers(0, FOREVER_MS),
             attempt=st.integers(0, 9),
             metadata=st.none() | st.dictionaries(st.text(max_size=9), st.text(max_size=9)),
@@ -93,7 +93,7 @@ def test_another_msgpack_library_preserves_random_frames(frame: Call | Failure) 
     [
         [1, 0, "f", 1, 1, None, 0, b""],
         [1, 2**63, "f", 1, 1, None, 0, b""],
-        [1, 1, "f" * (limits.ENDPOINT_TEXT + 1), 1, 1, None, 0, b""],
+        [1, 1, "f" * (limits.ENDPOINT_LENGTH + 1), 1, 1, None, 0, b""],
         [1, 1, "f", -1, 1, None, 0, b""],
         [1, 1, "f", FOREVER_MS + 1, 1, None, 0, b""],
         [1, 1, "f", 1, 1, {"k" * (METADATA_KEY_TEXT + 1): ""}, 0, b""],
@@ -129,7 +129,7 @@ def test_fields_and_reasons_of_later_versions_are_ignored() -> None:
 def test_the_largest_frames_are_within_the_frame_limit() -> None:
     widest = "\U0001f600"
     pairs = {f"{n:02}": "x" * (limits.RPC_METADATA_MAX // 64 - 2) for n in range(64)}
-    call = Call(2**62, widest * limits.ENDPOINT_TEXT, 1, 1, pairs, 2**62, b"x" * limits.RPC_CHUNK)
+    call = Call(2**62, widest * limits.ENDPOINT_LENGTH, 1, 1, pairs, 2**62, b"x" * limits.RPC_CHUNK)
     chunk = Chunk(2**62, True, 2**62, b"x" * limits.RPC_CHUNK)
     facts = {str(n): "x" * FACT_BYTES for n in range(FACTS_BYTES // FACT_BYTES)}
     failure = Failure(2**62, None, "E" * 64, "r" * 64, "m" * MESSAGE_BYTES, 1.5, dict(facts))

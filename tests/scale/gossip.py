@@ -16,7 +16,7 @@ from math import ceil, log2
 import msgspec
 
 from microos._base.codec import encode
-from microos._base.limits import DATAGRAM_HEAD, DATAGRAM_TAIL
+from microos._base.limits import DATAGRAM_HEADER, DATAGRAM_TRAILER
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip
 from microos.gossip.members import Entry, LocalMember, State, Table
@@ -159,7 +159,7 @@ class Nodes:
             core.wake(self.now)
         effects, sender = core.take(), self._senders[number]
         for address, payload in effects.datagrams:
-            self.bytes += DATAGRAM_HEAD + len(payload) + DATAGRAM_TAIL
+            self.bytes += DATAGRAM_HEADER + len(payload) + DATAGRAM_TRAILER
             delay = LATENCY + JITTER * self._random.random()
             self._send(self._index[address], payload, sender, delay)
         for node, message in effects.streams:

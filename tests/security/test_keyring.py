@@ -115,7 +115,7 @@ def test_plain_and_sealed_nodes_reject_each_other() -> None:
         wire.unpack_datagram(sealed, 5)
 
     assert (at_sealed.value.reason, at_plain.value.reason) == ("plain", "sealed")
-    assert len(sealed) == limits.DATAGRAM_HEAD + 1 + limits.DATAGRAM_TAG
+    assert len(sealed) == limits.DATAGRAM_HEADER + 1 + limits.DATAGRAM_TAG
 
 
 def test_another_key_with_the_same_id_does_not_open() -> None:

@@ -218,8 +218,8 @@ async def test_the_texts_of_a_remote_error_are_bounded() -> None:
     with pytest.raises(RemoteError) as caught:
         await node.send(sent("shop.fail", "long"))
 
-    assert len(str(caught.value)) < limits.HANDLER_ERROR_TEXT + 100
-    assert len(str(caught.value.facts["traceback"])) == limits.TRACEBACK_TEXT
+    assert len(str(caught.value)) < limits.HANDLER_ERROR_LENGTH + 100
+    assert len(str(caught.value.facts["traceback"])) == limits.TRACEBACK_LENGTH
 
 
 async def test_a_result_of_another_type_is_a_remote_error() -> None:

@@ -30,7 +30,7 @@ def kinds_in(kind: str, data: bytes) -> Iterator[str]:
     """
     try:
         if kind == "datagram":
-            messages, _ = decode_datagram(data[limits.DATAGRAM_HEAD : -limits.DATAGRAM_TAIL])
+            messages, _ = decode_datagram(data[limits.DATAGRAM_HEADER : -limits.DATAGRAM_TRAILER])
             yield from (f"gossip.{type(message).__name__}" for message in messages)
             return
         if data.startswith(wire.MAGIC):

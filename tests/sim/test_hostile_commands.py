@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from microos._base.codec import encode
-from microos._base.types import Address, BootId, Incarnation, Index, NodeId, Term, packed
+from microos._base.types import Address, BootId, Incarnation, Index, NodeId, Term, pack_position
 from microos._cluster.admission import registry
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos.auth import _messages as accounts
@@ -37,11 +37,11 @@ from tests.sim.nonsense import Nonsense
 COMMANDS: dict[int, Any] = {
     0: SystemCommand,
     1: locks.Command,
-    2: config.Command,
+    2: config.ConfigCommand,
     3: events.Command,
     4: groups.Command,
     5: epochs.Command,
-    6: accounts.Command,
+    6: accounts.AuthCommand,
     7: registry.RegistryCommand,
     8: durable.Command,
     9: durable.Declare,
@@ -85,7 +85,7 @@ def generator(rng: random.Random, machines: Machines) -> Nonsense:
     digest_of_secret = one_of(b"1" * 32, b"2" * 32)
     nonsense = Nonsense(
         rng,
-        lambda: [machines.applied, packed(1, machines.applied), *range(4)],
+        lambda: [machines.applied, pack_position(1, machines.applied), *range(4)],
         {
             "session": session,
             "sessions": lambda: (session(),),

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from microos._base.types import Index, NodeId, Random, Term
+from microos._base.types import Index, NodeId, RandomSource, Term
 from microos._storage.disk import Disk
 from microos._storage.files import Identity
 from microos._storage.recovery import Recovered
@@ -108,7 +108,7 @@ async def perform(wal: Wal, disk: Disk, step: Step) -> None:
     wal.check()
 
 
-def history(random: Random, steps: int, state: State | None = None) -> list[Step]:
+def history(random: RandomSource, steps: int, state: State | None = None) -> list[Step]:
     """Return a random history as Raft produces it: rising terms, truncation, snapshots."""
     state = state or State()
     result: list[Step] = []
@@ -119,7 +119,7 @@ def history(random: Random, steps: int, state: State | None = None) -> list[Step
     return result
 
 
-def _step(random: Random, state: State) -> Step:
+def _step(random: RandomSource, state: State) -> Step:
     hard_state = state.hard_state
     choice = random.randrange(20)
     if choice == 0 and hard_state.commit > state.covered:
@@ -139,7 +139,7 @@ def _step(random: Random, state: State) -> Step:
     return Write(tuple(batches))
 
 
-def _batch(random: Random, state: State) -> Persist:
+def _batch(random: RandomSource, state: State) -> Persist:
     current = state.hard_state
     choice = random.randrange(4)
     if choice == 0:

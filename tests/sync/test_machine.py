@@ -9,7 +9,7 @@ import pytest
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.types import FencingToken, Index, SessionId, Term, packed
+from microos._base.types import FencingToken, Index, SessionId, Term, pack_position
 from microos.raft.entry import Stamp
 from microos.raft.machine import Refused
 from microos.sync._machine import LockMachine
@@ -68,9 +68,9 @@ class Log:
 def test_a_free_lock_is_granted_by_the_entry_that_requests_it() -> None:
     log = Log()
 
-    assert log.acquire(A) == LockAcquired(FencingToken(packed(1, 1)))
-    assert log.events == [LockGranted("", "x", A, 1, FencingToken(packed(1, 1)))]
-    assert log.token(A) == packed(1, 1)
+    assert log.acquire(A) == LockAcquired(FencingToken(pack_position(1, 1)))
+    assert log.events == [LockGranted("", "x", A, 1, FencingToken(pack_position(1, 1)))]
+    assert log.token(A) == pack_position(1, 1)
 
 
 def test_a_request_without_waiting_is_answered_with_the_owner() -> None:
@@ -93,7 +93,7 @@ def test_waiters_are_granted_the_lock_in_order_of_arrival() -> None:
     for before, after in ((A, B), (B, C), (C, D)):
         freed = ReleaseLock("", "x", 1, log.token(before))
         assert log.do(before, freed) == LockReleased(True)
-        assert log.token(after) == packed(1, log.index)
+        assert log.token(after) == pack_position(1, log.index)
     log.do(D, ReleaseLock("", "x", 1, log.token(D)))
 
     assert log.machine.owners() == ()
@@ -164,7 +164,7 @@ def test_a_lock_is_not_granted_to_a_waiter_whose_session_ended() -> None:
 
     assert [type(event) for event in log.events] == [LockLost, LockLost, LockLost, LockGranted]
     assert log.events[0] == LockLost("", "x", A, 1, held)
-    assert log.token(D) == packed(1, log.index)
+    assert log.token(D) == pack_position(1, log.index)
 
 
 def test_locks_granted_by_one_entry_have_different_tokens() -> None:
@@ -186,7 +186,7 @@ def test_invalid_and_excessive_requests_are_refused(monkeypatch: pytest.MonkeyPa
     log = Log()
     monkeypatch.setattr(limits, "LOCKS_MAX", 1)
     monkeypatch.setattr(limits, "LOCK_WAITERS_MAX", 1)
-    long = "x" * (limits.LOCK_NAME_TEXT + 1)
+    long = "x" * (limits.LOCK_NAME_LENGTH + 1)
     undecodable = LockMachine.decode_result(log.machine.apply(A, b"\xc1", log.step()).result)
 
     log.acquire(A)
@@ -273,7 +273,7 @@ def do_one(log: Log, model: Model, session: SessionId, command: Command) -> None
     token = log.machine.token_of("", name, *me)
     if isinstance(command, ReleaseLock):
         right = command.token == 0
-        late = FencingToken(packed(1, command.token))
+        late = FencingToken(pack_position(1, command.token))
         command = ReleaseLock("", name, command.owner, token if right and token else late)
         if command.token == token:
             model.remove([me], name)

@@ -30,13 +30,13 @@ GROUPS["token"] = """Get, show and revoke access tokens.
     """
 
 AccountName = Annotated[
-    str, Meta(min_length=1, max_length=limits.LABEL_TEXT), Cli(complete="accounts")
+    str, Meta(min_length=1, max_length=limits.LABEL_LENGTH), Cli(complete="accounts")
 ]
 Strings = Annotated[tuple[str, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]
 Scopes = Annotated[Strings, Cli("--scope", "SCOPE")]
 Redirects = Annotated[Strings, Cli("--redirect", "URL")]
 Metadata = Annotated[Mapping[str, str], Cli("--meta")]
-Secret = Annotated[str, Meta(max_length=limits.ACCOUNT_TEXT)]
+Secret = Annotated[str, Meta(max_length=limits.ACCOUNT_STRING_LENGTH)]
 TokenText = Annotated[str, Meta(max_length=limits.TOKEN_BYTES), Cli(prompt="Token")]
 
 
@@ -208,14 +208,14 @@ async def issue(
     *,
     secret: Annotated[Secret, Cli(prompt="Secret")],
     scopes: Scopes | None = None,
-    lifetime: Annotated[Ttl, DURATION] | None = None,
+    ttl: Annotated[Ttl, DURATION] | None = None,
     audience: Annotated[Strings, Cli(metavar="SERVICE")] = (),
 ) -> TokenIssued:
     """Ask for the secret of ACCOUNT, and print a token.
 
     Args:
         scopes: Only this scope of the account. Default: all.
-        lifetime: Its lifetime, up to 1h. Default: the node's setting auth.lifetime.
+        ttl: Its lifetime, up to 1h. Default: the node's setting auth.token_ttl.
         audience: Only this service may get it.
 
     Examples:
@@ -224,7 +224,7 @@ async def issue(
     """
     # The empty address makes all local processes share one limit of failed logins.
     token = await node.auth.issue(
-        name, secret, scopes=scopes, audience=audience, lifetime=lifetime, address=""
+        name, secret, scopes=scopes, audience=audience, ttl=ttl, address=""
     )
     return TokenIssued(token.access_token, token.expires_in)
 

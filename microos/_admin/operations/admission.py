@@ -61,7 +61,7 @@ async def create_token(
     services: Annotated[
         tuple[ServiceName, ...], Meta(max_length=limits.SERVICES_PER_NODE), Cli("--service", "NAME")
     ] = (),
-    lifetime: Annotated[float, Meta(ge=1.0, le=WAIT_MAX), DURATION] = 3600.0,
+    ttl: Annotated[float, Meta(ge=1.0, le=WAIT_MAX), DURATION] = 3600.0,
     uses: Annotated[int, Meta(ge=1, le=limits.REGISTERED_MAX)] = 1,
     timeout: float,
 ) -> JoinTokenCreated:
@@ -69,14 +69,14 @@ async def create_token(
 
     Args:
         services: A service that the machine may announce. Default: all.
-        lifetime: Its lifetime. Default: 1h.
+        ttl: Its lifetime. Default: 1h.
         uses: How many machines can join with it.
 
     Example:
         microos cluster token --service orders --for 1h
     """
     token = await node.auth.cluster.create_join_token(
-        services=services, lifetime=lifetime, uses=uses, timeout=timeout
+        services=services, ttl=ttl, uses=uses, timeout=timeout
     )
     return JoinTokenCreated(token)
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos._security.audit import AuditRecord
     from microos.config._layers import ConfigSource
-    from microos.config._value import ConfigFault
+    from microos.config._value import ConfigErrorDetail
 
 GROUPS["config"] = """Read, change and watch the configuration that all nodes share.
 
@@ -46,9 +46,9 @@ def _parse_path(text: str) -> str:
     return text
 
 
-Name = Annotated[str, Meta(max_length=limits.CONFIG_PATH_TEXT), Cli(metavar="NAME")]
+Name = Annotated[str, Meta(max_length=limits.CONFIG_PATH_LENGTH), Cli(metavar="NAME")]
 Path = Annotated[Name, Cli(parse=_parse_path, complete="documents")]
-Reason = Annotated[str, Meta(max_length=limits.CONFIG_REASON_TEXT)]
+Reason = Annotated[str, Meta(max_length=limits.CONFIG_REASON_LENGTH)]
 KeptVersion = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 
 
@@ -76,7 +76,7 @@ class ConfigWritten(Struct, omit_defaults=True):
     version: int
     overridden_by: str = ""
     """The layer whose value this node uses instead."""
-    faults: tuple[ConfigFault, ...] = ()
+    errors: tuple[ConfigErrorDetail, ...] = ()
     """The fields that running applications reject."""
 
 
@@ -150,7 +150,7 @@ def _show_written(written: Any, _: Arguments) -> Output:
             f"the node that answered still uses the value of its {layer}; see "
             f"`microos config sources {path}`"
         )
-    for fault in written.get("faults", ()):
+    for fault in written.get("errors", ()):
         yield Notice(
             f"running programs refuse the value of {fault['path']!r} and keep the last valid "
             f"one: {fault['message']}"
@@ -205,7 +205,7 @@ async def set_value(
         name = path.partition(".")[0]
         document = config.read(name, secrets="sealed").value
         left = min(CHECK_TIMEOUT, deadline - caller.clock.now())
-        written.faults = tuple(await config.check(name, document, timeout=left))
+        written.errors = tuple(await config.check(name, document, timeout=left))
     return written
 
 
@@ -331,7 +331,7 @@ async def audit(
     node: Node,
     *,
     name: Name = "",
-    author: Annotated[str, Meta(max_length=limits.LABEL_TEXT), Cli(metavar="NODE")] = "",
+    author: Annotated[str, Meta(max_length=limits.LABEL_LENGTH), Cli(metavar="NODE")] = "",
     since: Annotated[float, Cli("--last", "SECONDS", _parse_age)] = 0.0,
     limit: AuditLimit = 100,
     offset: Annotated[int, Meta(ge=0, le=limits.AUDIT_RECORDS_MAX)] = 0,

@@ -16,7 +16,7 @@ from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.config._value import ConfigFault
+    from microos.config._value import ConfigErrorDetail
 
 
 class DocumentSummary(Struct):
@@ -45,7 +45,7 @@ class DocumentHistory(Struct):
 
 
 class DocumentValidation(Struct):
-    errors: list[ConfigFault]
+    errors: list[ConfigErrorDetail]
 
 
 @view("config.documents", "GET /config", scope="config:read", resource="config.history", local=True)
@@ -83,10 +83,10 @@ async def read_document(node: Node, path: Path) -> DocumentHistory | None:
 @view("config.validate", "POST /config/{path}/validate", scope="config:read", resource="config.get")
 async def validate(node: Node, path: Path, value: Json) -> DocumentValidation:
     """Check a value against the types that running applications declare, without saving it."""
-    from microos.config._value import ConfigFault
+    from microos.config._value import ConfigErrorDetail
 
     try:
         value = await as_stored(node, path, value)
         return DocumentValidation(list(await node.config.check(path, value)))
     except (RejectedError, TypeError) as error:
-        return DocumentValidation([ConfigFault(path, str(error))])
+        return DocumentValidation([ConfigErrorDetail(path, str(error))])

@@ -38,7 +38,7 @@ def _parse_condition(text: str) -> tuple[str, Any]:
         return field, value
 
 
-Name = Annotated[str, Meta(max_length=limits.SERVICE_NAME_TEXT), Cli(complete="databases")]
+Name = Annotated[str, Meta(max_length=limits.SERVICE_NAME_LENGTH), Cli(complete="databases")]
 DatabaseName = Annotated[Name, Meta(min_length=1)]
 TableName = Annotated[DatabaseName, Cli(complete="tables")]
 RecordId = Annotated[str, Meta(min_length=1)]

@@ -210,7 +210,7 @@ async def search(
     until: UnixTime = 0.0,
     after: Annotated[Position | None, HIDDEN] = None,
     # The command requests one more than it prints, to learn whether there are more.
-    limit: Annotated[int, Meta(ge=1, le=limits.EVENTS_TOGETHER + 1)] = 10,
+    limit: Annotated[int, Meta(ge=1, le=limits.EVENT_BATCH_SIZE + 1)] = 10,
     reverse: bool = False,
     caller: Caller,
 ) -> AsyncIterator[Event[Any]]:
@@ -290,7 +290,7 @@ async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersR
 async def forget(
     node: Node,
     group: Annotated[
-        str, Meta(min_length=1, max_length=limits.SERVICE_NAME_TEXT), Cli(complete="groups")
+        str, Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH), Cli(complete="groups")
     ],
     *,
     timeout: float,
@@ -398,7 +398,7 @@ async def list_topics(node: Node) -> TopicList:
     """Return the topics of the newest events, and the groups that subscribe to them."""
     from microos.event._chunk import EventFilter
 
-    newest = await node.event.search(limit=limits.EVENTS_TOGETHER, reverse=True)
+    newest = await node.event.search(limit=limits.EVENT_BATCH_SIZE, reverse=True)
     groups = [(EventFilter(group.patterns), group) for group in await node.event.groups()]
     topics: dict[str, TopicSummary] = {}
     for event in newest:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 GROUPS["kv"] = "Read and change keys of the replicated store."
 
 BucketName = Annotated[
-    str, Meta(min_length=1, max_length=limits.KV_BUCKET_TEXT), Cli(complete="buckets")
+    str, Meta(min_length=1, max_length=limits.KV_BUCKET_LENGTH), Cli(complete="buckets")
 ]
 Key = Annotated[str, Meta(min_length=1, max_length=limits.KV_KEY_MAX)]
 KeyVersion = Annotated[str, Meta(pattern=r"^[0-9]{1,39}$"), Cli(metavar="VERSION")]

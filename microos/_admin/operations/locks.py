@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.sync._messages import LockOwner
 
-LockName = Annotated[str, Meta(max_length=limits.LOCK_NAME_TEXT), Cli(complete="locks")]
+LockName = Annotated[str, Meta(max_length=limits.LOCK_NAME_LENGTH), Cli(complete="locks")]
 
 
 class LockHeld(Struct):

@@ -132,7 +132,7 @@ async def changes(
     service: ServiceName = "",
     *,
     after: UnixTime = 0.0,
-    limit: Annotated[int, Meta(ge=1, le=limits.CHANGES_KEPT)] = 100,
+    limit: Annotated[int, Meta(ge=1, le=limits.INSTANCE_CHANGES_MAX)] = 100,
     offset: Annotated[int, Meta(ge=0)] = 0,
 ) -> list[Change]:
     """List the recent changes of instances, newest first."""

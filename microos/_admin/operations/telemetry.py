@@ -134,7 +134,7 @@ async def tail_logs(
 )
 async def set_level(
     node: Node,
-    logger: Annotated[str, Meta(min_length=1, max_length=limits.CONFIG_PATH_TEXT)],
+    logger: Annotated[str, Meta(min_length=1, max_length=limits.CONFIG_PATH_LENGTH)],
     level: Literal[Level, "default"],
     *,
     seconds: Annotated[float, Meta(gt=0.0), Cli("--for")] | None = None,
@@ -170,7 +170,7 @@ def _show_total(total: Any, _: Arguments) -> Output:
 @operation("metrics.cluster", scope="metrics:read", command=None, show=_show_total)
 async def sum_metric(
     node: Node,
-    name: Annotated[str, Meta(min_length=1, max_length=limits.LABEL_TEXT)],
+    name: Annotated[str, Meta(min_length=1, max_length=limits.LABEL_LENGTH)],
     labels: Mapping[str, str] = {},
     *,
     timeout: float,
@@ -210,7 +210,7 @@ async def search_traces(
     slower: Annotated[float, Meta(ge=0.0)] = 0.0,
     since: Annotated[UnixTime, HIDDEN] = 0.0,
     until: Annotated[float, HIDDEN] | None = None,
-    limit: Annotated[int, Meta(ge=1, le=limits.TRACES_FOUND_MAX)] = 10,
+    limit: Annotated[int, Meta(ge=1, le=limits.TRACE_RESULTS_MAX)] = 10,
     timeout: float,
 ) -> FoundTraces:
     """List the newest requests of the cluster.

@@ -160,13 +160,13 @@ class Admission:
     # Requests of operators.
 
     async def create_token(
-        self, services: Collection[str], lifetime: float, uses: int, timeout: float
+        self, services: Collection[str], ttl: float, uses: int, timeout: float
     ) -> str:
         """Return a new join token.
 
         Args:
             services: The only services that the new members may announce. Empty: all.
-            lifetime: [s]
+            ttl: [s]
             uses: How many machines can join with it.
         """
         if self._must_register():
@@ -174,7 +174,7 @@ class Admission:
         secret = self._runtime.entropy(SECRET_SIZE)
         digest = hashlib.sha256(secret).digest()
         offer = CreateJoinToken(
-            self._about(), digest, tuple(sorted(set(services))), int(lifetime * 1_000_000), uses
+            self._about(), digest, tuple(sorted(set(services))), int(ttl * 1_000_000), uses
         )
         await self._log.execute(MemberRegistry, offer, timeout=timeout)
         return str(

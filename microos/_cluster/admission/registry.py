@@ -20,7 +20,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.types import NodeId, SessionId, packed
+from microos._base.types import NodeId, SessionId, pack_position
 from microos._net.handshake import Registered, is_sound
 from microos._security.access import AuditContext
 from microos._security.audit import AuditSnapshot, AuditTrail
@@ -33,7 +33,7 @@ NUMBER = 7
 _Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 _Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
 _Services = Annotated[
-    tuple[Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_TEXT)], ...],
+    tuple[Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH)], ...],
     msgspec.Meta(max_length=limits.SERVICES_PER_NODE),
 ]
 _Secrets = Annotated[bytes, msgspec.Meta(max_length=limits.KIB)]
@@ -71,7 +71,7 @@ class CreateJoinToken(msgspec.Struct, frozen=True, array_like=True, tag=2):
     about: AuditContext
     digest: _Digest
     services: _Services
-    lifetime: _Count
+    ttl: _Count
     """[µs]"""
     uses: _Count
 
@@ -174,7 +174,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         self, command: RegistryCommand, session: SessionId, stamp: Stamp, events: list[object]
     ) -> RegistryCommandApplied:
         """Apply one command. Cost: O(members) for `RotateTrafficKey`."""
-        self.time, self._revision = stamp.time, packed(stamp.epoch, stamp.index)
+        self.time, self._revision = stamp.time, pack_position(stamp.epoch, stamp.index)
         self._apply(command, stamp.time)
         self.changes += 1
         events.append(RegistryChanged())
@@ -194,7 +194,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
                 if len(self.tokens) >= limits.JOIN_TOKENS_MAX:
                     ended = (d for d, token in self.tokens.items() if not token.is_valid(now))
                     del self.tokens[next(ended, next(iter(self.tokens)))]
-                self.tokens[digest] = JoinTokenRecord(digest, services, now + lifetime, uses)
+                self.tokens[digest] = JoinTokenRecord(digest, services, now + ttl, uses)
                 self._log(about, "create join token", ", ".join(services))
             case RegisterMember(about, b"", member):
                 former = [m for m in self.members.values() if m.key == member.key]

@@ -32,7 +32,7 @@ from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode, type_name
-from microos._base.exceptions import about_request
+from microos._base.exceptions import mark_as_request_error
 from microos._base.handle import Handle, in_caller, in_node, in_node_now
 from microos._values import InvalidValueError
 from microos.errors import (
@@ -342,7 +342,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._items = iter(items)
         self._position += len(items) + is_last
         if is_last and not self._at_caller:
-            self.end(None if failure is None else about_request(error_of(failure)))
+            self.end(None if failure is None else mark_as_request_error(error_of(failure)))
         else:
             self._request()
 
@@ -367,7 +367,7 @@ class ItemReceiver(Handle, Generic[T]):
             "declares",
             reason="bad_request",
         )
-        return about_request(rejection)
+        return mark_as_request_error(rejection)
 
     def _fail(self, error: MicroosError) -> None:
         """Let the reader get an error after the items that have arrived."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from math import inf
 
 from microos._base.clock import Clock
-from microos._base.types import NodeId, Random
+from microos._base.types import NodeId, RandomSource
 
 
 class MemberChooser:
@@ -16,7 +16,7 @@ class MemberChooser:
         avoid_for: Seconds after which a failure is forgotten.
     """
 
-    def __init__(self, clock: Clock, random: Random, avoid_for: float) -> None:
+    def __init__(self, clock: Clock, random: RandomSource, avoid_for: float) -> None:
         self._clock = clock
         self._random = random
         self._avoid_for = avoid_for

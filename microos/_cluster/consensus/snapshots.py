@@ -20,7 +20,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
-from microos._base.types import NodeId, Random
+from microos._base.types import NodeId, RandomSource
 from microos._cluster.statistics import QueueStatistics
 from microos._net.wire import Channel
 from microos._storage.disk import Disk
@@ -92,7 +92,7 @@ class SnapshotTransfers:
         self,
         *,
         clock: Clock,
-        random: Random,
+        random: RandomSource,
         disk: Disk,
         send: Callable[[NodeId, Channel, bytes], bool],
         on_arrived: Callable[[ReceivedSnapshot], None],

@@ -114,9 +114,9 @@ class StateStreamer:
     async def _feed(self, call: IncomingCall) -> bytes:
         if call.streams is None:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
-        if len(self._streams) >= limits.FEEDS_MAX:
+        if len(self._streams) >= limits.STATE_STREAMS_MAX:
             raise OverloadedError(
-                f"this member already sends its state to {limits.FEEDS_MAX} clients, which is the "
+                f"this member already sends its state to {limits.STATE_STREAMS_MAX} clients, which is the "
                 "limit; ask another member"
             )
         follow = decode_feed_request(call.body)

@@ -42,7 +42,7 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     participate: bool
     """Whether it owns slots of the ring."""
     weight: Annotated[int, msgspec.Meta(ge=1, le=limits.RING_WEIGHT_MAX)] = 1
-    zone: Annotated[str, msgspec.Meta(max_length=limits.NAME_TEXT)] = ""
+    zone: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
     whole_epoch: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The newest ring epoch in which all copies on the node were complete."""
     durable: bool = False

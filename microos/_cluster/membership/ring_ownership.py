@@ -22,8 +22,8 @@ import trio
 
 from microos._base.clock import Clock, next_second
 from microos._base.codec import Decoder
-from microos._base.exceptions import by_name
-from microos._base.types import NodeId, Revision, SessionId, packed
+from microos._base.exceptions import error_from_name
+from microos._base.types import NodeId, Revision, SessionId, pack_position
 from microos._cluster.calls.peer import DeferredResponder
 from microos.errors import MicroosError
 from microos.raft.entry import Stamp
@@ -76,11 +76,15 @@ class OwnershipMachine(TypedMachine[Command, Done, msgspec.Raw]):
         self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
     ) -> Done:
         """Apply one command. Cost: 5 to 20 ms for `Propose`, 2 ms for others."""
-        applied = self._apply(self.state, command, Revision(packed(stamp.epoch, stamp.index)))
+        applied = self._apply(
+            self.state, command, Revision(pack_position(stamp.epoch, stamp.index))
+        )
         if applied.state is not self.state:
             self._become(applied.state)
         if isinstance(applied.result, Denied):
-            raise by_name(applied.result.error, applied.result.message, applied.result.reason)
+            raise error_from_name(
+                applied.result.error, applied.result.message, applied.result.reason
+            )
         events += applied.notes
         return applied.result
 

@@ -11,7 +11,7 @@ import trio.testing
 
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
-from microos._base.types import BootId, Incarnation, Index, NodeId, SessionId, Term, packed
+from microos._base.types import BootId, Incarnation, Index, NodeId, SessionId, Term, pack_position
 from microos._cluster.membership.ring_ownership import (
     OwnershipMachine,
     OwnershipProposer,
@@ -60,7 +60,7 @@ def test_revisions_contain_the_epoch_of_the_cluster() -> None:
 
     done = Log(machine, epoch=3).do(proposal(1, "abc"))
 
-    revision = packed(3, 1)
+    revision = pack_position(3, 1)
     assert done == Done(machine.state.revision, 1, SLOTS)
     assert machine.ring.revision == machine.ring.positions[5] == revision
     assert machine.number == 5

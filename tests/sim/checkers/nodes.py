@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
-from microos._base.types import FencingToken, Index, unpacked
+from microos._base.types import FencingToken, Index, unpack_position
 from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._node.node import Node
@@ -19,7 +19,7 @@ from microos._storage.recovery import PREFIX, SUFFIX, recover
 from microos.auth._machine import AuthMachine
 from microos.config._machine import NUMBER as CONFIG
 from microos.config._machine import ConfigMachine
-from microos.config._messages import Changed
+from microos.config._messages import DocumentChanged
 from microos.errors import StorageError
 from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
@@ -152,13 +152,13 @@ class NodesChecker(LogChecker):
         if self.kv is not None:
             self.kv.moved(self.ring.state)
         for machine, event in done.events:
-            if machine == CONFIG and isinstance(event, Changed):
+            if machine == CONFIG and isinstance(event, DocumentChanged):
                 self._changed(entry.index, event)
             elif machine == SYNC and isinstance(event, LockGranted):
                 self._granted(event)
                 self._in_order(event, queues.get((event.namespace, event.name), []))
 
-    def _changed(self, index: Index, event: Changed) -> None:
+    def _changed(self, index: Index, event: DocumentChanged) -> None:
         if event.name == PLAN:
             self.features.changed(event)
             return
@@ -289,4 +289,4 @@ class NodesChecker(LogChecker):
         found = self._documents.get((operation.name, operation.version), ("", 0))
         if found != (operation.value, operation.revision):
             self._fail("linearizability", "read.value", f"{operation}, the log: {found}")
-        placed.append(Placed(operation, unpacked(operation.revision)[1], operation.name))
+        placed.append(Placed(operation, unpack_position(operation.revision)[1], operation.name))

@@ -34,7 +34,7 @@ from tests.sim.checkers.linearizability import Placed, disorder
 from tests.sim.workloads.cores_config import Agent, Operation
 from tests.sim.workloads.cores_config import Kind as OperationKind
 
-_decode_change: Decoder[config.Command] = Decoder(config.Command)
+_decode_change: Decoder[config.ConfigCommand] = Decoder(config.ConfigCommand)
 
 
 class Witness:
@@ -120,16 +120,16 @@ class Witness:
         wanted = change.if_version
         if wanted is not None and wanted != count and (wanted != 0 or present):
             return encode(Refused("ConflictError", "version", ""))
-        if isinstance(change, config.Put):
+        if isinstance(change, config.PutDocument):
             if change.document in self._documents:
                 self._fail("safety", "exactly_once", f"{change.document!r} written twice")
             self._documents[change.document] = index
         elif not present:
-            return encode(config.Written(Version(count), Revision(0)))
-        self._present[change.name] = present = isinstance(change, config.Put)
+            return encode(config.DocumentWritten(Version(count), Revision(0)))
+        self._present[change.name] = present = isinstance(change, config.PutDocument)
         self._counts[change.name] = count + 1
         self._versions.setdefault(change.name, []).append((index, count + 1 if present else 0))
-        return encode(config.Written(Version(count + 1), Revision(0)))
+        return encode(config.DocumentWritten(Version(count + 1), Revision(0)))
 
     # Locks.
 

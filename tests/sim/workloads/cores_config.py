@@ -22,7 +22,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, FencingToken, Index, NodeId, SessionId, Term
 from microos._cluster.consensus.session import NodeSession
 from microos.config import _machine as config
-from microos.config._messages import Delete, Put
+from microos.config._messages import DeleteDocument, PutDocument
 from microos.errors import MicroosError, UncertainError
 from microos.raft.composite import SYSTEM, Restored
 from microos.raft.election import Role
@@ -180,10 +180,10 @@ class Agent:
                 # Half of the time, write only if the known version is still current.
                 known = self._version(name) if self._chance.random() < 0.5 else None
                 document = encode([client, len(self._history), self._world.now])
-                put = Put(NAMESPACE, name, document, known, client)
+                put = PutDocument(NAMESPACE, name, document, known, client)
                 await self._do(Kind.PUT, client, name, config.NUMBER, encode(put))
             elif dice < 5:
-                delete = Delete(NAMESPACE, name, if_version=self._version(name) or None)
+                delete = DeleteDocument(NAMESPACE, name, if_version=self._version(name) or None)
                 await self._do(Kind.DELETE, client, name, config.NUMBER, encode(delete))
             elif dice < 7:
                 await self._read(client, name)

@@ -11,7 +11,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from microos._base.types import Random
+from microos._base.types import RandomSource
 from microos._node.node import Node
 from microos.errors import ConflictError, MicroosError, UnavailableError
 from microos.kv._bucket import Bucket
@@ -42,7 +42,7 @@ class DurableHistory:
         self.succeeded_ns = 0
         """When the last successful write began."""
 
-    async def run(self, node: Node, chance: Random, stop_ns: float = inf) -> None:
+    async def run(self, node: Node, chance: RandomSource, stop_ns: float = inf) -> None:
         """Run one operation after the other until `stop_ns`."""
         bucket, clock = node.kv.bucket("durable", int, durable=True), node._kernel.runtime.clock
         while True:
@@ -64,7 +64,7 @@ class DurableHistory:
             self._saw(version, value)
         return value, version
 
-    async def _act(self, bucket: Bucket[int], key: str, chance: Random) -> None:
+    async def _act(self, bucket: Bucket[int], key: str, chance: RandomSource) -> None:
         kind = chance.choice(("read", "read", "put", "expiring", "delete", "swap", "update"))
         found, version = await self.read(bucket, key) if kind in ("read", "swap") else (None, 0)
         if kind == "read":

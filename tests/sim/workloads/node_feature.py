@@ -32,7 +32,7 @@ import trio
 from microos._base import limits
 from microos._node.cached import cached
 from microos._node.node import Node
-from microos.config._messages import Changed
+from microos.config._messages import DocumentChanged
 from microos.discovery._discovery import Instance
 from microos.errors import MicroosError
 from microos.service._current import current_node
@@ -111,7 +111,7 @@ class FeatureChecker:
 
     # Config.
 
-    def changed(self, event: Changed) -> None:
+    def changed(self, event: DocumentChanged) -> None:
         """Record a committed change of the document `PLAN`."""
         value = None if event.document is None else msgspec.msgpack.decode(event.document)
         self._plan.append(value)
