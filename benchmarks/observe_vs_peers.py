@@ -46,7 +46,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, Spa
 
 import microos
 from microos import log, metrics
-from microos._telemetry.span_recorder import Recorder, recorders
+from microos._telemetry.span_recorder import SpanRecorder, recorders
 from microos.settings import TraceSettings
 
 RESULT = Path(__file__).parent / "results" / "observe_vs_peers.txt"
@@ -97,7 +97,7 @@ def claims() -> list[Claim]:
     )
     their_log = structlog.get_logger().bind(shop="berlin")
     recorders.append(
-        Recorder(time.perf_counter, time.time, random.Random(), TraceSettings(sample=1.0))
+        SpanRecorder(time.perf_counter, time.time, random.Random(), TraceSettings(sample=1.0))
     )
     provider = TracerProvider()
     provider.add_span_processor(BatchSpanProcessor(Discard()))

@@ -26,7 +26,7 @@ from tests.raft import test_hostile_input as raft
 from tests.ring import test_hostile_input as ring
 from tests.rpc import test_rpc_hostile as rpc
 from tests.sim import test_hostile_commands as machines
-from tests.sim import test_worlds as worlds
+from tests.sim import test_runs as runs
 from tests.storage import test_crash as storage
 from tests.test_decoders import (
     test_changed_messages_raise_only_protocol_errors,
@@ -50,7 +50,7 @@ TARGETS: Sequence[Callable[[int], object]] = (
     rpc.test_nonsense_raises_only_protocol_errors,
     machines.test_no_command_stops_the_machines,
     node.test_a_node_survives_nonsense_on_every_channel,
-    lambda seed: worlds.test_a_member_that_sends_nonsense_breaks_no_promise_of_the_others(
+    lambda seed: runs.test_a_member_that_sends_nonsense_breaks_no_promise_of_the_others(
         seed, "node" if seed % 4 == 0 else "cores"
     ),
 )

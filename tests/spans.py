@@ -6,10 +6,10 @@ import time
 from random import Random
 from typing import Any
 
-from microos._telemetry.span_recorder import Recorder
+from microos._telemetry.span_recorder import SpanRecorder
 from microos.settings import TraceSettings
 
 
-def new_recorder(**settings: Any) -> Recorder:
+def new_recorder(**settings: Any) -> SpanRecorder:
     """Return a recorder with these settings."""
-    return Recorder(time.monotonic, time.time, Random(7), TraceSettings(**settings))
+    return SpanRecorder(time.monotonic, time.time, Random(7), TraceSettings(**settings))

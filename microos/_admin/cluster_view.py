@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.discovery._discovery import Instance
     from microos.gossip.members import Member
-    from microos.metrics._traffic import Calls, Report, Reports, Series
+    from microos.metrics._traffic import CallSeries, CallStatistics, Report, Reports
 
 Period = Literal[300, 900, 3600, 21600, 86400]
 """The number of seconds that statistics and charts cover."""
@@ -49,7 +49,7 @@ class CallEdge(CallRates):
     to: str
 
 
-def rates_of(series: Series) -> tuple[float, float, float, float]:
+def rates_of(series: CallSeries) -> tuple[float, float, float, float]:
     """Return the fields of `CallRates`."""
     return series.rate, series.error_rate, series.quantile(0.5), series.quantile(0.99)
 
@@ -66,7 +66,7 @@ class TrafficSummary:
         self, reports: Reports, period: int, callers: Mapping[str, str], *, is_live: bool = False
     ) -> None:
         from microos.discovery._record import is_internal
-        from microos.metrics._traffic import Calls, Traffic, service_of
+        from microos.metrics._traffic import CallStatistics, ClusterTraffic, service_of
 
         def callee(kind: str, name: str) -> str | None:
             service = service_of(name) if kind == "rpc" else ""
@@ -76,7 +76,7 @@ class TrafficSummary:
             service = callee(kind, name)
             return (callers.get(node, node), service) if service else None
 
-        traffic = Traffic(reports, period, is_live=is_live)
+        traffic = ClusterTraffic(reports, period, is_live=is_live)
         self.reports = reports
         self.idle = traffic.nothing()
         self.kinds = {kind: traffic.of(kind) for kind in ("rpc", "kv", "commit")}
@@ -86,10 +86,10 @@ class TrafficSummary:
         self.handlers = {key: rates_of(series) for key, series in handlers.items()}
         self.edges = [CallEdge(*rates_of(calls), *ends) for ends, calls in traffic.by(edge).items()]
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
-        self.failing: dict[str, Calls] = {}
+        self.failing: dict[str, CallStatistics] = {}
         """The most recent calls of each service that is failing now."""
         for name, series in self.services.items():
-            recent = Calls()
+            recent = CallStatistics()
             for point in series.points[-2:]:
                 recent.add(point)
             if recent.errors and recent.errors >= MAX_ERROR_RATE * recent.count:
@@ -97,7 +97,7 @@ class TrafficSummary:
         for series in (*self.services.values(), *self.endpoints.values(), *self.kinds.values()):
             _ = series.total  # Cache it here, so that the node's thread doesn't compute it.
 
-    def of_service(self, name: str) -> Series:
+    def of_service(self, name: str) -> CallSeries:
         """Return the calls of a service, as its callers have measured them."""
         return self.services.get(name, self.idle)
 
@@ -193,7 +193,7 @@ def health_of(instances: Sequence[Instance]) -> HealthLevel:
     return "ok" if is_healthy else "warn"
 
 
-def severity(failing: Calls) -> HealthLevel:
+def severity(failing: CallStatistics) -> HealthLevel:
     return "error" if failing.count >= MIN_CALLS else "warn"
 
 

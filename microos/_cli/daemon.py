@@ -269,9 +269,9 @@ def _run(
     server = None
     if http is not None:
         try:
-            from microos.http._server import Server
+            from microos.http._server import HttpServer
 
-            server = Server(http)
+            server = HttpServer(http)
         except ImportError:
             fault = missing_extra("--http", "http")
             return failed("microos-node", SettingsError([fault]))

@@ -26,7 +26,7 @@ from microos._cli.signals import handling
 from microos._cli.tables import WIDTH, LiveScreen
 from microos._cli.target import Target
 from microos._telemetry.log_record import shown
-from microos.metrics._traffic import PERIODS, Reports, Series
+from microos.metrics._traffic import PERIODS, CallSeries, Reports
 
 REFRESH = 1.0
 """Time between two refreshes [s]."""
@@ -115,7 +115,7 @@ def read(target: Target) -> dict[str, Any]:
     }
 
 
-def _row(name: str, series: Series) -> Row:
+def _row(name: str, series: CallSeries) -> Row:
     return {"name": name, **msgspec.structs.asdict(CallRates(*rates_of(series)))}
 
 

@@ -11,7 +11,7 @@ from microos._cluster.notes import InternalError
 from microos._cluster.statistics import QueueStatistics
 from microos._cluster.tasks import NodeTasks
 from microos._telemetry.metric_registry import Registry
-from microos._telemetry.span_recorder import Recorder
+from microos._telemetry.span_recorder import SpanRecorder
 
 T = TypeVar("T")
 
@@ -25,7 +25,7 @@ class NodeTelemetry:
         self._followers: dict[type, list[Callable[[Any], None]]] = {}
         self._queues: list[Callable[[], tuple[QueueStatistics, ...]]] = []
         self.metrics = Registry()
-        self.recorder = Recorder(
+        self.recorder = SpanRecorder(
             runtime.clock.timer, runtime.clock.wall, runtime.random("trace"), local.settings.trace
         )
 

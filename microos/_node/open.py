@@ -42,7 +42,7 @@ from microos._portal.node_thread import check_system
 from microos._storage.memory import MemoryDisk
 from microos._storage.system import SystemDisk
 from microos._telemetry.identity import identify
-from microos._telemetry.log_record import NoteConverter
+from microos._telemetry.log_record import DiagnosticConverter
 from microos._telemetry.metric_registry import Family, registry
 from microos._telemetry.span_recorder import recorders
 from microos.errors import NoMemberError, NoQuorumError, UnavailableError
@@ -151,7 +151,7 @@ def _reporting(observe: Callable[[str, object], None] | None) -> Callable[[str, 
     Args:
         observe: Default: log the notes that matter to operators.
     """
-    notes = NoteConverter()
+    notes = DiagnosticConverter()
 
     def report(source: str, note: object) -> None:
         if observe is not None:

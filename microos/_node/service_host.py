@@ -9,7 +9,7 @@ from typing import Any
 
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
-from microos._telemetry.durations import Durations
+from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
 from microos.event._record import Event
 from microos.event._transient import MessageSubscriber
@@ -38,7 +38,7 @@ class ServiceHost:
     ) -> None:
         self._kernel = kernel
         self._handlers: dict[str, Handler] = {}
-        self._durations = Durations(
+        self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_handler_duration_seconds",
             "Duration of the handlers of this node.",

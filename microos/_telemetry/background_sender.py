@@ -36,7 +36,7 @@ application more than writing it does."""
 RETRY_BACKOFF = Backoff(1.0, 60.0)
 
 
-class _Signal(Enum):
+class _SenderWakeup(Enum):
     STOP = 0
 
 
@@ -73,7 +73,7 @@ class BackgroundSender(Generic[T]):
         _senders.add(self)
 
     def _start(self) -> None:
-        self._queue: SimpleQueue[T | _Signal | threading.Event] = SimpleQueue()
+        self._queue: SimpleQueue[T | _SenderWakeup | threading.Event] = SimpleQueue()
         self._stopping = threading.Event()
         self._consecutive_failures = 0
         # The counts are separate because different threads update them.
@@ -109,13 +109,13 @@ class BackgroundSender(Generic[T]):
         """Tell the thread to exit once the queue is empty, without waiting for it."""
         if not self._stopping.is_set():
             self._stopping.set()
-            self._queue.put(_Signal.STOP)
+            self._queue.put(_SenderWakeup.STOP)
 
     def _items(self) -> Iterator[T]:
         is_stopped = False
         while not (is_stopped and self._queue.empty()):
             item = self._queue.get()
-            if item is _Signal.STOP:
+            if item is _SenderWakeup.STOP:
                 is_stopped = True
             elif isinstance(item, threading.Event):  # `drain` waits for it.
                 item.set()

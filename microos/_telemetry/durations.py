@@ -18,7 +18,7 @@ NEW_MAX = 500
 Labels = tuple[str, ...]
 
 
-class Durations(Histogram):
+class SpanDurations(Histogram):
     """A histogram of the spans of one kind. Pass it to `Recorder.span`.
 
     Its label `outcome` is `ok`, `cancelled` or the type of an exception. It also keeps the recent

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 NAMES_MAX = 4096
-"""Names that a `NoteConverter` remembers. Further nodes appear with their ids."""
+"""Names that a `DiagnosticConverter` remembers. Further nodes appear with their ids."""
 
 ITEMS_MAX = 16
 """Longest list in a text line; `+n` stands for the others. JSON lines are complete."""
@@ -50,7 +50,7 @@ def record_of(source: str, note: object) -> LogRecord | None:
     return record(level, f"{source}.{event}", _fields(note))
 
 
-class NoteConverter:
+class DiagnosticConverter:
     """Converts the notes of one node to log records, with the names of nodes in place of ids."""
 
     def __init__(self) -> None:

@@ -39,7 +39,7 @@ os.register_at_fork(
 )
 
 
-class _Number:
+class _AtomicNumber:
     """A number that several threads change."""
 
     __slots__ = ("value",)
@@ -58,7 +58,7 @@ class _Number:
             self.value = 0.0
 
 
-class CounterSeries(_Number):
+class CounterSeries(_AtomicNumber):
     """A number that only grows."""
 
     __slots__ = ()
@@ -75,7 +75,7 @@ class CounterSeries(_Number):
             self.value += amount
 
 
-class GaugeSeries(_Number):
+class GaugeSeries(_AtomicNumber):
     """A number that grows and shrinks."""
 
     __slots__ = ()

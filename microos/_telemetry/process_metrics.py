@@ -20,7 +20,7 @@ from microos._telemetry.metric_registry import Family, Sample
 _PAGE, _TICKS = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
 
 
-class _Pauses:
+class _GcPauses:
     """Measures garbage collections.
 
     A plain number is safe here. A collection may begin while this thread changes a histogram.
@@ -38,7 +38,7 @@ class _Pauses:
             self.seconds += now - self._began
 
 
-_pauses = _Pauses()
+_pauses = _GcPauses()
 gc.callbacks.append(_pauses)
 
 

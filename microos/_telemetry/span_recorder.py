@@ -37,7 +37,7 @@ from microos._telemetry.span import Span, SpanEvent
 from microos._telemetry.trace_context import (
     NOTHING,
     SAMPLED,
-    Parent,
+    RemoteParent,
     header_of,
     parent_of,
     passed_on,
@@ -79,7 +79,7 @@ _caller = Struct(">16sQB")
 class LocalTrace(msgspec.Struct, eq=False, gc=False):
     """The spans of one trace that one request has caused in this process."""
 
-    recorder: Recorder
+    recorder: SpanRecorder
     id: bytes
     parent: int
     """The caller's span; 0 if the trace begins here."""
@@ -87,12 +87,12 @@ class LocalTrace(msgspec.Struct, eq=False, gc=False):
     passed_on: Mapping[str, str]
     """Headers of other programs (`trace_context.py`)."""
     ahead: float
-    """How far the wall clock was ahead of `Recorder.now` when it began [s]."""
+    """How far the wall clock was ahead of `SpanRecorder.now` when it began [s]."""
     is_kept: bool = False
     """Whether a span has failed, or the program wants to keep the trace."""
 
 
-class Request(msgspec.Struct, frozen=True, gc=False):
+class CallAttempt(msgspec.Struct, frozen=True, gc=False):
     """One attempt of a call. It is part of the call's span, and becomes a span when it is read."""
 
     id: int
@@ -102,7 +102,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     error: str
 
 
-class Durations(Protocol):
+class DurationSink(Protocol):
     """Counts the durations of spans (`_telemetry/durations.py`)."""
 
     def add(self, name: str, error: str, duration: float) -> None: ...
@@ -116,7 +116,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     _kind: str
     name: str
     _fields: Mapping[str, Any]
-    _durations: Durations | None
+    _durations: DurationSink | None
     _id: int
     _began: float
     duration: float = 0.0
@@ -126,7 +126,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     _events: tuple[SpanEvent, ...] = ()
     _node: str = ""
     """The node that answered, if the first attempt succeeded. It lasted as long as the call."""
-    _attempts: tuple[Request, ...] = ()
+    _attempts: tuple[CallAttempt, ...] = ()
     """All attempts, if the first one failed or was hedged."""
     _token: Token[OpenSpan | None] | None = None
     _other_token: Any = None
@@ -163,7 +163,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             error: From `describe`, or empty.
         """
         began = max(self._began, self._trace.recorder.now() - took)
-        self._attempts += (Request(self._id + number, node, began, took, error),)
+        self._attempts += (CallAttempt(self._id + number, node, began, took, error),)
 
     def _end(self, error: BaseException | None = None) -> None:
         """End the span, unless its block does."""
@@ -219,7 +219,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             _current.reset(token)
 
 
-class Recorder:
+class SpanRecorder:
     """The newest spans of one node. Safe in every thread.
 
     Args:
@@ -268,7 +268,7 @@ class Recorder:
         kind: str,
         name: str,
         fields: Mapping[str, Any] = NOTHING,
-        durations: Durations | None = None,
+        durations: DurationSink | None = None,
     ) -> OpenSpan:
         """Begin a span within the current one, or a new trace."""
         outer, id, now = _current.get(), next(self._ids), self.now()
@@ -285,16 +285,16 @@ class Recorder:
         self,
         kind: str,
         name: str,
-        parent: Parent | None,
+        parent: RemoteParent | None,
         fields: Mapping[str, Any] = NOTHING,
-        durations: Durations | None = None,
+        durations: DurationSink | None = None,
     ) -> OpenSpan:
         """Begin a span for a request of another process, or a new trace if it has no parent."""
         id, now = next(self._ids), self.now()
         trace = self._trace(parent)
         return OpenSpan(trace, trace.parent, kind, name, fields, durations, id, now)
 
-    def _trace(self, parent: Parent | None) -> LocalTrace:
+    def _trace(self, parent: RemoteParent | None) -> LocalTrace:
         """Continue the trace of a parent, or begin a new one."""
         if parent is None:
             number = self._random.getrandbits(128)
@@ -305,7 +305,7 @@ class Recorder:
         return LocalTrace(self, id, parent.span, is_sampled, parent.passed_on, self.ahead)
 
     def handler(
-        self, name: str, caller: bytes, metadata: Mapping[str, str], durations: Durations
+        self, name: str, caller: bytes, metadata: Mapping[str, str], durations: DurationSink
     ) -> OpenSpan:
         """Begin the span of a handler.
 
@@ -439,7 +439,7 @@ class Recorder:
             fields=dict(span._fields),
             events=list(span._events),
         )
-        only = Request(span._id + 1, span._node, span._began, span.duration, "")
+        only = CallAttempt(span._id + 1, span._node, span._began, span.duration, "")
         for each in (*([only] if span._node else []), *span._attempts):
             fields = {"node": each.node}
             yield span_of(
@@ -455,10 +455,10 @@ def _block(spans: list[OpenSpan]) -> Block:
     return {span._trace.id for span in spans}, spans
 
 
-class Joined(Protocol):
+class ExternalTracer(Protocol):
     """Another recorder of spans in this process (`trace/_otel.py`)."""
 
-    def parent(self) -> Parent | None:
+    def parent(self) -> RemoteParent | None:
         """Return its current span."""
 
     def enter(self, span: OpenSpan) -> object:
@@ -469,12 +469,12 @@ class Joined(Protocol):
 
 _current: ContextVar[OpenSpan | None] = ContextVar("microos_span", default=None)
 
-joined: Joined | None = None
+joined: ExternalTracer | None = None
 
-recorders: list[Recorder] = []
+recorders: list[SpanRecorder] = []
 """Those of the open nodes of this process. The first one records what belongs to no node."""
 
-_without_node = Recorder(time.monotonic, time.time, SystemRandom(), TraceSettings())
+_without_node = SpanRecorder(time.monotonic, time.time, SystemRandom(), TraceSettings())
 
 
 def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any) -> OpenSpan:

@@ -34,7 +34,7 @@ B3_IDS = r"([0-9a-f]{16}|[0-9a-f]{32})-([0-9a-f]{16})"
 NOTHING: Mapping[str, str] = {}
 
 
-class Parent(msgspec.Struct, frozen=True):
+class RemoteParent(msgspec.Struct, frozen=True):
     """The span of another process that a request follows from."""
 
     trace: bytes
@@ -45,7 +45,7 @@ class Parent(msgspec.Struct, frozen=True):
     """Headers that go to all further processes."""
 
 
-def parent_of(headers: Mapping[str, str]) -> Parent | None:
+def parent_of(headers: Mapping[str, str]) -> RemoteParent | None:
     """Return the parent in the headers of a request, or None.
 
     Args:
@@ -61,7 +61,7 @@ def parent_of(headers: Mapping[str, str]) -> Parent | None:
     if version == "ff" or (version == "00" and rest) or not int(trace, 16) or not int(span, 16):
         return None
     is_sampled = bool(int(flags, 16) & SAMPLED)
-    return Parent(bytes.fromhex(trace), int(span, 16), is_sampled, passed_on(headers))
+    return RemoteParent(bytes.fromhex(trace), int(span, 16), is_sampled, passed_on(headers))
 
 
 def passed_on(headers: Mapping[str, str]) -> Mapping[str, str]:
@@ -86,14 +86,16 @@ def _valid_state(text: str) -> str:
     return ",".join(entries)
 
 
-def _b3_parent(headers: Mapping[str, str]) -> Parent | None:
+def _b3_parent(headers: Mapping[str, str]) -> RemoteParent | None:
     trace, span, sampled, *_ = (*headers.get("b3", "").split("-"), "", "", "")
     if not span:
         trace, span = headers.get("x-b3-traceid", ""), headers.get("x-b3-spanid", "")
         sampled = headers.get("x-b3-flags") or headers.get("x-b3-sampled", "")
     if not re.fullmatch(B3_IDS, f"{trace}-{span}") or not int(trace, 16) or not int(span, 16):
         return None
-    return Parent(bytes.fromhex(trace.zfill(32)), int(span, 16), sampled in ("1", "d", "true"))
+    return RemoteParent(
+        bytes.fromhex(trace.zfill(32)), int(span, 16), sampled in ("1", "d", "true")
+    )
 
 
 def header_of(trace: bytes, span: int, *, is_sampled: bool) -> str:

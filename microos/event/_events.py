@@ -24,7 +24,7 @@ from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread, in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator
 from microos._cluster.kernel import Kernel
-from microos._telemetry.durations import Durations
+from microos._telemetry.durations import SpanDurations
 from microos._values import UNTYPED, Codec, codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.event._chunk import EventFilter
@@ -100,7 +100,7 @@ class Events(Handle):
         self._groups_of_node = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
         if isinstance(self._store, EventLog):
             self._store.on_expired = self._groups_of_node.expired
-        self._durations = Durations(
+        self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_event_publish_duration_seconds",
             "Time to store events.",

@@ -35,7 +35,7 @@ from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
-from microos._telemetry.durations import Durations
+from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span_recorder import is_in_trace
 from microos._values import InvalidValueError, codec_of
 from microos.discovery._discovery import Discovery
@@ -186,7 +186,7 @@ class MessageBus:
         self._outboxes: dict[NodeId, _MessageOutbox] = {}
         self._published = 0
         self._confirmed = trio.lowlevel.ParkingLot()
-        self._durations = Durations(
+        self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_publish_duration_seconds",
             "Time to send a message to all its subscribers.",

@@ -81,7 +81,7 @@ HEARTBEAT = 1.0
 """Seconds after which an idle stream sends a comment and checks the token again."""
 
 TOKEN = "microos.token"
-"""The key of the ASGI scope in which `Guard` leaves the result of `authenticate`."""
+"""The key of the ASGI scope in which `GuardMiddleware` leaves the result of `authenticate`."""
 
 LOGINS_MAX, LOGINS_WAITING = 8, 64
 """Requests for logins and tokens that run, and that may wait. They must not take all threads."""
@@ -137,8 +137,8 @@ def create_app(node: Any = None) -> Starlette:
             Route("/health/live", live),
             Route("/health/ready", ready),
             Route("/metrics", metrics),
-            Mount("/api/v1", Guard(Router(_api(find), redirect_slashes=False), find)),
-            *Logins(find).routes(),
+            Mount("/api/v1", GuardMiddleware(Router(_api(find), redirect_slashes=False), find)),
+            *OAuthApp(find).routes(),
             Route("/", partial(page, console.page)),
             Route(
                 "/console/{digest}/{name:path}",
@@ -165,7 +165,7 @@ def _health(node: str, fault: str, **more: Any) -> Response:
     return JSONResponse(content, status_code=503 if fault else 200)
 
 
-class Threads:
+class SlowRequestThreads:
     """Threads for requests that take long, so that health checks still find a free one.
 
     Args:
@@ -211,7 +211,7 @@ async def read_body(request: Request) -> bytes:
     return bytes(body)
 
 
-class Logins:
+class OAuthApp:
     """Passes requests on to the authorization server, in threads of their own.
 
     Args:
@@ -220,7 +220,7 @@ class Logins:
 
     def __init__(self, find: Callable[[], Any]) -> None:
         self._server = oauth.AuthorizationServer(find)
-        self._threads = Threads(LOGINS_MAX, LOGINS_WAITING)
+        self._threads = SlowRequestThreads(LOGINS_MAX, LOGINS_WAITING)
         self._pending: Counter[bytes] = Counter()
         """By client: its requests that run or wait."""
 
@@ -232,7 +232,7 @@ class Logins:
         ]
 
     async def _respond(
-        self, function: Callable[[oauth.Request], RawResponse], request: Request
+        self, function: Callable[[oauth.OAuthRequest], RawResponse], request: Request
     ) -> Response:
         host = request.client.host if request.client else ""
         client = network_of(host)
@@ -240,7 +240,7 @@ class Logins:
         try:
             if self._pending[client] > LOGINS_OF_ONE:
                 raise OverloadedError("too many logins at once; try again later")
-            asked = oauth.Request(
+            asked = oauth.OAuthRequest(
                 request.method,
                 str(request.url.replace(query="")),
                 request.url.query,
@@ -259,7 +259,7 @@ class Logins:
         return _response(found)
 
 
-class Guard:
+class GuardMiddleware:
     """ASGI middleware that rejects every request that isn't authenticated (`_guard.py`)."""
 
     def __init__(self, app: ASGIApp, find: Callable[[], Any]) -> None:
@@ -284,7 +284,10 @@ class Guard:
 
 def _api(find: Callable[[], Any]) -> list[BaseRoute]:
     """Return the routes of the admin operations, their index and their OpenAPI document."""
-    reads, writes = Threads(READS_MAX, READS_WAITING), Threads(ACTIONS_MAX, ACTIONS_WAITING)
+    reads, writes = (
+        SlowRequestThreads(READS_MAX, READS_WAITING),
+        SlowRequestThreads(ACTIONS_MAX, ACTIONS_WAITING),
+    )
     exposed = bindings()
 
     def find_node() -> Node:
@@ -325,7 +328,9 @@ def _api(find: Callable[[], Any]) -> list[BaseRoute]:
 class OperationApp:
     """The ASGI application of one admin operation."""
 
-    def __init__(self, binding: HttpBinding, find: Callable[[], Node], threads: Threads) -> None:
+    def __init__(
+        self, binding: HttpBinding, find: Callable[[], Node], threads: SlowRequestThreads
+    ) -> None:
         self._binding = binding
         self._endpoint = OperationEndpoint(binding, find)
         self._threads = threads

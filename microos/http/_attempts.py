@@ -26,7 +26,7 @@ UPSTREAM_FAILED = (502, 504)
 """Something that the instance depends on has failed, which leaves its circuit closed."""
 
 
-class Attempt:
+class HttpAttempt:
     """One attempt of a request, as a block. An error is suppressed if another attempt follows."""
 
     def __init__(self, node: Any, service: str, choice: Choice, *, may_repeat: bool) -> None:
@@ -62,11 +62,11 @@ class Attempt:
         return self.next is not None
 
 
-def attempts(node: Any, service: str, *, may_repeat: bool) -> Iterator[Attempt]:
+def attempts(node: Any, service: str, *, may_repeat: bool) -> Iterator[HttpAttempt]:
     """Yield the attempts of one request, each after the failure of the one before."""
     choice: Choice | None = node.router.select(service)
     while choice is not None:
-        attempt = Attempt(node, service, choice, may_repeat=may_repeat)
+        attempt = HttpAttempt(node, service, choice, may_repeat=may_repeat)
         yield attempt
         choice = attempt.next
 

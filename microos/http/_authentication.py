@@ -207,13 +207,15 @@ class WsgiAuthMiddleware:
         context, acting = copy_context(), acting_as(identity)
         context.run(acting.__enter__)
         try:
-            return _Response(context.run(self._app, environment, start_response), context, acting)
+            return _WsgiResponseBody(
+                context.run(self._app, environment, start_response), context, acting
+            )
         except BaseException:
             acting._end()
             raise
 
 
-class _Response:
+class _WsgiResponseBody:
     """A response body. The application may still be running while the server iterates over it."""
 
     def __init__(self, parts: Iterable[bytes], context: Context, acting: acting_as) -> None:

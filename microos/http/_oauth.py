@@ -125,7 +125,7 @@ FORM = """{fault}<p><b>{client}</b> wants to use your account{scopes}
 T = TypeVar("T")
 
 
-class Request(msgspec.Struct, frozen=True):
+class OAuthRequest(msgspec.Struct, frozen=True):
     """An HTTP request."""
 
     method: str
@@ -150,7 +150,7 @@ class AuthorizationServer:
     def __init__(self, find: Callable[[], Any]) -> None:
         self._find = find
         metadata = ("GET", partial(self._answer, self._metadata))
-        self.paths: dict[str, tuple[str, Callable[[Request], RawResponse]]] = {
+        self.paths: dict[str, tuple[str, Callable[[OAuthRequest], RawResponse]]] = {
             "/oauth/authorize": ("GET POST", self._authorize),
             "/oauth/token": ("POST", partial(self._answer, self._token)),
             "/oauth/introspect": ("POST", partial(self._answer, self._introspect)),
@@ -164,7 +164,7 @@ class AuthorizationServer:
         """The allowed methods of each path, and the function that answers."""
 
     def _answer(
-        self, function: Callable[[Request, Mapping[str, str]], Any], request: Request
+        self, function: Callable[[OAuthRequest, Mapping[str, str]], Any], request: OAuthRequest
     ) -> RawResponse:
         """Answer a program with the result of a function, or with its error."""
         try:
@@ -172,7 +172,7 @@ class AuthorizationServer:
         except (MicroosError, RuntimeError, ImportError) as error:
             return _failure(error)
 
-    def _issuer(self, request: Request) -> str:
+    def _issuer(self, request: OAuthRequest) -> str:
         """Return the server's URL: `auth.issuer` if it is set, otherwise the one the client used.
 
         Clients reject metadata whose issuer is not the URL they fetched it from (RFC 8414, §3.3).
@@ -182,7 +182,7 @@ class AuthorizationServer:
 
     # For programs.
 
-    def _token(self, request: Request, form: Mapping[str, str]) -> Any:
+    def _token(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         auth, kind = self._find().auth, _required(form, "grant_type")
         issuer = self._issuer(request)
         if kind == "client_credentials":
@@ -211,7 +211,7 @@ class AuthorizationServer:
         }
         return answer | ({"refresh_token": token.refresh_token} if token.refresh_token else {})
 
-    def _introspect(self, request: Request, form: Mapping[str, str]) -> Any:
+    def _introspect(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         auth = self._find().auth
         caller, token = (
             self._prove(request, form, auth.accounts.authenticate),
@@ -225,15 +225,15 @@ class AuthorizationServer:
             return {"active": False}  # RFC 7662, §2.2
         return {"active": True, "token_type": "Bearer", **claims_of(token)}
 
-    def _revoke(self, request: Request, form: Mapping[str, str]) -> Any:
+    def _revoke(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         client = self._client(request, form)
         self._find().auth.revoke(_required(form, "token"), client=client.name)
         return {}
 
-    def _keys(self, request: Request, form: Mapping[str, str]) -> Any:
+    def _keys(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         return self._find().auth.keys()
 
-    def _metadata(self, request: Request, form: Mapping[str, str]) -> Any:
+    def _metadata(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         issuer = self._issuer(request)
         base = issuer.rstrip("/")
         ways = ["client_secret_basic", "client_secret_post"]
@@ -253,7 +253,7 @@ class AuthorizationServer:
             "authorization_response_iss_parameter_supported": True,
         }
 
-    def _client(self, request: Request, form: Mapping[str, str]) -> Account:
+    def _client(self, request: OAuthRequest, form: Mapping[str, str]) -> Account:
         """Return the program that sends a request. Those without a secret only send their name."""
         auth = self._find().auth
         name, secret = _credentials(request, form)
@@ -263,13 +263,13 @@ class AuthorizationServer:
         client = self._prove(request, form, auth.accounts.authenticate)
         return client  # type: ignore[no-any-return]
 
-    def _prove(self, request: Request, form: Mapping[str, str], check: Callable[..., T]) -> T:
+    def _prove(self, request: OAuthRequest, form: Mapping[str, str], check: Callable[..., T]) -> T:
         """Call a function of `node.auth` with the name and the secret of a program."""
         return self._check(request, *_credentials(request, form), check, is_user=False)
 
     def _check(
         self,
-        request: Request,
+        request: OAuthRequest,
         name: str,
         secret: str,
         check: Callable[..., T],
@@ -283,7 +283,7 @@ class AuthorizationServer:
 
     # For browsers.
 
-    def _authorize(self, request: Request) -> RawResponse:
+    def _authorize(self, request: OAuthRequest) -> RawResponse:
         try:
             return self._log_in(request, _form(request))
         except (MicroosError, RuntimeError) as error:
@@ -293,7 +293,7 @@ class AuthorizationServer:
             text = "<p>You cannot log in at the moment. Try again later.</p>"
             return _page("Try again later", text, 503)
 
-    def _log_in(self, request: Request, form: Mapping[str, str]) -> RawResponse:
+    def _log_in(self, request: OAuthRequest, form: Mapping[str, str]) -> RawResponse:
         """Show the login page, or return to the program."""
         auth, query = self._find().auth, _parameters(request.query)
         client, redirect = _account(auth, query.get("client_id", "")), query.get("redirect_uri", "")
@@ -391,7 +391,7 @@ def _account(auth: Any, name: str) -> Account | None:
         return None
 
 
-def _form(request: Request) -> Mapping[str, str]:
+def _form(request: OAuthRequest) -> Mapping[str, str]:
     """Return the form in the body of a request; empty if it has none."""
     if request.method != "POST":
         return {}
@@ -419,7 +419,7 @@ def _required(form: Mapping[str, str], name: str) -> str:
     return form[name]
 
 
-def _credentials(request: Request, form: Mapping[str, str]) -> tuple[str, str]:
+def _credentials(request: OAuthRequest, form: Mapping[str, str]) -> tuple[str, str]:
     """Return the name and the secret of a program."""
     kind, _, value = request.headers.get("authorization", "").partition(" ")
     if kind.lower() != "basic":

@@ -25,7 +25,7 @@ DESCRIPTORS_PART = 4
 """HTTP connections use at most this part of the file descriptors of the process: a quarter."""
 
 
-class Connection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
+class HttpConnection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
     """An HTTP connection that cannot take file descriptors from the node.
 
     Uvicorn itself waits for a request forever, and accepts any number of connections.
@@ -63,7 +63,7 @@ class Connection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
             self._timer = None
 
 
-class Server:
+class HttpServer:
     """An HTTP server. It listens at once, and answers from `start` on.
 
     Args:
@@ -94,7 +94,7 @@ class Server:
         app = create_app(node)
         config = uvicorn.Config(
             app,
-            http=Connection,
+            http=HttpConnection,
             access_log=False,
             log_config=None,
             proxy_headers=False,  # They would change the address of the client.

@@ -34,7 +34,7 @@ from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import QueueStatistics, names_of
-from microos._telemetry.durations import Durations
+from microos._telemetry.durations import SpanDurations
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -152,7 +152,7 @@ class StoreDriver:
             kernel.tasks.on_start(self._run)
             kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
             kernel.shutdown.add_handover("kv", self._handover_backlog)
-        self.durations = Durations(
+        self.durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_kv_duration_seconds",
             "Duration of reads and writes of the store.",

@@ -21,7 +21,7 @@ from microos._base import limits
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord, shown, text_of
 from microos._telemetry.span_recorder import current_span
-from microos.log._logger import Event, inserted, level_number
+from microos.log._logger import StructuredMessage, inserted, level_number
 
 NODE = "microos"
 """The logger of nodes."""
@@ -70,23 +70,25 @@ def ids_of(record: logging.LogRecord) -> tuple[str, str]:
     return (found[0].hex(), f"{found[1]:016x}") if found else ("", "")
 
 
-def event_of(record: logging.LogRecord) -> Event:
+def event_of(record: logging.LogRecord) -> StructuredMessage:
     """Return the text and the fields of a record."""
     message: Any = record.msg
-    if isinstance(message, Event):
+    if isinstance(message, StructuredMessage):
         return message
     if isinstance(message, dict):  # structlog, with `wrap_for_formatter` as its last processor.
         fields = {str(key): value for key, value in message.items()}
-        return Event(str(fields.pop("event", "")), fields)
+        return StructuredMessage(str(fields.pop("event", "")), fields)
     extra = {key: value for key, value in vars(record).items() if key not in USUAL}
-    return Event(inserted(message, record.args) if record.args else text_of(message), extra)
+    return StructuredMessage(
+        inserted(message, record.args) if record.args else text_of(message), extra
+    )
 
 
 def record_of_node(found: LogRecord) -> logging.LogRecord:
     """Return a line of a node as a record of `logging`."""
     fields = dict(found.fields)
     traceback = fields.pop("traceback", None)
-    message: Any = Event(found.event, fields)
+    message: Any = StructuredMessage(found.event, fields)
     record = logging.LogRecord(NODE, level_number(found.level), "", 0, message, (), None)
     record.stack_info = traceback and traceback.rstrip()
     return record
@@ -95,7 +97,7 @@ def record_of_node(found: LogRecord) -> logging.LogRecord:
 def immutable(record: logging.LogRecord) -> logging.LogRecord:
     """Return a record whose values the program cannot change before they are written."""
     message: Any = record.msg
-    if type(message) is Event:
+    if type(message) is StructuredMessage:
         for value in message.fields.values():
             if type(value) not in IMMUTABLE:
                 break
@@ -105,7 +107,7 @@ def immutable(record: logging.LogRecord) -> logging.LogRecord:
     fields = {key: _frozen(value) for key, value in event.fields.items()}
     # The module `copy` does not work while Python ends.
     copied = object.__new__(logging.LogRecord)
-    copied.__dict__ = {**record.__dict__, "msg": Event(event.text, fields), "args": ()}
+    copied.__dict__ = {**record.__dict__, "msg": StructuredMessage(event.text, fields), "args": ()}
     return copied
 
 

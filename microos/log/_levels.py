@@ -18,7 +18,7 @@ from microos.config._config import Config
 DOCUMENT, NAMESPACE = "log-levels", "microos"
 
 
-class Rule(msgspec.Struct, frozen=True):
+class LevelRule(msgspec.Struct, frozen=True):
     """The level of one logger."""
 
     level: str
@@ -26,18 +26,18 @@ class Rule(msgspec.Struct, frozen=True):
     """Wall-clock time [s]."""
 
 
-Rules = dict[str, Rule]
+Rules = dict[str, LevelRule]
 """By name of the logger."""
 
 
 _replaced: dict[str, int] = {}
 """The levels that the loggers of this process had before, by name."""
 
-_running: list[Levels] = []
+_running: list[LevelOverrides] = []
 """Those of all nodes of this process."""
 
 
-class Levels:
+class LevelOverrides:
     """Applies the rules in this process."""
 
     def __init__(self, config: Config, clock: Clock) -> None:
@@ -46,14 +46,14 @@ class Levels:
 
     async def set(self, logger: str, level: str, seconds: float, timeout: float) -> None:
         """Set the level of a logger in all processes. An empty level removes the rule."""
-        rule = Rule(level, self._clock.wall() + seconds)
+        rule = LevelRule(level, self._clock.wall() + seconds)
 
         def change(rules: Rules) -> Rules:
             kept = {name: found for name, found in rules.items() if self._is_active(found)}
             kept.pop(logger, None)
             return {**kept, logger: rule} if level else kept
 
-        value = self._config.value(DOCUMENT, dict[str, Rule], namespace=NAMESPACE)
+        value = self._config.value(DOCUMENT, dict[str, LevelRule], namespace=NAMESPACE)
         await value.update(change, timeout=timeout)
 
     async def run(self) -> None:
@@ -73,7 +73,7 @@ class Levels:
             if not _running:
                 _apply({})
 
-    def _is_active(self, rule: Rule) -> bool:
+    def _is_active(self, rule: LevelRule) -> bool:
         return self._clock.wall() < rule.until
 
 
@@ -90,7 +90,7 @@ def _apply(levels: Mapping[str, str]) -> None:
 def _rules_of(value: Any) -> Rules:
     """Return the rules in a config value. Others than this module may have written it."""
     try:
-        rules = msgspec.convert(value or {}, dict[str, Rule])
+        rules = msgspec.convert(value or {}, dict[str, LevelRule])
     except msgspec.ValidationError:
         return {}
     known = logging.getLevelNamesMapping()

@@ -49,7 +49,7 @@ _context: ContextVar[tuple[dict[str, Any], ...]] = ContextVar("microos_log_field
 """The fields of the enclosing `context` blocks, outermost first. A block's end empties its own."""
 
 
-class Event:
+class StructuredMessage:
     """The message of a record: a text and its fields."""
 
     __slots__ = ("fields", "text")
@@ -82,7 +82,7 @@ def inserted(text: object, arguments: Any) -> str:
         return f"{text_of(text)} with {text_of(arguments)}: {text_of(error)}"
 
 
-class Place:
+class CallSite:
     """A place in the program that writes lines."""
 
     __slots__ = ("file", "full_at", "function", "line", "module", "path", "suppressed")
@@ -99,7 +99,7 @@ class Place:
         """Lines that were left out since the last one."""
 
 
-_places: dict[tuple[str, int], Place] = {}
+_places: dict[tuple[str, int], CallSite] = {}
 """By file and line."""
 
 _interval = 1.0 / RATE
@@ -111,14 +111,14 @@ def set_rate(rate: float) -> None:
     _interval = 1.0 / rate
 
 
-def _place_of(frame: FrameType) -> Place | None:
+def _place_of(frame: FrameType) -> CallSite | None:
     """Return the place that writes a line, or None if it has written too many."""
     key = frame.f_code.co_filename, frame.f_lineno
     place = _places.get(key)
     if place is None:
         if len(_places) >= PLACES_MAX:
             _places.clear()
-        place = _places[key] = Place(frame)
+        place = _places[key] = CallSite(frame)
     now = monotonic()
     # A token bucket needs a single number: the time when it is full (generic cell rate algorithm).
     # Half a line covers rounding errors.
@@ -131,11 +131,16 @@ def _place_of(frame: FrameType) -> Place | None:
     return place
 
 
-class Record(logging.LogRecord):
+class FastLogRecord(logging.LogRecord):
     """A record of `logging` with its usual attributes, made in a third of the usual time."""
 
     def __init__(
-        self, name: str, level: int, place: Place, event: Event, error: ExceptionInfo | None
+        self,
+        name: str,
+        level: int,
+        place: CallSite,
+        event: StructuredMessage,
+        error: ExceptionInfo | None,
     ) -> None:
         now = time()
         self.name = name
@@ -257,11 +262,11 @@ class Logger:
         inherited: dict[str, Any] = {}
         for block in _context.get():
             inherited |= block
-        event = Event(text, {**inherited, **self._fields, **fields})
+        event = StructuredMessage(text, {**inherited, **self._fields, **fields})
         name, make = self._logger.name, logging.getLogRecordFactory()
         record: logging.LogRecord
         if make is logging.LogRecord:
-            record = Record(name, level, place, event, error or None)
+            record = FastLogRecord(name, level, place, event, error or None)
         else:  # Some libraries add attributes, such as OpenTelemetry.
             record = make(name, level, place.path, place.line, event, (), error, place.function)
         self._logger.handle(record)

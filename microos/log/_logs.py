@@ -20,14 +20,14 @@ from microos._cluster.kernel import Kernel
 from microos.config._config import Config
 from microos.discovery._discovery import Discovery, nodes_with
 from microos.errors import RejectedError
-from microos.log._levels import Levels
+from microos.log._levels import LevelOverrides
 from microos.log._logger import level_number
-from microos.log._recent import Line, Query, newest, recent
+from microos.log._recent import Line, LogQuery, newest, recent
 
 LOGS = "microos.logs"
-"""Endpoint of every node: answers a `Query` with a list of `Line`."""
+"""Endpoint of every node: answers a `LogQuery` with a list of `Line`."""
 
-_decode_query: Decoder[Query] = Decoder(Query)
+_decode_query: Decoder[LogQuery] = Decoder(LogQuery)
 
 
 class FoundLines(msgspec.Struct, frozen=True):
@@ -45,7 +45,7 @@ class Logs(Handle):
     def __init__(self, kernel: Kernel, name: str, discovery: Discovery, config: Config) -> None:
         self._kernel = kernel
         self._name = name
-        self._levels = Levels(config, kernel.runtime.clock)
+        self._levels = LevelOverrides(config, kernel.runtime.clock)
         self._discovery = discovery
         kernel.calls.serve(LOGS, self._answer)
 
@@ -79,9 +79,9 @@ class Logs(Handle):
         Raises:
             ValueError: The level or the limit is invalid, or no node has the service.
         """
-        query = Query(level, dict(after or {}), text, limit, trace)
+        query = LogQuery(level, dict(after or {}), text, limit, trace)
         # This checks the query.
-        recent.read(msgspec.convert(msgspec.to_builtins(query), Query), self._name)
+        recent.read(msgspec.convert(msgspec.to_builtins(query), LogQuery), self._name)
         nodes = nodes_with(self._discovery, service)
         asked = nodes
         if node:

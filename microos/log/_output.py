@@ -38,7 +38,7 @@ from microos.log._formats import (
     immutable,
     record_of_node,
 )
-from microos.log._logger import RATE, Event, level_number, set_rate
+from microos.log._logger import RATE, StructuredMessage, level_number, set_rate
 from microos.log._recent import recent
 
 SERVERS = ("uvicorn", "uvicorn.error", "uvicorn.access", "gunicorn.error", "gunicorn.access")
@@ -122,7 +122,7 @@ class LogOutput:
 
 
 def _warning(message: str, **fields: Any) -> logging.LogRecord:
-    event = Event(message, fields)
+    event = StructuredMessage(message, fields)
     return logging.LogRecord("microos.log", logging.WARNING, __file__, 0, event, (), None)
 
 

@@ -20,7 +20,7 @@ from microos.log._formats import (
     ids_of,
     traces_of,
 )
-from microos.log._logger import Event, level_number
+from microos.log._logger import StructuredMessage, level_number
 
 FIELDS_MAX = 20
 """A record with more fields is not small."""
@@ -48,7 +48,7 @@ class Line(msgspec.Struct, frozen=True):
         return 100 + len(self.text) + fields + len(self.traceback)
 
 
-class Query(msgspec.Struct, frozen=True, array_like=True):
+class LogQuery(msgspec.Struct, frozen=True, array_like=True):
     """Selects lines."""
 
     level: str = "info"
@@ -76,7 +76,7 @@ class RecentLines:
         """Keep a record, whose values must not change any more."""
         self._lines.append((record.levelno, record if _is_small(record) else line_of(record)))
 
-    def read(self, query: Query, node: str) -> list[Line]:
+    def read(self, query: LogQuery, node: str) -> list[Line]:
         """Return the selected lines, oldest first.
 
         Args:
@@ -110,7 +110,7 @@ def _is_small(record: logging.LogRecord) -> bool:
     if (
         record.exc_info
         or record.stack_info
-        or type(event) is not Event
+        or type(event) is not StructuredMessage
         or len(event.fields) > FIELDS_MAX
     ):
         return False
@@ -160,7 +160,7 @@ def line_of(record: logging.LogRecord) -> Line:
 def format_line(line: Line, *, as_json: bool) -> str:
     """Format a line from any node as that node's own outputs do, and add the node's name."""
     name = line.logger if as_json else f"{line.node} {line.logger}"
-    event: Any = Event(line.text, line.fields)
+    event: Any = StructuredMessage(line.text, line.fields)
     record = logging.LogRecord(name, logging.NOTSET, "", 0, event, (), None)
     record.levelname, record.stack_info, record.process = line.level, line.traceback, None
     record.created, record.msecs = line.time, line.time % 1 * 1000 // 1

@@ -28,8 +28,8 @@ from microos.metrics._traffic import (
     PERIODS,
     POINTS,
     SAMPLE,
-    Calls,
-    Point,
+    CallStatistics,
+    HistoryPoint,
     Report,
     Reports,
     decode_point,
@@ -37,7 +37,7 @@ from microos.metrics._traffic import (
 )
 
 HISTORY = "microos.history"
-"""Endpoint of every node: answers a `Query` with a `Report`."""
+"""Endpoint of every node: answers a `HistoryQuery` with a `Report`."""
 
 NAMES_MAX = 200
 """Called endpoints with figures of their own. All others are counted together."""
@@ -49,7 +49,7 @@ LENGTHS = tuple(period // POINTS for period in PERIODS)
 """Of the points [s]. Each is a multiple of the one before."""
 
 
-class Query(msgspec.Struct, frozen=True, array_like=True):
+class HistoryQuery(msgspec.Struct, frozen=True, array_like=True):
     """Asks for the points of a period."""
 
     period: int
@@ -57,24 +57,24 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
     """Only the newest two."""
 
 
-_decode_query: Decoder[Query] = Decoder(Query)
+_decode_query: Decoder[HistoryQuery] = Decoder(HistoryQuery)
 
 
-class Points:
+class PointStore:
     """The points of all lengths. Complete ones are kept encoded, in a tenth of the memory."""
 
     def __init__(self) -> None:
         self._complete: tuple[dict[int, bytes], ...] = tuple({} for _ in LENGTHS)
         """For each length, by beginning in seconds since 1970."""
         self._begin = 0
-        self._newest = Point()
+        self._newest = HistoryPoint()
 
-    def at(self, time: float) -> Point:
+    def at(self, time: float) -> HistoryPoint:
         """Return the point to which work at this wall-clock time is added. Later points follow."""
         begin = _begin_of(time, LENGTHS[0])
         if begin != self._begin:
             self._complete[0][self._begin] = msgspec.msgpack.encode(self._newest)
-            self._begin, self._newest = begin, Point()
+            self._begin, self._newest = begin, HistoryPoint()
             self._merge()
             for points, period, length in zip(self._complete, PERIODS, LENGTHS, strict=True):
                 # If the wall clock was set back, points of the future are dropped as well.
@@ -89,13 +89,13 @@ class Points:
         ):
             for begin in {_begin_of(b, length): None for b in short}:
                 if begin + length <= self._begin and begin not in long:
-                    merged = Point()
+                    merged = HistoryPoint()
                     for each, point in short.items():
                         if _begin_of(each, length) == begin:
                             merged.add(decode_point(point))
                     long[begin] = msgspec.msgpack.encode(merged)
 
-    def read(self, query: Query) -> list[tuple[int, bytes]]:
+    def read(self, query: HistoryQuery) -> list[tuple[int, bytes]]:
         """Return points by beginning. Shorter ones cover the time that no long one covers yet."""
         found: list[tuple[int, bytes]] = []
         after = self._begin - LENGTHS[0] if query.is_live else 0
@@ -122,7 +122,7 @@ class History(Handle):
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._statistics = statistics
-        self._points = Points()
+        self._points = PointStore()
         self._names: dict[str, None] = {}
         """Called endpoints with figures of their own."""
         self._cpu = 0.0
@@ -147,7 +147,7 @@ class History(Handle):
             raise ValueError(
                 f"period must be one of {', '.join(map(str, PERIODS))}, found {period}"
             )
-        query = encode(Query(period, is_live))
+        query = encode(HistoryQuery(period, is_live))
         reports, missing = await call_all(self._kernel, HISTORY, query, Report, timeout)
         return Reports(self._clock.wall(), self._clock.now(), reports, missing)
 
@@ -171,8 +171,8 @@ class History(Handle):
                 # A cancelled call is neither a success nor an error.
                 if outcome != CANCELLED:
                     name = self._name_of(kind, "".join(names))
-                    calls = point.calls.setdefault(kind, {}).setdefault(name, Calls())
-                    calls.add(Calls(0 if outcome == "ok" else found.count, found))
+                    calls = point.calls.setdefault(kind, {}).setdefault(name, CallStatistics())
+                    calls.add(CallStatistics(0 if outcome == "ok" else found.count, found))
 
     def _name_of(self, kind: str, name: str) -> str:
         """Return the name under which calls are counted."""

@@ -39,10 +39,10 @@ HAND_OVER_TIMEOUT = 0.5
 """Longest wait for answers when the node stops [s]."""
 
 METRICS = "microos.metrics"
-"""Endpoint of every node: answers a `Counted` with its own."""
+"""Endpoint of every node: answers a `MetricReport` with its own."""
 
 
-class Counted(msgspec.Struct, frozen=True, array_like=True):
+class MetricReport(msgspec.Struct, frozen=True, array_like=True):
     """What a node knows about a metric."""
 
     name: str
@@ -54,7 +54,7 @@ class Counted(msgspec.Struct, frozen=True, array_like=True):
     """The last values of a counter in processes that have ended."""
 
 
-_decode_counted: Decoder[Counted] = Decoder(Counted)
+_decode_counted: Decoder[MetricReport] = Decoder(MetricReport)
 
 
 class Total(msgspec.Struct, frozen=True):
@@ -199,7 +199,7 @@ class Metrics(Handle):
             Their own values, and the names of the nodes that did not answer.
         """
         question = encode_in_order(self._counted(name))
-        answers, missing = await call_all(self._kernel, METRICS, question, Counted, timeout)
+        answers, missing = await call_all(self._kernel, METRICS, question, MetricReport, timeout)
         for answer in answers.values():
             self._learn(answer)
         return [answer.family for answer in answers.values() if answer.family], missing
@@ -216,7 +216,7 @@ class Metrics(Handle):
         self._learn(question)
         return encode_in_order(self._counted(question.name))
 
-    def _counted(self, name: str) -> Counted:
+    def _counted(self, name: str) -> MetricReport:
         families = [
             *process_registry.collect(has_sources=False),
             *map(process_registry._labelled, [*process_metrics.collect(), *self.collect()]),
@@ -234,9 +234,9 @@ class Metrics(Handle):
                     del counters[process]
                 else:
                     ended[process] = counters[process]
-        return Counted(name, self._kernel.local.boot, own, ended)
+        return MetricReport(name, self._kernel.local.boot, own, ended)
 
-    def _learn(self, counted: Counted) -> None:
+    def _learn(self, counted: MetricReport) -> None:
         """Remember the values of a counter."""
         own = counted.family
         if own is not None and own.kind == "counter":

@@ -21,7 +21,7 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.identity import identity
 from microos._telemetry.metric import BEGAN
 from microos._telemetry.metric_registry import Family, Registry, registry
-from microos.metrics._sender import Sender
+from microos.metrics._sender import PeriodicExporter
 
 try:
     from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
@@ -47,7 +47,7 @@ Key = tuple[str, tuple[str, ...]]
 """Name of a metric, and the label values of a series."""
 
 
-class OtlpExporter(Sender):
+class OtlpExporter(PeriodicExporter):
     """Sends all metrics at intervals, and once more at the end of its block.
 
     The environment variables of OpenTelemetry apply, such as OTEL_EXPORTER_OTLP_HEADERS.

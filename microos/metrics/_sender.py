@@ -11,7 +11,7 @@ from microos._telemetry.metric_registry import Family, Registry
 _logger = logging.getLogger("microos.metrics")
 
 
-class Sender:
+class PeriodicExporter:
     """Sends all metrics at intervals, and once more at the end of its block.
 
     Args:

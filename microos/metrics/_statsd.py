@@ -26,7 +26,7 @@ from typing import Literal
 from microos._base.types import Address, parse_address
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric_registry import Family, Registry, registry
-from microos.metrics._sender import Sender
+from microos.metrics._sender import PeriodicExporter
 
 Key = tuple[str, tuple[str, ...]]
 """Name of a metric, and the label values of a series."""
@@ -54,7 +54,7 @@ _UNSAFE = {
 }
 
 
-class Encoder:
+class StatsdEncoder:
     """Returns the lines for one daemon. It remembers what the daemon has got."""
 
     def __init__(self, dialect: Dialect, prefix: str) -> None:
@@ -157,11 +157,11 @@ def _number(value: float, digits: int = 0) -> str:
     return text.rstrip("0").rstrip(".") if "." in text else text
 
 
-_encoders: dict[tuple[Registry, str, str, str], Encoder] = {}
+_encoders: dict[tuple[Registry, str, str, str], StatsdEncoder] = {}
 """By registry, address, dialect and prefix."""
 
 
-class StatsdExporter(Sender):
+class StatsdExporter(PeriodicExporter):
     """Sends all metrics at intervals, and once more at the end of its block.
 
     A further block for the same daemon continues where the last one has ended.
@@ -187,7 +187,7 @@ class StatsdExporter(Sender):
         super().__init__(address, interval, registry)
         self._address: Address = parse_address(address)
         key = (registry, address, dialect, prefix)
-        self._encoder = _encoders.setdefault(key, Encoder(dialect, prefix))
+        self._encoder = _encoders.setdefault(key, StatsdEncoder(dialect, prefix))
 
     def _send(self, families: list[Family]) -> None:
         """Send what has changed."""

@@ -31,14 +31,14 @@ PERIODS = (300, 900, 3600, 21600, 86400)
 K = TypeVar("K", bound=Hashable)
 
 
-class Calls(msgspec.Struct, array_like=True):
+class CallStatistics(msgspec.Struct, array_like=True):
     """Calls that have ended."""
 
     errors: int = 0
     durations: Distribution = msgspec.field(default_factory=lambda: Distribution(factor=FACTOR))
     """Of all calls, failed ones included [s]."""
 
-    def add(self, other: Calls) -> None:
+    def add(self, other: CallStatistics) -> None:
         """Add other calls."""
         self.errors += other.errors
         self.durations.merge(other.durations)
@@ -48,10 +48,10 @@ class Calls(msgspec.Struct, array_like=True):
         return self.durations.count
 
 
-class Point(msgspec.Struct, array_like=True):
+class HistoryPoint(msgspec.Struct, array_like=True):
     """The work of one process in one period."""
 
-    calls: dict[str, dict[str, Calls]] = {}
+    calls: dict[str, dict[str, CallStatistics]] = {}
     """By kind and name:
 
     | kind | name |
@@ -63,16 +63,16 @@ class Point(msgspec.Struct, array_like=True):
     cpu: float = 0.0
     """CPU time that the process has used [s]."""
 
-    def add(self, other: Point) -> None:
+    def add(self, other: HistoryPoint) -> None:
         """Add the work of another period."""
         for kind, names in other.calls.items():
             own = self.calls.setdefault(kind, {})
             for name, calls in names.items():
-                own.setdefault(name, Calls()).add(calls)
+                own.setdefault(name, CallStatistics()).add(calls)
         self.cpu += other.cpu
 
 
-decode_point: Decoder[Point] = Decoder(Point)
+decode_point: Decoder[HistoryPoint] = Decoder(HistoryPoint)
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -89,7 +89,7 @@ class Report(msgspec.Struct, frozen=True):
     running: dict[str, int]
     """Number of running handlers, by service."""
     points: list[tuple[int, bytes]]
-    """Beginning in seconds since 1970, and encoded `Point`. The newest ones may be shorter."""
+    """Beginning in seconds since 1970, and encoded `HistoryPoint`. The newest ones may be shorter."""
 
 
 class Reports(msgspec.Struct, frozen=True):
@@ -105,7 +105,7 @@ class Reports(msgspec.Struct, frozen=True):
     """Names of the nodes that did not answer."""
 
 
-class Series:
+class CallSeries:
     """The calls of each point of a period.
 
     Args:
@@ -114,11 +114,11 @@ class Series:
 
     def __init__(self, seconds: list[float]) -> None:
         self._seconds = seconds
-        self.points = [Calls() for _ in seconds]
+        self.points = [CallStatistics() for _ in seconds]
 
     @cached_property
-    def total(self) -> Calls:
-        total = Calls()
+    def total(self) -> CallStatistics:
+        total = CallStatistics()
         for point in self.points:
             total.add(point)
         return total
@@ -151,7 +151,7 @@ class Series:
         return [_milliseconds(point, fraction) for point in self.points]
 
 
-class Traffic:
+class ClusterTraffic:
     """The calls of all nodes in one period.
 
     Args:
@@ -171,46 +171,46 @@ class Traffic:
             max(0.0, min(reports.time, (number + 1) * length) - max(began, number * length))
             for number in range(first, last + 1)
         ]
-        self._points: dict[str, list[Point]] = {}
+        self._points: dict[str, list[HistoryPoint]] = {}
         for name, node in reports.nodes.items():
-            points = self._points[name] = [Point() for _ in self._seconds]
+            points = self._points[name] = [HistoryPoint() for _ in self._seconds]
             for begin, point in node.points:
                 position = int(begin // length) - first
                 if 0 <= position < len(points):
                     points[position].add(decode_point(point))
 
-    def by(self, key: Callable[[str, str, str], K | None]) -> dict[K, Series]:
+    def by(self, key: Callable[[str, str, str], K | None]) -> dict[K, CallSeries]:
         """Return the calls with equal keys together.
 
         Args:
             key: Called with the name of the node, and with the kind and the name of calls, as in
-                `Point`. None leaves them out.
+                `HistoryPoint`. None leaves them out.
         """
-        found: dict[K, Series] = {}
+        found: dict[K, CallSeries] = {}
         for node, position, kind, name, calls in self._all():
             group = key(node, kind, name)
             if group is not None:
                 series = found.get(group)
                 if series is None:
-                    series = found[group] = Series(self._seconds)
+                    series = found[group] = CallSeries(self._seconds)
                 series.points[position].add(calls)
         return found
 
-    def of(self, kind: str) -> Series:
+    def of(self, kind: str) -> CallSeries:
         """Return all calls of one kind."""
         found = self.by(lambda node, other, name: kind if other == kind else None)
         return found.get(kind, self.nothing())
 
-    def nothing(self) -> Series:
+    def nothing(self) -> CallSeries:
         """Return a series without calls."""
-        return Series(self._seconds)
+        return CallSeries(self._seconds)
 
     def cpu(self, node: str) -> list[float]:
         """Return the share of one processor that a node has used in each point. 0..1."""
         pairs = zip(self._points.get(node, ()), self._seconds, strict=False)
         return [min(1.0, _ratio(point.cpu, seconds)) for point, seconds in pairs]
 
-    def _all(self) -> Iterator[tuple[str, int, str, str, Calls]]:
+    def _all(self) -> Iterator[tuple[str, int, str, str, CallStatistics]]:
         for node, points in self._points.items():
             for position, point in enumerate(points):
                 for kind, names in point.calls.items():
@@ -227,5 +227,5 @@ def _ratio(part: float, whole: float) -> float:
     return part / whole if whole else 0.0
 
 
-def _milliseconds(calls: Calls, fraction: float) -> float:
+def _milliseconds(calls: CallStatistics, fraction: float) -> float:
     return 1000.0 * calls.durations.quantile(fraction)

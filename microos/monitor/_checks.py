@@ -32,7 +32,7 @@ JITTER = (0.9, 1.1)
 """Keeps the instances of a service from checking a shared dependency at the same moment."""
 
 
-class Check(msgspec.Struct, frozen=True):
+class HealthCheck(msgspec.Struct, frozen=True):
     """A declared check. `Service.check` describes the options."""
 
     service: str
@@ -44,7 +44,7 @@ class Check(msgspec.Struct, frozen=True):
     fail_after: int
 
 
-BoundCheck = tuple[Check, Callable[[], Awaitable[Any]]]
+BoundCheck = tuple[HealthCheck, Callable[[], Awaitable[Any]]]
 """A check, and a function that runs it in the right thread."""
 
 
@@ -83,7 +83,7 @@ class CheckPassed(msgspec.Struct, frozen=True):
     check: str
 
 
-class Checks:
+class CheckRunner:
     """Runs the checks of one node.
 
     Args:
@@ -129,7 +129,7 @@ class _RunningCheck:
         self,
         kernel: Kernel,
         node: str,
-        check: Check,
+        check: HealthCheck,
         run: Callable[[], Awaitable[Any]],
         changed: Callable[[], None],
     ) -> None:

@@ -31,7 +31,7 @@ from microos.discovery._discovery import Discovery, nodes_with
 from microos.discovery._record import decode_record, is_internal
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import Member, State, listed_members
-from microos.monitor._checks import BoundCheck, CheckResult, Checks
+from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
 
 CHECKS = "microos.checks"
 """Endpoint of every node: returns a list of `CheckResult`."""
@@ -177,7 +177,7 @@ class Monitor(Handle):
         self._kernel = kernel
         self._name = name
         self._discovery = discovery
-        self._checks = Checks(kernel, name, checks)
+        self._checks = CheckRunner(kernel, name, checks)
         kernel.calls.serve(CHECKS, self._answer_checks)
         kernel.calls.serve(USAGE, self._answer_usage)
         kernel.calls.serve(REFUSALS, self._answer_refusals)

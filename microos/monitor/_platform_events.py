@@ -64,7 +64,7 @@ FACTS_MAX = 1000
 """Facts that wait. Beyond it, the oldest are dropped."""
 
 
-class _Fact(msgspec.Struct, frozen=True):
+class _PlatformEvent(msgspec.Struct, frozen=True):
     noticed: float
     """[s]"""
     is_own: bool
@@ -87,7 +87,7 @@ class PlatformEvents:
         self._clock = kernel.runtime.clock
         self._events = events
         self._name = name
-        self._facts: deque[_Fact] = deque()
+        self._facts: deque[_PlatformEvent] = deque()
         self._changed = trio.Event()
         self._ready = trio.Event()
         self._members: dict[NodeId, Member] = {}
@@ -117,7 +117,9 @@ class PlatformEvents:
             self._kernel.runtime.counters["events.platform_lost"] += 1
         own_id = f"{self._kernel.local.boot:x}.{next(self._numbers)}"
         now = self._clock.now()
-        self._facts.append(_Fact(now, not id, f"microos.{topic}", key, id or own_id, value))
+        self._facts.append(
+            _PlatformEvent(now, not id, f"microos.{topic}", key, id or own_id, value)
+        )
         self._changed.set()
 
     async def _run(self) -> None:
@@ -132,7 +134,7 @@ class PlatformEvents:
                 await self._changed.wait()
             await self._clock.sleep_until(self._clock.now() + PAUSE)
 
-    async def _publish(self, facts: list[_Fact]) -> None:
+    async def _publish(self, facts: list[_PlatformEvent]) -> None:
         records = [
             self._events._record(f.topic, f.value, f.key, f.id, {}, "", origin=self._name)
             for f in facts
@@ -144,14 +146,14 @@ class PlatformEvents:
         except MicroosError:
             self._kernel.runtime.counters["events.platform_lost"] += len(facts)
 
-    def _take(self) -> list[_Fact]:
+    def _take(self) -> list[_PlatformEvent]:
         """Take the facts that this node publishes now."""
         leads, since = self._kernel.log.leads(), self._clock.now() - KEPT
         while self._facts and self._facts[0].noticed < since:
             dropped = self._facts.popleft()
             self._kernel.runtime.counters["events.platform_lost"] += dropped.is_own or leads
-        taken: list[_Fact] = []
-        others: deque[_Fact] = deque()
+        taken: list[_PlatformEvent] = []
+        others: deque[_PlatformEvent] = deque()
         for fact in self._facts:
             is_taken = (fact.is_own or leads) and len(taken) < TOGETHER
             (taken if is_taken else others).append(fact)

@@ -25,7 +25,7 @@ from microos._base.types import RandomSource
 from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor
-from microos._telemetry.durations import Durations
+from microos._telemetry.durations import SpanDurations
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.router._error_classes import has_application_errors, restore
 from microos.router._hedges import Hedgeable, Hedges, post_request
@@ -97,7 +97,7 @@ class Caller:
         self._hedges: dict[OutcomeWaiter, Hedges] = {}
         """Of the late requests."""
         self._is_check_scheduled = False
-        self._durations = Durations(
+        self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_rpc_duration_seconds",
             "Duration of calls, with all attempts, as the caller sees it.",

@@ -34,7 +34,7 @@ from microos._base.types import Address
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
 from microos.event._record import Event
 from microos.event._topic import ATTEMPTS, DurableSubscription, Start, check_patterns
-from microos.monitor._checks import Check
+from microos.monitor._checks import HealthCheck
 from microos.service._endpoint import Endpoint
 from microos.service._protection import Rate
 from microos.service._remote import DECLARATION
@@ -134,7 +134,7 @@ class Service:
         self._subscriptions: dict[str, Subscription] = {}
         self._durable: dict[str, DurableSubscription] = {}
         """By function."""
-        self._checks: dict[str, Check] = {}
+        self._checks: dict[str, HealthCheck] = {}
         self._leader_tasks: dict[str, LeaderTask] = {}
         self._address = Address("", 0)
         """Where an external service listens. Empty: at its node."""
@@ -434,7 +434,7 @@ class Service:
                     f"service {self.name!r} already has a check {name!r}; rename one of the "
                     "functions"
                 )
-            self._checks[name] = Check(
+            self._checks[name] = HealthCheck(
                 self.name, name, function, every, timeout, critical, fail_after
             )
             return function

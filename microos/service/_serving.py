@@ -50,7 +50,7 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.monitor._checks import BoundCheck, Check
+from microos.monitor._checks import BoundCheck, HealthCheck
 from microos.router._error_classes import capture, has_application_errors, is_application_error
 from microos.router._middleware import compose
 from microos.rpc.messages import JSON, Reply
@@ -359,7 +359,7 @@ def bind_leader_tasks(
 
 
 def _bind_function(
-    declared: Check | LeaderTask, program: Runner, threads: Runner, clock: Clock
+    declared: HealthCheck | LeaderTask, program: Runner, threads: Runner, clock: Clock
 ) -> Function:
     runner = program if iscoroutinefunction(declared.function) else threads
     function = runner.adapter.adapt(declared.function, is_handler=False)

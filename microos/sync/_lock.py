@@ -40,7 +40,7 @@ from microos._cluster.consensus.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.leases import ShutdownPhase
 from microos._cluster.statistics import QueueStatistics
-from microos._telemetry.durations import Durations
+from microos._telemetry.durations import SpanDurations
 from microos.errors import (
     LeaseLostError,
     LimitError,
@@ -144,7 +144,7 @@ class Sync(Handle):
         self._node = node
         self._machine = LockMachine()
         self._settings = settings
-        self._durations = Durations(
+        self._durations = SpanDurations(
             kernel.telemetry.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."
         )
         self._owners = count(1)

@@ -17,7 +17,7 @@ from microos._base.extras import missing_extra
 from microos._telemetry import span_recorder as recorder
 from microos._telemetry.span import Span, SpanEvent
 from microos._telemetry.span_recorder import OpenSpan
-from microos._telemetry.trace_context import SAMPLED, Parent
+from microos._telemetry.trace_context import SAMPLED, RemoteParent
 
 try:
     from opentelemetry import context, trace
@@ -54,19 +54,19 @@ def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
             "OpenTelemetry has no TracerProvider yet, so it records nothing; call "
             "opentelemetry.trace.set_tracer_provider before, or pass a provider"
         )
-    chosen.add_span_processor(_Processor())
-    recorder.joined = _Joined()
+    chosen.add_span_processor(_OtelSpanProcessor())
+    recorder.joined = _OtelTracer()
 
 
-class _Joined:
+class _OtelTracer:
     """Exchanges the current span between microos and OpenTelemetry."""
 
-    def parent(self) -> Parent | None:
+    def parent(self) -> RemoteParent | None:
         found = trace.get_current_span().get_span_context()
         if not found.is_valid:
             return None
         is_sampled = bool(found.trace_flags & SAMPLED)
-        return Parent(found.trace_id.to_bytes(16, "big"), found.span_id, is_sampled)
+        return RemoteParent(found.trace_id.to_bytes(16, "big"), found.span_id, is_sampled)
 
     def enter(self, span: OpenSpan) -> Token[context.Context]:
         found = _context_of(
@@ -78,7 +78,7 @@ class _Joined:
         context.detach(token)
 
 
-class _Processor(SpanProcessor):
+class _OtelSpanProcessor(SpanProcessor):
     """Adds the spans of OpenTelemetry to those of the node."""
 
     def on_end(self, span: ReadableSpan) -> None:
@@ -86,7 +86,7 @@ class _Processor(SpanProcessor):
         found = span.get_span_context()
         if not recorder.recorders or found is None or not span.start_time or not span.end_time:
             return
-        parent = Parent(
+        parent = RemoteParent(
             found.trace_id.to_bytes(16, "big"),
             span.parent.span_id if span.parent else 0,
             bool(found.trace_flags & SAMPLED),

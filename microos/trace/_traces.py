@@ -54,7 +54,7 @@ LIST = "microos.traces.list"
 """Endpoint of every node: remembers that a trace is stored."""
 
 SEARCH = "microos.traces.search"
-"""Endpoint of every node: returns the traces that match a `Query`."""
+"""Endpoint of every node: returns the traces that match a `TraceQuery`."""
 
 FORGET = "microos.traces.forget"
 """Endpoint of every node: deletes a trace from its memory."""
@@ -118,7 +118,7 @@ class FoundTraces(msgspec.Struct, frozen=True):
     """Names of the nodes that did not answer."""
 
 
-class Query(msgspec.Struct, frozen=True, array_like=True):
+class TraceQuery(msgspec.Struct, frozen=True, array_like=True):
     """Selects traces."""
 
     service: str
@@ -154,7 +154,7 @@ _decode_id: Decoder[str] = Decoder(_Id)
 _decode_ids: Decoder[list[str]] = Decoder(list[_Id])
 _decode_keep: Decoder[dict[str, list[Span]]] = Decoder(dict[_Id, list[Span]])
 _decode_summary: Decoder[TraceSummary] = Decoder(TraceSummary)
-_decode_query: Decoder[Query] = Decoder(Query)
+_decode_query: Decoder[TraceQuery] = Decoder(TraceQuery)
 
 
 class Traces(Handle):
@@ -243,7 +243,7 @@ class Traces(Handle):
         """
         if not 1 <= limit <= limits.TRACE_RESULTS_MAX:
             raise ValueError(f"limit must be 1 to {limits.TRACE_RESULTS_MAX}, found {limit}")
-        query = Query(service, text, failed, slower, since, until, limit)
+        query = TraceQuery(service, text, failed, slower, since, until, limit)
         answers, missing = await call_all(
             self._kernel, SEARCH, encode(query), list[TraceSummary], timeout
         )
@@ -364,7 +364,7 @@ class Traces(Handle):
 
     async def _copy_list(self) -> None:
         """Learn from the other nodes which traces are stored. A restart has deleted the list."""
-        query = encode(Query("", "", False, 0.0, 0.0, inf, limits.TRACE_INDEX_BACKFILL))
+        query = encode(TraceQuery("", "", False, 0.0, 0.0, inf, limits.TRACE_INDEX_BACKFILL))
         answers, _ = await call_all(self._kernel, SEARCH, query, list[TraceSummary], TIMEOUT)
         for trace in sorted(
             (trace for traces in answers.values() for trace in traces if trace.spans),

@@ -146,7 +146,7 @@ def test_a_node_that_stops_first_sends_the_responses_that_are_queued() -> None:
             await cluster.wait_until(lambda: bool(started), 1.0)
             await cluster.stop(0)
 
-        cluster.weather(latency=0.02)
+        cluster.set_fault_profile(latency=0.02)
         results = await gather([partial(client.call, resize, b"x", 4 * 10**6, timeout=30.0), stop])
         assert results[0] == b"x" * 4 * 10**6
 

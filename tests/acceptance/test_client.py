@@ -74,7 +74,7 @@ def test_the_newest_config_at_a_client_has_all_acknowledged_changes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         client = await start_client(cluster, 3)
-        cluster.weather(latency=0.02)
+        cluster.set_fault_profile(latency=0.02)
         for count in range(60):
             await cluster[cluster.leader()].config.set("count", count)
             assert (await client.config.read_latest("count")).value == count

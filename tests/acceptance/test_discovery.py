@@ -62,7 +62,7 @@ def test_reading_instances_sends_nothing_and_runs_no_task() -> None:
             assert cluster[2].discovery.services() == ("orders",)
 
         cluster = run_cluster(scenario, 3, seed=2)
-        return cluster.world.trace_hash(), frames[0]
+        return cluster.sim.trace_hash(), frames[0]
 
     # Equal trace hashes: reading sends no frame and runs no task.
     assert traced(reading=True) == traced(reading=False)

@@ -14,8 +14,8 @@ from microos._node.node import Node
 from microos.discovery._discovery import Instance
 from microos.service._service import Service
 from microos.testing._sim.machine import PORT
-from microos.testing._sim.network import PPM, Weather
-from microos.testing._sim.world import MILLISECOND
+from microos.testing._sim.network import PPM, FaultProfile
+from microos.testing._sim.simulation import MILLISECOND
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -153,7 +153,7 @@ def test_applying_all_changes_gives_the_list_after_any_faults(seed: int) -> None
 @pytest.mark.prop
 @pytest.mark.seeds(1)
 def test_an_old_label_never_returns(seed: int) -> None:
-    weather = Weather(
+    fault_profile = FaultProfile(
         latency_mean_ns=20 * MILLISECOND, duplication_ppm=PPM // 4, loss_ppm=PPM // 50
     )
     seen: list[list[int]] = [[] for _ in range(6)]
@@ -175,7 +175,7 @@ def test_an_old_label_never_returns(seed: int) -> None:
         )
         await cluster.sleep(10.0)
 
-    run_cluster(scenario, 6, seed=seed, weather=weather)
+    run_cluster(scenario, 6, seed=seed, fault_profile=fault_profile)
     for values in seen:
         assert values == sorted(values)
         assert values[-1] == 29

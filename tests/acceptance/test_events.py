@@ -283,7 +283,7 @@ def test_groups_get_all_events_in_order_while_members_and_leaders_crash(scale: i
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, *groups)
-        random = cluster.world.random("crashes")
+        random = cluster.sim.random("crashes")
         publishers = [Publisher(cluster, name) for name in ("a", "b")]
 
         async def crash() -> None:

@@ -31,7 +31,7 @@ async def write(node: Node, value: int, written: Written) -> None:
 
 
 async def write_often(cluster: Cluster, written: Written) -> None:
-    chance = cluster.world.random("writer")
+    chance = cluster.sim.random("writer")
     for value in range(10_000):
         if cluster.nodes:
             cluster.start_soon(partial(write, chance.choice(cluster.nodes), value, written))
@@ -89,7 +89,7 @@ def test_no_acknowledged_change_is_lost(
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        cluster.weather(loss=0.02)
+        cluster.set_fault_profile(loss=0.02)
         cluster.start_soon(partial(write_often, cluster, written))
         await cluster.sleep(3.0)
         before = len(written)

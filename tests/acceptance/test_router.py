@@ -68,7 +68,7 @@ def test_picking_an_instance_sends_nothing_and_runs_no_task() -> None:
 
         cluster = run_cluster(scenario, 5, seed=1, services=Work(0, 1, 2, 3, 4))
         assert len(picked) == (5 if picking else 0)
-        return cluster.world.trace_hash(), frames[0]
+        return cluster.sim.trace_hash(), frames[0]
 
     # Equal trace hashes: picking sends no frame and runs no task.
     assert traced(picking=True) == traced(picking=False)

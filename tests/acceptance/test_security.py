@@ -172,13 +172,13 @@ def test_encrypted_traffic_reveals_no_names(secret: str | None) -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_world_with_a_secret_can_be_replayed() -> None:
+def test_run_with_a_secret_can_be_replayed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].config.set("limits", 1)
 
     def once() -> str:
-        return run_cluster(scenario, 3, seed=9, settings=sealed()).world.trace_hash()
+        return run_cluster(scenario, 3, seed=9, settings=sealed()).sim.trace_hash()
 
     assert once() == once()
 

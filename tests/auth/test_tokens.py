@@ -22,7 +22,7 @@ from microos.auth._machine import AuthMachine
 from microos.auth._messages import SigningKey, StoredAccount
 from microos.auth._tokens import Tokens, jose, new_key
 from microos.errors import UnauthorizedError
-from microos.http._oauth import AuthorizationServer, Request
+from microos.http._oauth import AuthorizationServer, OAuthRequest
 
 ISSUER = "shop:01"
 NOW = 1_700_000_000
@@ -201,7 +201,7 @@ def test_introspection_calls_only_valid_access_tokens_active() -> None:
         body = urlencode({"client_id": "operator", "client_secret": "s", "token": token}).encode()
         kind = {"content-type": "application/x-www-form-urlencoded"}
         found: dict[str, Any] = json.loads(
-            introspect(Request("POST", "", "", kind, {}, "127.0.0.1", body)).body
+            introspect(OAuthRequest("POST", "", "", kind, {}, "127.0.0.1", body)).body
         )
         return found
 

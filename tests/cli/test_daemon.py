@@ -18,7 +18,7 @@ from microos._base.limits import LOG_LINES_MAX
 from microos._base.types import Address, BootId, NodeId
 from microos._cli.daemon import main
 from microos._telemetry.identity import identity
-from microos._telemetry.log_record import NoteConverter
+from microos._telemetry.log_record import DiagnosticConverter
 from microos.gossip.members import State
 from microos.gossip.notes import Died, Joined, Refuted, Updated
 from microos.log._formats import ConsoleFormatter, EcsFormatter, record_of_node
@@ -98,7 +98,7 @@ NOW = datetime(2026, 1, 2, 3, 4, 5, 678901, UTC)
 def formatted(formatter: logging.Formatter, *notes: object) -> list[str]:
     """Return the log lines for notes of the gossip protocol."""
     identity.clear()
-    converter = NoteConverter()
+    converter = DiagnosticConverter()
     events = [converter.record_of("gossip", note) for note in notes]
     records = [record_of_node(event) for event in events if event is not None]
     for record in records:

@@ -12,12 +12,12 @@ from tests.sim.scenario import Cluster
 
 def disturb(cluster: Cluster, *, loss: float = 0.02) -> None:
     """Lose messages from now on, and let clients use the store and events on all nodes."""
-    cluster.weather(loss=loss)
+    cluster.set_fault_profile(loss=loss)
     cluster.start_soon(partial(_use_often, cluster))
 
 
 async def _use_often(cluster: Cluster) -> None:
-    chance = cluster.world.random("load")
+    chance = cluster.sim.random("load")
     for value in range(10_000):
         if cluster.nodes:
             cluster.start_soon(partial(_use, chance.choice(cluster.nodes), value))

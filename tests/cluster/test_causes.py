@@ -25,7 +25,7 @@ from microos._telemetry.log_record import record_of
 from microos.errors import NoQuorumError, StorageError
 from microos.ring.notes import CopiesLost
 from microos.testing._sim.machine import PORT
-from microos.testing._sim.process import Process
+from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -53,7 +53,7 @@ async def opened(cluster: Cluster, *numbers: int) -> None:
 def test_the_missing_voters_are_named_until_they_return(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        chance = cluster.world.random("victims")
+        chance = cluster.sim.random("victims")
         gone = chance.sample(range(3), 2)
         (last,) = {0, 1, 2} - {*gone}
         missing = [f"n{number} (10.0.0.{number + 1}:{PORT})" for number in gone]
@@ -210,7 +210,7 @@ def test_a_second_cluster_is_reported_by_both_or_not_created(seed: int) -> None:
         # Two of three disks are replaced, and the machine with the third one boots first or last.
         boots_last = seed % 2 == 1
         for number in (1, 2, 0) if boots_last else (0, 1, 2):
-            await cluster.sleep(5.0 * boots_last * cluster.world.random(f"{number}").random())
+            await cluster.sleep(5.0 * boots_last * cluster.sim.random(f"{number}").random())
             if number == 0 and boots_last:
                 await cluster.wait_until(lambda: cluster[1].statistics().ready, 30.0)
             cluster.restart(number, disk=number == 0)
@@ -248,14 +248,14 @@ def test_of_two_processes_with_one_id_the_later_one_ends(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         disturb(cluster, loss=0.0)  # The copy lives so briefly that a lost message hides it.
-        chance = cluster.world.random("copy")
+        chance = cluster.sim.random("copy")
         number = chance.randrange(4)
         original, copied = cluster.machines[number], cluster.machines[4]
         copied.platter._names = copy.deepcopy(original.platter._names)
         copied.platter._durable = dict(copied.platter._names)
         copied.line.wall_offset -= chance.choice([0, 10**12])
 
-        async def live(process: Process) -> None:
+        async def live(process: SimulatedProcess) -> None:
             runtime = copied.runtime(process, partial(copied.observe, process.boot))
             try:
                 async with open_in_runtime(runtime, copied.settings(), stop=True):

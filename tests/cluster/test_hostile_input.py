@@ -42,7 +42,7 @@ from microos.event._store import ReadEventsRequest as EventRequest
 from microos.event._transient import ENDPOINT as MESSAGES
 from microos.event._transient import MessageEnvelope
 from microos.gossip.messages import Alive, LinkMessage, Sender
-from microos.metrics._history import Query as LogQuery
+from microos.metrics._history import HistoryQuery as LogQuery
 from microos.raft import bootstrap
 from microos.raft.entry import Command, Configuration, SnapshotMark
 from microos.raft.messages import Message, Propose, Snapshot, pack_for_epoch
@@ -51,8 +51,7 @@ from microos.ring.core import RingChanged
 from microos.ring.messages import AnyRequest, Many
 from microos.ring.planner import Report
 from microos.rpc.messages import Call
-from microos.trace._traces import KEEP
-from microos.trace._traces import Query as TraceQuery
+from microos.trace._traces import KEEP, TraceQuery
 from tests.sim.nonsense import Nonsense
 from tests.sim.scenario import Cluster, run_cluster
 

@@ -31,7 +31,7 @@ from microos.raft.notes import SnapshotRestored
 from microos.ring.notes import EpochProposed
 from microos.settings import RaftSettings, Settings
 from microos.testing._sim.machine import PORT
-from microos.testing._sim.process import Process
+from microos.testing._sim.process import SimulatedProcess
 from tests.sim.disk_faults import corrupt
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -472,7 +472,7 @@ def test_the_end_of_the_block_leaves_the_cluster_unless_a_task_of_the_node_has_f
         await cluster.ready()
         machine = cluster.machines[3]
 
-        async def live(process: Process) -> None:
+        async def live(process: SimulatedProcess) -> None:
             runtime = machine.runtime(process, lambda source, note: None)
             with trio.CancelScope() as scope:
                 try:

@@ -48,86 +48,86 @@ class Handler(msgspec.Struct, frozen=True):
 class Member:
     """One process with a handler."""
 
-    def __init__(self, world: World, session: int) -> None:
-        self.world = world
+    def __init__(self, sim: Simulation, session: int) -> None:
+        self.sim = sim
         self.session = SessionId(session)
-        self.core = ConsumerCore(attempts=world.attempts, ordered=world.ordered, parallel=8)
+        self.core = ConsumerCore(attempts=sim.attempts, ordered=sim.ordered, parallel=8)
         self.is_alive = True
         self.is_leaving = False
         self.reports = 0
         self.is_reporting = False
-        world.commit(self, JoinGroup(GROUP, 1, 0))
+        sim.commit(self, JoinGroup(GROUP, 1, 0))
 
     def step(self) -> None:
         """Do everything that is due, as `event/_subscriber.py` does it."""
-        world, core, machine = self.world, self.core, self.world.machine
+        sim, core, machine = self.sim, self.core, self.sim.machine
         if not self.is_alive:
             return
         owned = machine.owned(GROUP, (self.session, 1))
         for number, partition in owned.items():
             if number not in core.partitions and not self.is_leaving:
-                core.assign(partition.progress, len(world.events))
+                core.assign(partition.progress, len(sim.events))
             if partition.next is not None or self.is_leaving:
                 core.revoke(number)
         wanted = core.next_read()
         if wanted is not None:
             after, partitions = wanted
-            page = [e for e in world.events[after:] if partitions >> e.key % PARTITIONS & 1][:40]
+            page = [e for e in sim.events[after:] if partitions >> e.key % PARTITIONS & 1][:40]
             for found in page:
                 core.offer(found)
-            core.read_until(page[-1].position if len(page) == 40 else len(world.events))
-        for item in core.take(world.now):
+            core.read_until(page[-1].position if len(page) == 40 else len(sim.events))
+        for item in core.take(sim.now):
             self.start(item)
         if core.has_progress and not self.is_reporting:
             self.is_reporting = True
             delay = 0.001 if core.is_urgent else 0.1
-            world.after(delay, self.report)
+            sim.after(delay, self.report)
         if self.is_leaving and not core.partitions:
-            world.commit(self, LeaveGroup(GROUP, 1))
+            sim.commit(self, LeaveGroup(GROUP, 1))
             self.is_alive = False
 
     def report(self) -> None:
         if self.is_alive:
             self.reports += 1
-            self.world.commit(self, CommitOffsets(GROUP, 1, self.reports, self.core.report()))
+            self.sim.commit(self, CommitOffsets(GROUP, 1, self.reports, self.core.report()))
             self.core.reported()
             self.is_reporting = False
 
     def start(self, item: EventDelivery | DeadLetter) -> None:
-        world, found = self.world, item.found
+        sim, found = self.sim, item.found
         if isinstance(item, DeadLetter):
-            world.dead[found.position] = item.attempts
+            sim.dead[found.position] = item.attempts
             self.core.handled(found)
             return
-        world.begins(self, item)
-        handler = world.handlers[found.position]
+        sim.begins(self, item)
+        handler = sim.handlers[found.position]
 
         def end() -> None:
             if not self.is_alive:
                 return
-            world.running.pop((self.session, found.position))
+            sim.running.pop((self.session, found.position))
             if handler.ends_process:
                 self.crash()
             elif item.attempt <= handler.failures:
-                self.core.failed(found, "raised", world.now)
+                self.core.failed(found, "raised", sim.now)
             else:
-                world.handled[found.position] += 1
+                sim.handled[found.position] += 1
                 self.core.handled(found)
 
-        world.after(handler.duration, end)
+        sim.after(handler.duration, end)
 
     def crash(self) -> None:
         """End the process. The session ends later; another process starts."""
-        world = self.world
+        sim = self.sim
         self.is_alive = False
-        for session, position in [*world.running]:
+        for session, position in [*sim.running]:
             if session == self.session:
-                del world.running[session, position]
-        world.after(0.5, lambda: world.machine.ended((self.session,), STAMP))
-        world.after(0.2, world.join)
+                del sim.running[session, position]
+        sim.after(0.5, lambda: sim.machine.ended((self.session,), STAMP))
+        sim.after(0.2, sim.join)
 
 
-class World:
+class Simulation:
     """Some members of one group, and its events."""
 
     def __init__(self, seed: int, *, ordered: bool, attempts: int = ATTEMPTS) -> None:
@@ -223,21 +223,21 @@ def test_each_event_is_handled_in_order_or_becomes_a_dead_letter(
     if seed % 2:  # Many events must be read again.
         monkeypatch.setattr(limits, "EVENTS_OPEN", 8)
         monkeypatch.setattr(limits, "EVENTS_OPEN_KEY", 2)
-    world = World(seed, ordered=ordered)
-    world.run()
+    sim = Simulation(seed, ordered=ordered)
+    sim.run()
 
-    killers = {p for p, handler in world.handlers.items() if handler.ends_process}
-    assert world.is_done(), f"missing after {world.now} s"
-    assert set(world.dead) == killers, "only events that end their process become dead letters"
+    killers = {p for p, handler in sim.handlers.items() if handler.ends_process}
+    assert sim.is_done(), f"missing after {sim.now} s"
+    assert set(sim.dead) == killers, "only events that end their process become dead letters"
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_poison_event_takes_no_neighbor_along_even_with_a_single_attempt(seed: int) -> None:
-    world = World(seed, ordered=True, attempts=1)
-    world.run()
+    sim = Simulation(seed, ordered=True, attempts=1)
+    sim.run()
 
-    assert world.is_done(), f"missing after {world.now} s"
-    assert set(world.dead) == {p for p, handler in world.handlers.items() if handler.ends_process}
+    assert sim.is_done(), f"missing after {sim.now} s"
+    assert set(sim.dead) == {p for p, handler in sim.handlers.items() if handler.ends_process}
 
 
 @pytest.mark.parametrize("seed", range(30))

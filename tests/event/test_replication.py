@@ -64,7 +64,7 @@ def test_a_ready_node_holds_all_events(disk: dict[str, Any]) -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster, [0], **disk)
         await publish(cluster)
-        cluster.weather(latency=0.05)
+        cluster.set_fault_profile(latency=0.05)
         await start(cluster, [1], **disk)
         await cluster[1].wait_ready(60.0)
         cluster.crash(0)
@@ -81,7 +81,7 @@ def test_a_stopping_node_waits_for_every_replica_and_not_only_the_first() -> Non
         await publish(cluster)
         await start(cluster, [1])
         await cluster[1].wait_ready(60.0)
-        cluster.weather(latency=0.1)
+        cluster.set_fault_profile(latency=0.1)
         await start(cluster, [2])
 
         await cluster.stop(0)
@@ -102,7 +102,7 @@ def test_old_nodes_that_stop_together_hand_over_events_and_votes(
         await start(cluster, range(4), **disk)
         await publish(cluster)
         await cluster[0].config.set("limit", 1)
-        cluster.weather(latency=0.02)
+        cluster.set_fault_profile(latency=0.02)
         await start(cluster, range(4, 7), **disk)
 
         await stop_together(cluster, range(4))
@@ -146,14 +146,14 @@ def test_events_that_no_live_node_holds_are_reported_and_fetched_later() -> None
     async def scenario(cluster: Cluster) -> None:
         await start(cluster, [0])
         await publish(cluster)
-        cluster.weather(latency=0.1)
+        cluster.set_fault_profile(latency=0.1)
         await start(cluster, [1])
         cluster.crash(0)
 
         await cluster[1].wait_ready(30.0)
         assert len(notes(cluster, EventsUnavailable)) == 1
 
-        cluster.weather()
+        cluster.set_fault_profile()
         cluster.restart(0)
         await cluster.ready()
         await cluster.sleep(30.0)
@@ -167,7 +167,7 @@ def test_a_recipient_with_a_full_disk_is_not_ready_and_fails_the_handover() -> N
     async def scenario(cluster: Cluster) -> None:
         await start(cluster, [0])
         await publish(cluster)
-        cluster.weather(latency=0.1)
+        cluster.set_fault_profile(latency=0.1)
         await start(cluster, [1])
         cluster.disk(1, full=True)
         with pytest.raises(NoQuorumError, match="retained events are missing"):

@@ -37,15 +37,15 @@ WALL_MS = 1_700_000_000_000
 class Process:
     """One process of a node."""
 
-    def __init__(self, world: World, me: LocalMember, remembered: MemberFile | None) -> None:
+    def __init__(self, sim: Simulation, me: LocalMember, remembered: MemberFile | None) -> None:
         self.me = me
         self.remembered = remembered
         self.core = Gossip(
             me,
-            settings=world.settings,
-            random=random.Random(f"{world.seed}/{me.node}/{me.boot}"),
-            now=world.now,
-            wall_ms=WALL_MS + int(world.now * 1000),
+            settings=sim.settings,
+            random=random.Random(f"{sim.seed}/{me.node}/{me.boot}"),
+            now=sim.now,
+            wall_ms=WALL_MS + int(sim.now * 1000),
             remembered=remembered,
         )
         self.running = True
@@ -56,7 +56,7 @@ class Process:
         self.bytes = 0
 
 
-class World:
+class Simulation:
     """All processes, the network between them, and the virtual clock."""
 
     def __init__(

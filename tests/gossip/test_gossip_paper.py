@@ -13,7 +13,7 @@ from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip import notes
 from microos.gossip.members import Entry, State
 from microos.gossip.suspicion import timeout
-from tests.gossip.network import World
+from tests.gossip.network import Simulation
 
 
 def entry(incarnation: int, state: State) -> Entry:
@@ -43,28 +43,28 @@ def test_swim_4_2_order_of_updates(held: int, received: int) -> None:
 
 
 def test_swim_4_2_only_the_member_itself_raises_its_incarnation() -> None:
-    world = World(3)
-    nodes = world.cluster(5)
-    world.run(5.0)
+    sim = Simulation(3)
+    nodes = sim.cluster(5)
+    sim.run(5.0)
     before = {member.node: member.incarnation for member in nodes[0].core.members()}
 
-    world.crash(nodes[4], host_down=True)
-    world.run(20.0)
+    sim.crash(nodes[4], host_down=True)
+    sim.run(20.0)
 
     after = {member.node: member.incarnation for member in nodes[0].core.members()}
     assert after == before
 
 
 def test_swim_3_1_indirect_probes_reach_a_member_behind_one_broken_path() -> None:
-    world = World(4)
-    nodes = world.cluster(6)
-    world.run(5.0)
+    sim = Simulation(4)
+    nodes = sim.cluster(6)
+    sim.run(5.0)
 
-    world.sever(nodes[0], nodes[1])
-    world.run(60.0)
+    sim.sever(nodes[0], nodes[1])
+    sim.run(60.0)
 
-    assert not world.notes(notes.Died)
-    assert world.agree()
+    assert not sim.notes(notes.Died)
+    assert sim.agree()
 
 
 def test_lifeguard_suspicion_timeout_decays_logarithmically() -> None:
@@ -77,13 +77,13 @@ def test_lifeguard_suspicion_timeout_decays_logarithmically() -> None:
 
 
 def test_lifeguard_slow_member_raises_its_own_score() -> None:
-    world = World(5)
-    nodes = world.cluster(6)
-    world.run(5.0)
+    sim = Simulation(5)
+    nodes = sim.cluster(6)
+    sim.run(5.0)
 
-    world.pause(nodes[2], 3.0)
-    world.run(3.01)
+    sim.pause(nodes[2], 3.0)
+    sim.run(3.01)
 
     assert nodes[2].core.score >= 4
-    world.run(20.0)
+    sim.run(20.0)
     assert nodes[2].core.score == 0

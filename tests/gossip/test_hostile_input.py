@@ -46,7 +46,7 @@ from microos.gossip.messages import (
 from microos.gossip.notes import Accused
 from microos.gossip.records import record_hash
 from microos.settings import GossipSettings
-from tests.gossip.network import World, address, member, present
+from tests.gossip.network import Simulation, address, member, present
 from tests.sim.nonsense import Nonsense
 
 MOST = 2**62
@@ -214,11 +214,11 @@ def test_no_message_breaks_an_invariant(seed: int) -> None:
 @pytest.mark.seeds(8)
 def test_members_agree_after_nonsense_about_them(seed: int) -> None:
     """A member sends any updates about the others and itself, and then falls silent."""
-    world, rng = World(seed), random.Random(seed)
-    processes = world.cluster(4)
+    sim, rng = Simulation(seed), random.Random(seed)
+    processes = sim.cluster(4)
     for process in processes:
-        world.do(process, lambda core, now: core.set_cluster(1, now))
-    world.run(2.0)
+        sim.do(process, lambda core, now: core.set_cluster(1, now))
+    sim.run(2.0)
     faulty = processes[3]
     nodes = [process.me.node for process in processes] + [NodeId("invented")]
     boots = [process.me.boot for process in processes] + [BootId(7)]
@@ -231,52 +231,52 @@ def test_members_agree_after_nonsense_about_them(seed: int) -> None:
         target = processes[rng.randrange(3)]
         sender = Sender(faulty.me.boot, faulty.me.address, faulty.me.node)
         message = nonsense.of(rng.choice([DatagramMessage, LinkMessage]))
-        target.core.receive(message, sender, world.now)
-        world.do(target, lambda core, now: None)
-        world.run(rng.choice([0.0, 0.1]))
+        target.core.receive(message, sender, sim.now)
+        sim.do(target, lambda core, now: None)
+        sim.run(rng.choice([0.0, 0.1]))
 
-    world.run_until(world.agree, within=120.0)
+    sim.run_until(sim.agree, within=120.0)
 
 
 def test_an_absurd_incarnation_does_not_exclude_a_living_member() -> None:
-    world = World()
-    one, two, victim = world.cluster(3)
-    world.run(2.0)
+    sim = Simulation()
+    one, two, victim = sim.cluster(3)
+    sim.run(2.0)
     dead = Dead(victim.me.node, Incarnation(MOST), (), Evidence.SILENCE, 0.0)
     sender = Sender(BootId(7), address(99))
     for process in (one, two, victim):
-        world.do(process, lambda core, now: core.receive(dead, sender, now))
-    world.run_until(world.agree, within=5.0)
+        sim.do(process, lambda core, now: core.receive(dead, sender, now))
+    sim.run_until(sim.agree, within=5.0)
     assert member(one, victim).incarnation < MOST // 2
 
 
 def test_a_flood_of_accusations_counts_as_one() -> None:
-    world = World()
-    one, _, victim = world.cluster(3)
-    world.run(2.0)
+    sim = Simulation()
+    one, _, victim = sim.cluster(3)
+    sim.run(2.0)
     for _ in range(100):
         known = member(victim, victim).incarnation
         accusation = Suspect(victim.me.node, known, one.me.node, Evidence.SILENCE)
         sender = Sender(one.me.boot, one.me.address)
-        world.do(victim, lambda core, now: core.receive(accusation, sender, now))  # noqa: B023
+        sim.do(victim, lambda core, now: core.receive(accusation, sender, now))  # noqa: B023
         assert member(victim, victim).incarnation == known + 1
-    assert len(world.notes(Accused)) == 1
-    world.run_until(world.agree, within=5.0)
+    assert len(sim.notes(Accused)) == 1
+    sim.run_until(sim.agree, within=5.0)
 
 
 def test_a_flood_of_absurd_incarnations_does_not_use_them_up() -> None:
-    world = World()
-    one, _, victim = world.cluster(3)
-    world.run(2.0)
+    sim = Simulation()
+    one, _, victim = sim.cluster(3)
+    sim.run(2.0)
     dead = Dead(victim.me.node, Incarnation(MOST), (), Evidence.SILENCE, 0.0)
     flood = PushPull(0, True, False, [dead] * 1000)
     sender = Sender(BootId(7), address(99), NodeId("x"))
     for _ in range(10):
         for process in (one, victim):
-            world.do(process, lambda core, now: core.receive(flood, sender, now))
-        world.run(0.1)
+            sim.do(process, lambda core, now: core.receive(flood, sender, now))
+        sim.run(0.1)
     assert member(victim, victim).incarnation < MOST // 1000
-    world.run_until(world.agree, within=20.0)
+    sim.run_until(sim.agree, within=20.0)
 
 
 def test_a_second_death_that_is_older_ends_the_timers_of_the_first() -> None:
@@ -291,102 +291,102 @@ def test_a_second_death_that_is_older_ends_the_timers_of_the_first() -> None:
 
 
 def test_a_flood_of_invented_user_states_is_replaced_soon() -> None:
-    world = World()
-    one, _, victim = world.cluster(3)
-    world.do(victim, lambda core, now: core.set_state(3, b"real", now))
-    world.run(2.0)
+    sim = Simulation()
+    one, _, victim = sim.cluster(3)
+    sim.do(victim, lambda core, now: core.set_state(3, b"real", now))
+    sim.run(2.0)
     flood = PushPull(0, True, False, [UserState(victim.me.boot, 3, MOST, b"invented")] * 1000)
     sender = Sender(BootId(7), address(99), NodeId("x"))
-    world.do(one, lambda core, now: core.receive(flood, sender, now))
+    sim.do(one, lambda core, now: core.receive(flood, sender, now))
     assert member(one, victim).states == ((3, b"invented"),)
-    world.run(5.0)
+    sim.run(5.0)
     assert member(one, victim).states == ((3, b"real"),)
 
 
 def test_an_invented_member_with_the_boot_id_of_a_new_process_does_not_exclude_it() -> None:
-    world = World()
-    one, two, victim = world.cluster(3)
-    world.run(2.0)
-    world.crash(victim)
-    boot = world.restart(victim).me.boot
+    sim = Simulation()
+    one, two, victim = sim.cluster(3)
+    sim.run(2.0)
+    sim.crash(victim)
+    boot = sim.restart(victim).me.boot
     invented = Alive(NodeId("x"), boot, Incarnation(1), "x", "h", 99, {}, 0, 0, b"")
     for process in (one, two):
-        process.core.receive(invented, Sender(BootId(7), address(99)), world.now)
-    world.run_until(world.agree, within=20.0)
+        process.core.receive(invented, Sender(BootId(7), address(99)), sim.now)
+    sim.run_until(sim.agree, within=20.0)
 
 
 def test_a_member_invented_again_and_again_does_not_keep_out_a_new_process() -> None:
-    world = World()
-    world.cluster(6)
-    world.run(5.0)
-    new = world.start(6, seeds=(0,))
-    others = world.running[:-1]
+    sim = Simulation()
+    sim.cluster(6)
+    sim.run(5.0)
+    new = sim.start(6, seeds=(0,))
+    others = sim.running[:-1]
     for number in range(1, 11):
         boot, at = new.me.boot, new.me.address
         invented = Alive(
             NodeId("x"), boot, Incarnation(number), "x", at.host, at.port, {}, 0, 0, b""
         )
         for process in others:
-            process.core.receive(invented, Sender(BootId(7), address(99)), world.now)
-        world.run(2.0)
+            process.core.receive(invented, Sender(BootId(7), address(99)), sim.now)
+        sim.run(2.0)
         assert all(new.me.node in present(process) for process in others)
 
 
 def test_a_member_replaces_a_user_state_that_another_node_set_in_its_name() -> None:
-    world = World()
-    one, two, victim = world.cluster(3)
-    world.do(victim, lambda core, now: core.set_state(3, b"real", now))
-    world.run(2.0)
+    sim = Simulation()
+    one, two, victim = sim.cluster(3)
+    sim.do(victim, lambda core, now: core.set_state(3, b"real", now))
+    sim.run(2.0)
     invented = UserState(victim.me.boot, 3, MOST, b"invented")
-    world.do(one, lambda core, now: core.receive(invented, Sender(BootId(7), address(99)), now))
-    world.run(3.0)
+    sim.do(one, lambda core, now: core.receive(invented, Sender(BootId(7), address(99)), now))
+    sim.run(3.0)
     assert {member(process, victim).states for process in (one, two)} == {((3, b"real"),)}
 
 
 def test_thousands_of_invented_members_do_not_displace_real_ones() -> None:
-    world = World()
-    world.checked = False
-    one, two = world.cluster(2)
-    world.run(2.0)
+    sim = Simulation()
+    sim.checked = False
+    one, two = sim.cluster(2)
+    sim.run(2.0)
     records: list[Record] = [
         Alive(NodeId(f"{n}"), BootId(n + 100), Incarnation(1), "same", "h", n, {}, 0, 0, b"")
         for n in range(2 * MEMBERS_MAX)
     ]
     push = PushPull(0, False, False, records)
     sender = Sender(BootId(7), address(99), NodeId("x"))
-    world.do(one, lambda core, now: core.receive(push, sender, now))
+    sim.do(one, lambda core, now: core.receive(push, sender, now))
     assert len(one.core.members()) == MEMBERS_MAX
     assert member(one, two).state is State.ALIVE
 
 
 def test_the_records_of_all_members_are_bounded() -> None:
-    world = World()
-    world.checked = False
-    (one,) = world.cluster(1)
+    sim = Simulation()
+    sim.checked = False
+    (one,) = sim.cluster(1)
     record = bytes(limits.RECORD_MAX)
     hash = record_hash(record)
     sender = Sender(BootId(7), address(99), NodeId("x"))
     for n in range(2 * limits.RECORDS_TOTAL // limits.RECORD_MAX):
         node = NodeId(f"{n}")
         news = Alive(node, BootId(n + 100), Incarnation(1), "n", "h", n, {}, hash, len(record), b"")
-        one.core.receive(news, sender, world.now)
-        one.core.wake(world.now + 0.05)
+        one.core.receive(news, sender, sim.now)
+        one.core.wake(sim.now + 0.05)
         for offset in range(0, len(record), PAGE_BYTES):
             part = RecordPart(node, hash, offset, len(record), record[offset : offset + PAGE_BYTES])
-            one.core.receive(part, sender, world.now + 0.05)
+            one.core.receive(part, sender, sim.now + 0.05)
     kept = sum(len(member.record) for member in one.core.members())
     assert limits.RECORDS_TOTAL // 2 < kept <= limits.RECORDS_TOTAL
 
 
 def test_thousands_of_records_that_wait_for_memory_do_not_keep_a_node_busy() -> None:
-    world = World()
-    world.checked = False
-    (one,) = world.cluster(1)
+    sim = Simulation()
+    sim.checked = False
+    (one,) = sim.cluster(1)
     sender = Sender(BootId(7), address(99), NodeId("x"))
     for n in range(MEMBERS_MAX - 1):
         boot, size = BootId(n + 100), limits.RECORD_MAX
         news = Alive(NodeId(f"{n}"), boot, Incarnation(1), "n", "h", n, {}, 5, size, b"")
-        one.core.receive(news, sender, world.now)
+        one.core.receive(news, sender, sim.now)
     begun = process_time()
-    one.core.wake(world.now + 0.05)
+    one.core.wake(sim.now + 0.05)
     assert process_time() - begun < 1.0  # It takes 0.04 s.

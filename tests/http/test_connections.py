@@ -16,7 +16,7 @@ from microos.http import _server as server
 @pytest.fixture
 def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
     monkeypatch.setattr(server, "create_app", lambda node: Starlette())
-    running = server.Server(Address("127.0.0.1", 0))
+    running = server.HttpServer(Address("127.0.0.1", 0))
     running.start(None)
     yield running.address.host, running.address.port
     running.stop()

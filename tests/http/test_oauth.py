@@ -350,9 +350,9 @@ def test_passwords_cannot_be_guessed(server: Server) -> None:
 
 
 def test_one_client_cannot_keep_others_from_logging_in() -> None:
-    logins, release = application.Logins(lambda: None), threading.Event()
+    logins, release = application.OAuthApp(lambda: None), threading.Event()
 
-    def answer(request: oauth.Request) -> RawResponse:
+    def answer(request: oauth.OAuthRequest) -> RawResponse:
         release.wait(10.0)
         return RawResponse(200, {})
 
@@ -378,7 +378,7 @@ def test_one_client_cannot_keep_others_from_logging_in() -> None:
 
 def test_a_request_does_not_run_long_after_it_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(application, "WAIT", 0.01)
-    threads, release, ran = application.Threads(1, 1), threading.Event(), list[str]()
+    threads, release, ran = application.SlowRequestThreads(1, 1), threading.Event(), list[str]()
 
     async def main() -> None:
         first = asyncio.create_task(threads.run(release.wait))

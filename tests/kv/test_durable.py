@@ -43,7 +43,7 @@ def test_the_history_is_linearizable_across_crashes_partitions_and_power_loss(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         clients = [await start_client(cluster, number) for number in (3, 4)]
-        history, chance = DurableHistory(cluster.world), cluster.world.random("test")
+        history, chance = DurableHistory(cluster.sim), cluster.sim.random("test")
         async with trio.open_nursery() as nursery:
             for client in clients * 2:
                 nursery.start_soon(history.run, client, chance)
@@ -59,7 +59,7 @@ def test_the_history_is_linearizable_across_crashes_partitions_and_power_loss(
             cluster.heal()
             await cluster.sleep(1.0)
             await lose_power(cluster)
-            restarted = cluster.world.now
+            restarted = cluster.sim.now
             await cluster.wait_until(lambda: history.succeeded_ns > restarted, 30.0)
             nursery.cancel_scope.cancel()
         for key in KEYS:

@@ -75,7 +75,7 @@ def test_old_nodes_that_stop_together_wait_for_new_ones_that_are_not_ready(in_me
 def test_small_slots_move_concurrently() -> None:
     async def scenario(cluster: Cluster) -> None:
         values = await fill(cluster, 3000, b"x")
-        cluster.weather(latency=0.01)
+        cluster.set_fault_profile(latency=0.01)
         await start(cluster, 1)
         await cluster.wait_until(lambda: len(cluster[1].kv._ring().members) == 2, 30.0)
 

@@ -55,7 +55,7 @@ def test_updates_do_not_extend_the_lifetime_of_a_value(caller: int) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
-        cluster.weather(latency=0.005)
+        cluster.set_fault_profile(latency=0.005)
         counter = cluster[caller].kv.bucket("rate", int, ttl=2.0)
         started = cluster.now
         assert await counter.update("k", lambda value: value + 1, initial=0) == 1
@@ -130,9 +130,9 @@ def test_updates_are_linearizable_while_nodes_fail(seed: int) -> None:
                 case 2:
                     cluster.pause(victim, 2.0 * chance.random())
                 case _:
-                    cluster.weather(loss=0.05, latency=0.005)
+                    cluster.set_fault_profile(loss=0.05, latency=0.005)
                     await cluster.sleep(2.0)
-                    cluster.weather()
+                    cluster.set_fault_profile()
         await cluster.ready()
         await cluster.sleep(5.0)
 

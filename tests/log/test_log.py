@@ -112,7 +112,9 @@ def test_each_level_and_type_gives_its_line(level: str, records: list[logging.Lo
 
 @given(st.text(), st.dictionaries(st.text(), st.recursive(st.text() | st.floats(), st.lists)))
 def test_any_field_gives_one_line_of_json_and_of_text(text: str, fields: dict[str, Any]) -> None:
-    record = logging.LogRecord("shop", 20, "", 0, log._logger.Event(text, fields), (), None)
+    record = logging.LogRecord(
+        "shop", 20, "", 0, log._logger.StructuredMessage(text, fields), (), None
+    )
 
     assert "\n" not in EcsFormatter({}).format(record)
     assert json.loads(EcsFormatter({}).format(record))["log.level"] == "info"

@@ -169,10 +169,12 @@ def test_a_level_is_set_in_all_processes_and_ends(
 def test_lines_are_bounded_and_plain() -> None:
     lines = recent.RecentLines()
     for number in range(2000):
-        event = log._logger.Event("x" * 10_000, {"number": number, "big": 2**80, "none": None})
+        event = log._logger.StructuredMessage(
+            "x" * 10_000, {"number": number, "big": 2**80, "none": None}
+        )
         lines.add(logging.LogRecord("a", 20, "", 0, event, (), None))
 
-    found = lines.read(recent.Query(limit=1000), "a")
+    found = lines.read(recent.LogQuery(limit=1000), "a")
 
     numbers = [line.fields["number"] for line in found]
     assert numbers == [*range(numbers[0], 2000)]

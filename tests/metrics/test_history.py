@@ -10,11 +10,19 @@ import pytest
 
 from microos._cluster.kernel import Kernel
 from microos._telemetry.distribution import Distribution
-from microos._telemetry.durations import FACTOR, Durations
+from microos._telemetry.durations import FACTOR, SpanDurations
 from microos._telemetry.metric_registry import Registry
 from microos._telemetry.span_recorder import CANCELLED
-from microos.metrics._history import KINDS, LENGTHS, NAMES_MAX, History, Points, Query
-from microos.metrics._traffic import PERIODS, POINTS, Calls, Report, Reports, Traffic, service_of
+from microos.metrics._history import KINDS, LENGTHS, NAMES_MAX, History, HistoryQuery, PointStore
+from microos.metrics._traffic import (
+    PERIODS,
+    POINTS,
+    CallStatistics,
+    ClusterTraffic,
+    Report,
+    Reports,
+    service_of,
+)
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -38,7 +46,7 @@ class Recorded:
         self.clock, registry = Clock(), Registry()
         labels = {"rpc": "endpoint", "handler": "endpoint"}
         self.durations = {
-            kind: Durations(
+            kind: SpanDurations(
                 registry,
                 f"microos_{kind}_duration_seconds",
                 "A duration.",
@@ -58,11 +66,13 @@ class Recorded:
         error = "" if outcome == "ok" else outcome
         self.durations["rpc"].add(endpoint, error, duration)
 
-    def traffic(self, period: int, *, is_live: bool = False) -> Traffic:
+    def traffic(self, period: int, *, is_live: bool = False) -> ClusterTraffic:
         self.history._sample()
-        points = self.history._points.read(Query(period, is_live))
+        points = self.history._points.read(HistoryQuery(period, is_live))
         report = Report("1", 1e9, 0, 0, {}, points)
-        return Traffic(Reports(self.clock.time, 0.0, {"a": report}, ()), period, is_live=is_live)
+        return ClusterTraffic(
+            Reports(self.clock.time, 0.0, {"a": report}, ()), period, is_live=is_live
+        )
 
 
 @pytest.mark.seeds(3)
@@ -133,15 +143,17 @@ def test_a_clock_that_is_set_back_only_costs_old_points() -> None:
 
 
 def test_memory_is_bounded() -> None:
-    points, time = Points(), 1_000_000.0
+    points, time = PointStore(), 1_000_000.0
     buckets = dict.fromkeys(range(-70, -25), 100)
     for length in reversed(LENGTHS):
         for _ in range(POINTS + 1):
             time += length
             called = points.at(time).calls.setdefault("rpc", {})
             for number in range(50):
-                calls = Calls(3, Distribution(dict(buckets), FACTOR))
-                called.setdefault(f"service-{number // 9}.endpoint-{number}", Calls()).add(calls)
+                calls = CallStatistics(3, Distribution(dict(buckets), FACTOR))
+                called.setdefault(f"service-{number // 9}.endpoint-{number}", CallStatistics()).add(
+                    calls
+                )
     assert sum(len(p) for kept in points._complete for p in kept.values()) < 1_500_000
     assert all(len(kept) <= POINTS + 1 for kept in points._complete)
 
@@ -165,7 +177,7 @@ def test_every_node_answers_for_all_and_names_those_without_an_answer() -> None:
 
         for node in cluster.nodes:
             reports = await node.history.read(is_live=True)
-            traffic = Traffic(reports, 300, is_live=True)
+            traffic = ClusterTraffic(reports, 300, is_live=True)
             callers = traffic.by(
                 lambda node, kind, name: node if service_of(name) == "work" else None
             )

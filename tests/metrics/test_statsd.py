@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from microos.metrics import Counter, Gauge, Histogram, Registry
-from microos.metrics._statsd import PACKET_MAX, Dialect, Encoder, StatsdExporter, packets
+from microos.metrics._statsd import PACKET_MAX, Dialect, StatsdEncoder, StatsdExporter, packets
 from microos.testing import eventually
 from tests.proc.processes import free_port
 from tests.servers.programs import program
@@ -72,13 +72,13 @@ def test_each_dialect_writes_its_own_lines(
     for _ in range(16):
         took.observe(0.51)
 
-    assert sorted(Encoder(dialect, "shop").lines(registry.collect())) == sorted(lines)
+    assert sorted(StatsdEncoder(dialect, "shop").lines(registry.collect())) == sorted(lines)
 
 
 def test_only_differences_are_sent_and_a_reset_begins_anew(registry: Registry) -> None:
     orders = Counter("orders", "Orders placed.", registry=registry)
     took = Histogram("took", "Duration.", registry=registry)
-    encoder = Encoder("statsd", "")
+    encoder = StatsdEncoder("statsd", "")
 
     def lines() -> list[str]:
         return list(encoder.lines(registry.collect()))

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Sequence
 import pytest
 import trio
 
-from tests.net.nodes import World
+from tests.net.nodes import Simulation
 
 
 @pytest.fixture
@@ -15,8 +15,8 @@ def keys() -> Sequence[bytes]:
 
 
 @pytest.fixture
-async def world(nursery: trio.Nursery, keys: Sequence[bytes]) -> AsyncIterator[World]:
+async def sim(nursery: trio.Nursery, keys: Sequence[bytes]) -> AsyncIterator[Simulation]:
     """An in-memory network; its invariants are checked at the end. Use it with `autojump_clock`."""
-    world = World(nursery, keys)
-    yield world
-    world.check()
+    sim = Simulation(nursery, keys)
+    yield sim
+    sim.check()

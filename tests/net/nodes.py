@@ -29,14 +29,14 @@ class Node:
 
     def __init__(
         self,
-        world: World,
+        sim: Simulation,
         name: str,
         boot: int,
         network: Network,
         label: str,
         keyring: Keyring | None = None,
     ) -> None:
-        self.world = world
+        self.sim = sim
         self.node = NodeId(name)
         self.boot = BootId(boot)
         self.network = network
@@ -57,7 +57,7 @@ class Node:
             clock=SystemClock(),
             random=random.Random(boot),
             network=network,
-            address_of=world.addresses.get,
+            address_of=sim.addresses.get,
             on_frame=self._frame,
             on_calls=self._calls,
             on_note=self.notes.append,
@@ -101,7 +101,7 @@ class Node:
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         listener = await self.network.listen(self.address)
         self.address = listener.address
-        self.world.addresses[self.node] = self.address
+        self.sim.addresses[self.node] = self.address
         try:
             with self.scope:
                 task_status.started()
@@ -144,7 +144,7 @@ class Node:
         return [note.what for note in self.notes if isinstance(note, Foreign)]
 
 
-class World:
+class Simulation:
     """Nodes on hosts of the same name that can all reach each other.
 
     Args:

@@ -14,7 +14,7 @@ from microos._base.types import Address
 from microos._net.links import ACCEPT_PAUSE, FOREIGN_INTERVAL, SOURCES_MAX
 from microos._net.network import Stream
 from microos._net.notes import FilesExhausted
-from tests.net.nodes import World, until
+from tests.net.nodes import Simulation, until
 
 
 @pytest.fixture(params=["plain", "sealed"])
@@ -24,13 +24,13 @@ def keys(request: pytest.FixtureRequest) -> Sequence[bytes]:
 
 @pytest.mark.parametrize("ip", ["10.0.0.9", "10.0.0.2"], ids=["same source", "other source"])
 async def test_silent_connections_do_not_keep_out_a_node(
-    world: World, autojump_clock: MockClock, nursery: trio.Nursery, ip: str
+    sim: Simulation, autojump_clock: MockClock, nursery: trio.Nursery, ip: str
 ) -> None:
-    node = await world.node("a", 1)
-    crowd = world.network.host("crowd", ip="10.0.0.9")
+    node = await sim.node("a", 1)
+    crowd = sim.network.host("crowd", ip="10.0.0.9")
     held = [await crowd.dial(node.address) for _ in range(2 * limits.HANDSHAKES_MAX)]
 
-    other = await world.node("b", 2, network=world.network.host("b", ip=ip))
+    other = await sim.node("b", 2, network=sim.network.host("b", ip=ip))
     result = await other.links.dial(node.address, None, 1.0)
 
     assert result.outcome == "ok"
@@ -40,11 +40,11 @@ async def test_silent_connections_do_not_keep_out_a_node(
 
 
 async def test_a_flood_does_not_end_the_handshakes_of_other_sources(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
-    slow = await world.network.host("slow", ip="10.0.0.2").dial(node.address)
-    crowd = world.network.host("crowd", ip="10.0.0.9")
+    node = await sim.node("a", 1)
+    slow = await sim.network.host("slow", ip="10.0.0.2").dial(node.address)
+    crowd = sim.network.host("crowd", ip="10.0.0.9")
 
     for _ in range(2 * limits.HANDSHAKES_MAX):
         await crowd.dial(node.address)
@@ -55,9 +55,9 @@ async def test_a_flood_does_not_end_the_handshakes_of_other_sources(
 
 
 async def test_foreign_data_from_many_addresses_is_reported_a_few_times(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
     for minute in (1, 2):
         for number in range(5000):
@@ -67,13 +67,13 @@ async def test_foreign_data_from_many_addresses_is_reported_a_few_times(
 
 
 async def test_missing_descriptors_are_reported_once_and_do_not_last(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
-    host = world.network.host("silent")
+    node = await sim.node("a", 1)
+    host = sim.network.host("silent")
     silent = [await host.dial(node.address) for _ in range(2)]
     await until(lambda: node.connections == len(silent))
-    listener = await world.network.host("second").listen(Address("127.0.0.1", 0))
+    listener = await sim.network.host("second").listen(Address("127.0.0.1", 0))
     accept, failures = listener.accept, [errno.EMFILE] * 5
 
     async def fail_first() -> Stream:
@@ -84,7 +84,7 @@ async def test_missing_descriptors_are_reported_once_and_do_not_last(
     listener.accept = fail_first  # type: ignore[assignment, method-assign]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(node.links._accept, listener, nursery)
-        stream = await world.network.host("outsider").dial(listener.address)
+        stream = await sim.network.host("outsider").dial(listener.address)
         await stream.send_all(b"GET / HTTP/1.1\r\n\r\n")
         await until(lambda: node.foreign == ["http"])
         listener.close()

@@ -22,7 +22,7 @@ from microos._net.network import Stream
 from microos._net.notes import SameIdentity
 from microos._net.system import SystemNetwork
 from microos._net.wire import Channel
-from tests.net.nodes import Node, World, until
+from tests.net.nodes import Node, Simulation, until
 
 LABEL = label_hash("test")
 PREFACE = wire.pack_preface(LABEL)
@@ -43,22 +43,22 @@ async def read_all(stream: Stream) -> bytes:
     return data
 
 
-async def outsider(world: World, node: Node, data: bytes) -> Stream:
-    stream = await world.network.host("outsider").dial(node.address)
+async def outsider(sim: Simulation, node: Node, data: bytes) -> Stream:
+    stream = await sim.network.host("outsider").dial(node.address)
     await stream.send_all(data)
     return stream
 
 
-async def linked_outsider(world: World, node: Node, data: bytes = b"") -> Stream:
+async def linked_outsider(sim: Simulation, node: Node, data: bytes = b"") -> Stream:
     """Return a connection that has become a link and has sent `data`."""
-    stream = await outsider(world, node, PREFACE + link_frame(hello()) + link_frame(Use()))
+    stream = await outsider(sim, node, PREFACE + link_frame(hello()) + link_frame(Use()))
     await until(lambda: len(node.ups) == 1)
     await stream.send_all(data)
     return stream
 
 
-async def assert_alive(world: World, node: Node) -> None:
-    other = await world.node("other", 99)
+async def assert_alive(sim: Simulation, node: Node) -> None:
+    other = await sim.node("other", 99)
     other.send(node, b"alive")
     await until(lambda: node.bodies[-1:] == [b"alive"])
 
@@ -84,49 +84,51 @@ async def assert_alive(world: World, node: Node) -> None:
     ],
 )
 async def test_foreign_data_is_counted_and_closes_the_connection(
-    world: World, autojump_clock: MockClock, data: bytes, what: str
+    sim: Simulation, autojump_clock: MockClock, data: bytes, what: str
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
-    stream = await outsider(world, node, data)
+    stream = await outsider(sim, node, data)
     with trio.fail_after(1.5):
         await read_all(stream)
 
     assert node.foreign == [what]
     assert node.count(what) == 1
     assert node.connections == 0
-    await assert_alive(world, node)
+    await assert_alive(sim, node)
 
 
 @pytest.mark.parametrize("data", [b"", b"M", PREFACE, PREFACE + link_frame(hello())])
 async def test_silent_connection_times_out(
-    world: World, autojump_clock: MockClock, data: bytes
+    sim: Simulation, autojump_clock: MockClock, data: bytes
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
-    stream = await outsider(world, node, data)
+    stream = await outsider(sim, node, data)
     started = trio.current_time()
     await read_all(stream)
 
     assert trio.current_time() - started == pytest.approx(HANDSHAKE_TIMEOUT, abs=0.1)
     assert node.foreign == ["silent"]
-    await assert_alive(world, node)
+    await assert_alive(sim, node)
 
 
-async def test_port_scan_is_not_reported(world: World, autojump_clock: MockClock) -> None:
-    node = await world.node("a", 1)
+async def test_port_scan_is_not_reported(sim: Simulation, autojump_clock: MockClock) -> None:
+    node = await sim.node("a", 1)
 
-    stream = await outsider(world, node, b"")
+    stream = await outsider(sim, node, b"")
     await stream.aclose()
     await until(lambda: node.count("silent") == 1)
 
     assert node.notes == []
 
 
-async def test_http_client_receives_an_explanation(world: World, autojump_clock: MockClock) -> None:
-    node = await world.node("a", 1)
+async def test_http_client_receives_an_explanation(
+    sim: Simulation, autojump_clock: MockClock
+) -> None:
+    node = await sim.node("a", 1)
 
-    stream = await outsider(world, node, b"GET /metrics HTTP/1.1\r\n" + b"X: y\r\n" * 100 + b"\r\n")
+    stream = await outsider(sim, node, b"GET /metrics HTTP/1.1\r\n" + b"X: y\r\n" * 100 + b"\r\n")
 
     assert await read_all(stream) == wire.HTTP_ANSWER
 
@@ -141,23 +143,23 @@ async def test_http_client_receives_an_explanation(world: World, autojump_clock:
     ],
 )
 async def test_rejected_hello_receives_the_reason(
-    world: World, autojump_clock: MockClock, changed: Hello, reason: str
+    sim: Simulation, autojump_clock: MockClock, changed: Hello, reason: str
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
-    stream = await outsider(world, node, PREFACE + link_frame(changed))
+    stream = await outsider(sim, node, PREFACE + link_frame(changed))
 
     assert await read_all(stream) == PREFACE + link_frame(Bye(reason))
     assert node.ups == []
 
 
 async def test_a_process_with_the_same_id_gets_a_hello_and_no_link(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
     same = hello(node="a")
 
-    stream = await outsider(world, node, PREFACE + link_frame(same) + link_frame(Use()))
+    stream = await outsider(sim, node, PREFACE + link_frame(same) + link_frame(Use()))
 
     answer = PREFACE + link_frame(node.hello()) + link_frame(Bye("self"))
     assert await read_all(stream) == answer
@@ -177,49 +179,49 @@ async def test_a_process_with_the_same_id_gets_a_hello_and_no_link(
     ],
 )
 async def test_protocol_violation_ends_the_link(
-    world: World, autojump_clock: MockClock, frame: bytes
+    sim: Simulation, autojump_clock: MockClock, frame: bytes
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
-    stream = await linked_outsider(world, node, frame + wire.pack_frame(Channel.RAFT, b"late"))
+    stream = await linked_outsider(sim, node, frame + wire.pack_frame(Channel.RAFT, b"late"))
     await until(lambda: bool(node.losses))
     await read_all(stream)
 
     assert node.frames == []
     assert node.foreign == ["malformed"]
-    await assert_alive(world, node)
+    await assert_alive(sim, node)
 
 
-async def test_too_long_frame_ends_the_link(world: World, autojump_clock: MockClock) -> None:
-    node = await world.node("a", 1)
+async def test_too_long_frame_ends_the_link(sim: Simulation, autojump_clock: MockClock) -> None:
+    node = await sim.node("a", 1)
     length = wire.BODY_MAX[Channel.SNAPSHOT] + 1
     head = length.to_bytes(4) + bytes([Channel.SNAPSHOT]) + b"\x00" * 7
 
-    await linked_outsider(world, node, head)
+    await linked_outsider(sim, node, head)
     await until(lambda: bool(node.losses))
 
     assert node.count("malformed") == 1
 
 
 async def test_skippable_frame_on_unknown_channel_is_skipped(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
     unknown = wire.pack_frame(9, b"from a newer version", wire.FLAG_SKIPPABLE)
-    await linked_outsider(world, node, unknown + wire.pack_frame(Channel.RAFT, b"known"))
+    await linked_outsider(sim, node, unknown + wire.pack_frame(Channel.RAFT, b"known"))
     await until(lambda: bool(node.frames))
 
     assert node.bodies == [b"known"]
 
 
 async def test_foreign_source_is_reported_once_a_minute(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
     for _ in range(30):
-        await read_all(await outsider(world, node, b"nonsense"))
+        await read_all(await outsider(sim, node, b"nonsense"))
         await trio.sleep(3.0)
 
     assert node.count("foreign") == 30
@@ -227,11 +229,11 @@ async def test_foreign_source_is_reported_once_a_minute(
 
 
 async def test_answers_to_unread_probes_are_limited(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
-    stream = await linked_outsider(world, node)
+    stream = await linked_outsider(sim, node)
     for number in range(100):
         await stream.send_all(link_frame(Probe(number)) * 200)
     await trio.sleep(1.0)
@@ -242,9 +244,9 @@ async def test_answers_to_unread_probes_are_limited(
 
 
 async def test_control_connections_reach_their_handler(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
     received = []
 
     async def serve(stream: Stream) -> None:
@@ -253,7 +255,7 @@ async def test_control_connections_reach_their_handler(
 
     node.on_control = serve
     request = wire.pack_frame(Channel.CONTROL, b"status")
-    stream = await outsider(world, node, wire.pack_preface(LABEL, wire.FLAG_CONTROL) + request)
+    stream = await outsider(sim, node, wire.pack_preface(LABEL, wire.FLAG_CONTROL) + request)
 
     assert await read_all(stream) == b"answer"
     assert received == [request]
@@ -279,17 +281,17 @@ def test_node_survives_any_input(chunks: list[bytes], opens_link: bool, size: in
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            world = World(nursery)
-            node = await world.node("a", 1)
-            stream = await world.network.host("outsider").dial(node.address)
+            sim = Simulation(nursery)
+            node = await sim.node("a", 1)
+            stream = await sim.network.host("outsider").dial(node.address)
             for start in range(0, len(data), size):
                 try:
                     await stream.send_all(data[start : start + size])
                 except trio.BrokenResourceError:
                     break
             await trio.sleep(1.0)
-            world.check()
-            await assert_alive(world, node)
+            sim.check()
+            await assert_alive(sim, node)
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
@@ -305,16 +307,16 @@ def test_node_survives_any_input(chunks: list[bytes], opens_link: bool, size: in
 async def test_foreign_data_over_real_sockets(
     nursery: trio.Nursery, data: bytes, condition: Callable[[bytes], bool]
 ) -> None:
-    world = World(nursery)
-    node = await world.node("a", 1, network=SystemNetwork())
+    sim = Simulation(nursery)
+    node = await sim.node("a", 1, network=SystemNetwork())
 
     stream = await SystemNetwork().dial(node.address)
     await stream.send_all(data)
 
     assert condition(await read_all(stream))
     stream.abort()
-    other = await world.node("b", 2, network=SystemNetwork())
+    other = await sim.node("b", 2, network=SystemNetwork())
     other.send(node, b"alive" * limits.KIB)
     await until(lambda: node.bodies == [b"alive" * limits.KIB])
-    world.check()
+    sim.check()
     nursery.cancel_scope.cancel()

@@ -19,7 +19,7 @@ from microos._net.links import DIAL_TIMEOUT
 from microos._net.notes import DialFailed, LinkLost, LinkUp
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
-from tests.net.nodes import LATENCY, Node, World, until
+from tests.net.nodes import LATENCY, Node, Simulation, until
 
 
 @pytest.fixture(params=[(), (b"k" * 32,)], ids=["plain", "sealed"])
@@ -28,9 +28,9 @@ def keys(request: pytest.FixtureRequest) -> Sequence[bytes]:
     return keys
 
 
-async def _pair(world: World) -> tuple[Node, Node]:
+async def _pair(sim: Simulation) -> tuple[Node, Node]:
     """Return two nodes with a link, dialled by the first."""
-    a, b = await world.node("a", 1), await world.node("b", 2)
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
     assert a.send(b, b"first")
     await until(lambda: b.bodies == [b"first"])
     return a, b
@@ -39,8 +39,8 @@ async def _pair(world: World) -> tuple[Node, Node]:
 # Sending.
 
 
-async def test_send_dials_and_delivers(world: World, autojump_clock: MockClock) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2)
+async def test_send_dials_and_delivers(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
 
     assert a.links.send(b.node, Channel.RAFT, b"vote")
     await until(lambda: bool(b.frames))
@@ -51,9 +51,9 @@ async def test_send_dials_and_delivers(world: World, autojump_clock: MockClock) 
 
 
 async def test_link_carries_frames_in_both_directions(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await _pair(world)
+    a, b = await _pair(sim)
 
     b.send(a, b"answer")
     await until(lambda: a.bodies == [b"answer"])
@@ -61,8 +61,8 @@ async def test_link_carries_frames_in_both_directions(
     assert b.count("dialled") == 0
 
 
-async def test_frames_arrive_in_order(world: World, autojump_clock: MockClock) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2)
+async def test_frames_arrive_in_order(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
     bodies = [b"%d" % n * (1 + n % 700) for n in range(1000)]
 
     for body in bodies:
@@ -74,9 +74,9 @@ async def test_frames_arrive_in_order(world: World, autojump_clock: MockClock) -
 
 @pytest.mark.parametrize("early", [False, True], ids=["writer", "sender"])
 async def test_exception_while_writing_ends_only_the_link(
-    early: bool, world: World, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    early: bool, sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, b = await _pair(world)
+    a, b = await _pair(sim)
     (peer,) = a.links._peers.values()
     assert peer.link is not None
     await trio.sleep(LATENCY)  # The writer now waits for data.
@@ -98,9 +98,9 @@ async def test_exception_while_writing_ends_only_the_link(
 
 
 async def test_frame_does_not_wake_the_writer_of_a_free_link(
-    world: World, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, b = await _pair(world)
+    a, b = await _pair(sim)
     (peer,) = a.links._peers.values()
     assert peer.link is not None
     await trio.sleep(LATENCY)  # The writer now waits for data.
@@ -119,9 +119,9 @@ async def test_frame_does_not_wake_the_writer_of_a_free_link(
 
 
 async def test_frame_arrives_although_the_socket_accepts_only_its_beginning(
-    world: World, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, b = await _pair(world)
+    a, b = await _pair(sim)
     (peer,) = a.links._peers.values()
     assert peer.link is not None
     await trio.sleep(LATENCY)  # The writer now waits for data.
@@ -134,8 +134,8 @@ async def test_frame_arrives_although_the_socket_accepts_only_its_beginning(
         await until(lambda body=body: b.bodies[-1] == body)  # type: ignore[misc]
 
 
-async def test_urgent_frames_are_sent_first(world: World, autojump_clock: MockClock) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2)
+async def test_urgent_frames_are_sent_first(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
 
     a.send(b, b"append")
     a.send(b, b"append")
@@ -146,24 +146,24 @@ async def test_urgent_frames_are_sent_first(world: World, autojump_clock: MockCl
 
 
 async def test_frames_that_wait_for_the_writer_are_one_write(
-    world: World, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, b = await _pair(world)
+    a, b = await _pair(sim)
     (peer,) = a.links._peers.values()
     assert peer.link is not None
     monkeypatch.setattr(peer.link.stream, "sends_at_once", False, raising=False)
-    before = world.rules.segments["a", "b"]
+    before = sim.rules.segments["a", "b"]
 
     for _ in range(50):
         a.send(b)
     await until(lambda: len(b.frames) == 51)
 
-    assert world.rules.segments["a", "b"] == before + 1
+    assert sim.rules.segments["a", "b"] == before + 1
 
 
-async def test_full_outbox_refuses_frames(world: World, autojump_clock: MockClock) -> None:
-    a, b = await _pair(world)
-    world.cut(a, b)
+async def test_full_outbox_refuses_frames(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await _pair(sim)
+    sim.cut(a, b)
 
     taken = 0
     while taken < 100_000 and a.send(b):
@@ -175,8 +175,8 @@ async def test_full_outbox_refuses_frames(world: World, autojump_clock: MockCloc
     assert outbox.size_bytes <= limits.LINK_OUTBOX_BYTES
 
 
-async def test_send_to_unknown_node_is_refused(world: World, autojump_clock: MockClock) -> None:
-    a = await world.node("a", 1)
+async def test_send_to_unknown_node_is_refused(sim: Simulation, autojump_clock: MockClock) -> None:
+    a = await sim.node("a", 1)
 
     assert not a.links.send(NodeId("nobody"), Channel.RAFT, b"x")
 
@@ -184,10 +184,10 @@ async def test_send_to_unknown_node_is_refused(world: World, autojump_clock: Moc
 
 
 async def test_failed_dial_is_reported_and_backs_off(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a = await world.node("a", 1)
-    gone = world.addresses[NodeId("b")] = Address("127.0.0.1", 9)
+    a = await sim.node("a", 1)
+    gone = sim.addresses[NodeId("b")] = Address("127.0.0.1", 9)
 
     sent = []
     for _ in range(600):
@@ -200,23 +200,23 @@ async def test_failed_dial_is_reported_and_backs_off(
 
 
 async def test_new_address_is_dialled_without_backoff(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a = await world.node("a", 1)
-    world.addresses[NodeId("b")] = Address("127.0.0.1", 9)
+    a = await sim.node("a", 1)
+    sim.addresses[NodeId("b")] = Address("127.0.0.1", 9)
     a.links.send(NodeId("b"), Channel.RAFT, b"lost")
     await until(lambda: len(a.notes) == 1)
 
-    b = await world.node("b", 2)
+    b = await sim.node("b", 2)
 
     assert a.send(b)
     await until(lambda: len(b.frames) == 1)
 
 
-async def test_forgive_ends_the_backoff(world: World, autojump_clock: MockClock) -> None:
-    a = await world.node("a", 1)
+async def test_forgive_ends_the_backoff(sim: Simulation, autojump_clock: MockClock) -> None:
+    a = await sim.node("a", 1)
     b = NodeId("b")
-    world.addresses[b] = Address("127.0.0.1", 9)
+    sim.addresses[b] = Address("127.0.0.1", 9)
     a.links.send(b, Channel.RAFT, b"lost")
     await until(lambda: bool(a.notes))
     assert not a.links.send(b, Channel.RAFT, b"too soon")
@@ -226,9 +226,9 @@ async def test_forgive_ends_the_backoff(world: World, autojump_clock: MockClock)
     assert a.links.send(b, Channel.RAFT, b"again")
 
 
-async def test_dial_into_a_partition_times_out(world: World, autojump_clock: MockClock) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2)
-    world.cut(a, b)
+async def test_dial_into_a_partition_times_out(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
+    sim.cut(a, b)
 
     a.send(b)
     await trio.sleep(DIAL_TIMEOUT + LATENCY)
@@ -240,9 +240,9 @@ async def test_dial_into_a_partition_times_out(world: World, autojump_clock: Moc
 
 
 async def test_dial_returns_the_node_at_the_address(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2)
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
 
     result = await a.links.dial(b.address, None, 1.0)
 
@@ -251,9 +251,9 @@ async def test_dial_returns_the_node_at_the_address(
 
 
 async def test_dial_does_not_replace_an_existing_link(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await _pair(world)
+    a, b = await _pair(sim)
 
     for _ in range(3):
         assert (await a.links.dial(b.address, b.node, 1.0)).outcome == "ok"
@@ -267,15 +267,15 @@ async def test_dial_does_not_replace_an_existing_link(
 
 @pytest.mark.parametrize("expected", [None, NodeId("b")])
 async def test_dial_to_a_closed_port_is_refused(
-    world: World, autojump_clock: MockClock, expected: NodeId | None
+    sim: Simulation, autojump_clock: MockClock, expected: NodeId | None
 ) -> None:
-    a = await world.node("a", 1)
+    a = await sim.node("a", 1)
 
     assert (await a.links.dial(Address("127.0.0.1", 9), expected, 1.0)).outcome == "refused"
 
 
-async def test_dial_reports_an_unexpected_node(world: World, autojump_clock: MockClock) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2)
+async def test_dial_reports_an_unexpected_node(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
 
     result = await a.links.dial(b.address, NodeId("c"), 1.0)
 
@@ -283,8 +283,8 @@ async def test_dial_reports_an_unexpected_node(world: World, autojump_clock: Moc
     assert a.notes == b.notes == []
 
 
-async def test_dial_to_itself_is_rejected(world: World, autojump_clock: MockClock) -> None:
-    a = await world.node("a", 1)
+async def test_dial_to_itself_is_rejected(sim: Simulation, autojump_clock: MockClock) -> None:
+    a = await sim.node("a", 1)
 
     result = await a.links.dial(a.address, None, 1.0)
 
@@ -292,8 +292,8 @@ async def test_dial_to_itself_is_rejected(world: World, autojump_clock: MockCloc
     assert a.notes == []
 
 
-async def test_rejected_dial_reports_the_reason(world: World, autojump_clock: MockClock) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2)
+async def test_rejected_dial_reports_the_reason(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
     b.refuse = "name"
 
     result = await a.links.dial(b.address, None, 1.0)
@@ -304,15 +304,15 @@ async def test_rejected_dial_reports_the_reason(world: World, autojump_clock: Mo
 
 
 async def test_nodes_with_different_labels_do_not_connect(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2, label="other")
+    a, b = await sim.node("a", 1), await sim.node("b", 2, label="other")
 
     result = await a.links.dial(b.address, None, 1.0)
     await trio.sleep(2.0)
 
     reason, what = (
-        ("unauthenticated", "unauthenticated") if world.keys else ("cluster", "wrong_cluster")
+        ("unauthenticated", "unauthenticated") if sim.keys else ("cluster", "wrong_cluster")
     )
     assert result.outcome == f"rejected:{reason}"
     assert a.ups == b.ups == []
@@ -321,9 +321,9 @@ async def test_nodes_with_different_labels_do_not_connect(
 
 
 async def test_full_labels_are_compared_not_only_their_hashes(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2)
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
     b.label = "same hash, other label"
 
     result = await a.links.dial(b.address, None, 1.0)
@@ -337,9 +337,9 @@ async def test_full_labels_are_compared_not_only_their_hashes(
 
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
 async def test_link_of_the_smaller_boot_id_wins_if_both_dial(
-    world: World, autojump_clock: MockClock, first: int, second: int
+    sim: Simulation, autojump_clock: MockClock, first: int, second: int
 ) -> None:
-    a, b = await world.node("a", first), await world.node("b", second)
+    a, b = await sim.node("a", first), await sim.node("b", second)
 
     a.send(b, b"from a")
     b.send(a, b"from b")
@@ -355,8 +355,8 @@ async def test_link_of_the_smaller_boot_id_wins_if_both_dial(
     assert a.losses == b.losses == []
 
 
-async def test_no_frame_is_lost_if_both_dial(world: World, autojump_clock: MockClock) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2)
+async def test_no_frame_is_lost_if_both_dial(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
 
     for n in range(200):
         a.send(b, b"%d" % n)
@@ -369,13 +369,13 @@ async def test_no_frame_is_lost_if_both_dial(world: World, autojump_clock: MockC
 
 
 async def test_restarted_node_replaces_its_old_link(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await _pair(world)
+    a, b = await _pair(sim)
     b.network.crash(silent=True)  # type: ignore[attr-defined]
     b.scope.cancel()
 
-    restarted = await world.node("b", 3)
+    restarted = await sim.node("b", 3)
     restarted.send(a, b"back")
     await until(lambda: a.bodies == [b"back"])
 
@@ -390,10 +390,10 @@ async def test_restarted_node_replaces_its_old_link(
 
 
 async def test_half_open_link_ends_after_15_seconds(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await _pair(world)
-    world.cut(a, b)
+    a, b = await _pair(sim)
+    sim.cut(a, b)
 
     await trio.sleep(14.9)
     before = list(a.losses)
@@ -404,12 +404,12 @@ async def test_half_open_link_ends_after_15_seconds(
 
 
 async def test_link_survives_a_pause_of_the_own_process(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await _pair(world)
-    world.cut(a, b)
+    a, b = await _pair(sim)
+    sim.cut(a, b)
     await trio.sleep(11.0)  # The probe has been sent.
-    world.heal()
+    sim.heal()
 
     autojump_clock.jump(30.0)
     await trio.sleep(4.0)
@@ -417,22 +417,22 @@ async def test_link_survives_a_pause_of_the_own_process(
     assert a.losses == b.losses == []
 
 
-async def test_idle_link_stays_open(world: World, autojump_clock: MockClock) -> None:
-    a, b = await _pair(world)
-    before = world.rules.sizes["b", "a"]
+async def test_idle_link_stays_open(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await _pair(sim)
+    before = sim.rules.sizes["b", "a"]
 
     await trio.sleep(300.0)
 
     assert a.losses == b.losses == []
-    assert 0 < world.rules.sizes["b", "a"] - before < 2500
+    assert 0 < sim.rules.sizes["b", "a"] - before < 2500
 
 
-async def test_dial_detects_a_half_open_link(world: World, autojump_clock: MockClock) -> None:
-    a, b = await _pair(world)
+async def test_dial_detects_a_half_open_link(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await _pair(sim)
     b.network.crash(silent=True)  # type: ignore[attr-defined]
     b.scope.cancel()
-    restarted = await world.node("b", b.boot)
-    world.addresses[b.node] = restarted.address
+    restarted = await sim.node("b", b.boot)
+    sim.addresses[b.node] = restarted.address
 
     result = await a.links.dial(restarted.address, b.node, 1.0)
     await until(lambda: bool(a.losses), timeout=2.0)
@@ -442,8 +442,8 @@ async def test_dial_detects_a_half_open_link(world: World, autojump_clock: MockC
     await until(lambda: restarted.bodies == [b"again"])
 
 
-async def test_crash_is_reported_as_not_clean(world: World, autojump_clock: MockClock) -> None:
-    a, b = await _pair(world)
+async def test_crash_is_reported_as_not_clean(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await _pair(sim)
 
     b.network.crash()  # type: ignore[attr-defined]
     await until(lambda: bool(a.losses))
@@ -453,9 +453,9 @@ async def test_crash_is_reported_as_not_clean(world: World, autojump_clock: Mock
 
 
 async def test_bye_sends_queued_frames_and_is_clean(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await _pair(world)
+    a, b = await _pair(sim)
     for n in range(100):
         a.send(b, b"%d" % n * 1000)
 
@@ -469,10 +469,10 @@ async def test_bye_sends_queued_frames_and_is_clean(
 
 
 async def test_bye_ends_at_its_timeout_without_an_answer(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await _pair(world)
-    world.cut(a, b)
+    a, b = await _pair(sim)
+    sim.cut(a, b)
     started = trio.current_time()
 
     await a.links.bye(2.0)
@@ -482,8 +482,8 @@ async def test_bye_ends_at_its_timeout_without_an_answer(
     assert a.connections == 0
 
 
-async def test_close_is_clean_on_both_sides(world: World, autojump_clock: MockClock) -> None:
-    a, b = await _pair(world)
+async def test_close_is_clean_on_both_sides(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await _pair(sim)
 
     a.links.close(b.node, "forgotten")
     await until(lambda: bool(b.losses))
@@ -494,8 +494,8 @@ async def test_close_is_clean_on_both_sides(world: World, autojump_clock: MockCl
     await until(lambda: b.bodies == [b"first", b"again"])
 
 
-async def test_invalid_frame_ends_the_link(world: World, autojump_clock: MockClock) -> None:
-    a, b = await _pair(world)
+async def test_invalid_frame_ends_the_link(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await _pair(sim)
 
     def refuse(body: bytes) -> None:
         raise RemoteProtocolError("expected a vote, found nonsense")
@@ -511,9 +511,11 @@ async def test_invalid_frame_ends_the_link(world: World, autojump_clock: MockClo
     await until(lambda: b.bodies[-1] == b"sense")
 
 
-async def test_internal_error_ends_only_one_link(world: World, autojump_clock: MockClock) -> None:
-    a, b = await _pair(world)
-    c = await world.node("c", 3)
+async def test_internal_error_ends_only_one_link(
+    sim: Simulation, autojump_clock: MockClock
+) -> None:
+    a, b = await _pair(sim)
+    c = await sim.node("c", 3)
 
     def fail(body: bytes) -> None:
         raise KeyError("a bug")
@@ -526,15 +528,15 @@ async def test_internal_error_ends_only_one_link(world: World, autojump_clock: M
     await until(lambda: b.bodies[-1] == b"still here")
 
     assert b.errors == ["KeyError: 'a bug'"]
-    world.nodes.remove(b)  # This test caused its failure.
+    sim.nodes.remove(b)  # This test caused its failure.
 
 
 async def test_number_of_links_is_limited(
-    world: World, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "LINKS_MAX", 3)
-    hub = await world.node("hub", 9)
-    others = [await world.node(f"n{n}", n + 1) for n in range(5)]
+    hub = await sim.node("hub", 9)
+    others = [await sim.node(f"n{n}", n + 1) for n in range(5)]
 
     for other in others:
         other.send(hub)
@@ -545,10 +547,10 @@ async def test_number_of_links_is_limited(
 
 
 async def test_statistics_list_every_queue_with_its_bound(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, _ = await _pair(world)
-    c = await world.node("c", 3)
+    a, _ = await _pair(sim)
+    c = await sim.node("c", 3)
     a.send(c)
     await until(lambda: bool(c.frames))
 
@@ -560,9 +562,9 @@ async def test_statistics_list_every_queue_with_its_bound(
         assert queue.policy == "refuse"
 
 
-async def test_stalled_peer_uses_limited_memory(world: World, autojump_clock: MockClock) -> None:
-    a, b = await _pair(world)
-    world.cut(a, b)
+async def test_stalled_peer_uses_limited_memory(sim: Simulation, autojump_clock: MockClock) -> None:
+    a, b = await _pair(sim)
+    sim.cut(a, b)
 
     for _ in range(200):
         a.send(b, b"x" * limits.MIB)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from trio.testing import MockClock
 
 from microos.testing._sim.memory_network import SECOND
-from tests.net.nodes import Node, World
+from tests.net.nodes import Node, Simulation
 
 
 class RandomDelay:
@@ -46,9 +46,9 @@ def test_simultaneous_dials_lose_no_frame(
 ) -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            world = World(nursery)
-            world.rules.segment = RandomDelay(seed, delay).segment  # type: ignore[method-assign]
-            a, b = await world.node("a", boots[0]), await world.node("b", boots[1])
+            sim = Simulation(nursery)
+            sim.rules.segment = RandomDelay(seed, delay).segment  # type: ignore[method-assign]
+            a, b = await sim.node("a", boots[0]), await sim.node("b", boots[1])
 
             async def send_all(me: Node, to: Node, start: float) -> None:
                 await trio.sleep(start)
@@ -65,7 +65,7 @@ def test_simultaneous_dials_lose_no_frame(
             assert sorted(a.bodies) == sorted(b.bodies) == wanted
             assert len(a.ups) == len(b.ups) == 1
             assert a.losses == b.losses == []
-            world.check()
+            sim.check()
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
@@ -89,16 +89,16 @@ def test_two_nodes_reconnect_after_any_sequence_of_faults(
 ) -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            world = World(nursery)
+            sim = Simulation(nursery)
             random_delay = RandomDelay(seed, delay)
-            segment_of_rules = world.rules.segment
+            segment_of_rules = sim.rules.segment
 
             def segment(sender: str, receiver: str) -> int | None:
                 is_open = segment_of_rules(sender, receiver) is not None
                 return random_delay.segment(sender, receiver) if is_open else None
 
-            world.rules.segment = segment  # type: ignore[method-assign]
-            a, b = await world.node("a", 5), await world.node("b", 1)
+            sim.rules.segment = segment  # type: ignore[method-assign]
+            a, b = await sim.node("a", 5), await sim.node("b", 1)
             for number, (step, pause) in enumerate(steps):
                 match step:
                     case "send a":
@@ -106,20 +106,20 @@ def test_two_nodes_reconnect_after_any_sequence_of_faults(
                     case "send b":
                         b.send(a)
                     case "cut":
-                        world.cut(a, b)
+                        sim.cut(a, b)
                     case "heal":
-                        world.heal()
+                        sim.heal()
                     case "close":
                         a.links.close(b.node, "tired")
                     case "dial":
                         nursery.start_soon(a.links.dial, b.address, None, 1.0)
                     case "restart":
                         b.scope.cancel()
-                        world.nodes.remove(b)
-                        b = await world.node("b", number + 10)
+                        sim.nodes.remove(b)
+                        b = await sim.node("b", number + 10)
                 await trio.sleep(pause)
-                world.check()
-            world.heal()
+                sim.check()
+            sim.heal()
             await trio.sleep(40.0)
 
             for _ in range(2):  # The first attempt may only detect that the link is broken.
@@ -128,7 +128,7 @@ def test_two_nodes_reconnect_after_any_sequence_of_faults(
                 await trio.sleep(20.0)
             assert a.bodies[-1] == b.bodies[-1] == b"hello"
             assert_one_link(a, b)
-            world.check()
+            sim.check()
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -21,7 +21,7 @@ from microos._net.handshake import (
 from microos._net.link import SUSPECT_PROBE_WAIT
 from microos._net.notes import LinkUp
 from microos._net.wire import Channel
-from tests.net.nodes import Node, World, until
+from tests.net.nodes import Node, Simulation, until
 
 PREFACE = wire.pack_preface(label_hash("test"))
 
@@ -29,15 +29,15 @@ PREFACE = wire.pack_preface(label_hash("test"))
 class ScriptedPeer:
     """A node whose messages the test sends explicitly."""
 
-    def __init__(self, world: World, boot: int) -> None:
-        self.host = world.network.host("puppet")
-        self.world = world
+    def __init__(self, sim: Simulation, boot: int) -> None:
+        self.host = sim.network.host("puppet")
+        self.sim = sim
         self.hello = Hello(NodeId("p"), BootId(boot), "p", Address("127.0.0.1", 1), "test")
 
     async def accept(self, node: Node) -> Connection:
         """Let `node` dial this peer; return the connection after its `Use`."""
         self._listener = await self.host.listen(Address("127.0.0.1", 0))
-        self.world.addresses[self.hello.node] = self._listener.address
+        self.sim.addresses[self.hello.node] = self._listener.address
         assert node.links.send(self.hello.node, Channel.RAFT, b"a reason to dial")
         connection = await self.shake_hands()
         assert await connection.message() == Use()
@@ -82,10 +82,10 @@ def _message(body: bytes) -> LinkMessage:
 
 
 async def test_larger_boot_id_closes_its_own_connection(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 9)
-    peer = ScriptedPeer(world, 7)
+    node = await sim.node("a", 9)
+    peer = ScriptedPeer(sim, 7)
     accepted = await peer.accept(node)
     assert await received(accepted) == [b"a reason to dial"]
 
@@ -99,10 +99,10 @@ async def test_larger_boot_id_closes_its_own_connection(
 
 
 async def test_frames_in_flight_on_the_replaced_link_arrive(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 9)
-    peer = ScriptedPeer(world, 7)
+    node = await sim.node("a", 9)
+    peer = ScriptedPeer(sim, 7)
     accepted = await peer.accept(node)
     await peer.dial(node)
     await until(lambda: node.open_links[0].inbound)
@@ -114,10 +114,10 @@ async def test_frames_in_flight_on_the_replaced_link_arrive(
 
 
 async def test_smaller_boot_id_keeps_its_own_connection(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
-    peer = ScriptedPeer(world, 7)
+    node = await sim.node("a", 1)
+    peer = ScriptedPeer(sim, 7)
     accepted = await peer.accept(node)
     dialled = await peer.dial(node)
     await trio.sleep(0.1)
@@ -129,10 +129,10 @@ async def test_smaller_boot_id_keeps_its_own_connection(
 
 
 async def test_spare_connection_replaces_a_broken_link(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
-    peer = ScriptedPeer(world, 7)
+    node = await sim.node("a", 1)
+    peer = ScriptedPeer(sim, 7)
     accepted = await peer.accept(node)
     dialled = await peer.dial(node)
     await trio.sleep(0.1)
@@ -146,10 +146,10 @@ async def test_spare_connection_replaces_a_broken_link(
 
 
 async def test_link_lost_by_the_other_side_is_replaced_at_once(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
-    peer = ScriptedPeer(world, 7)
+    node = await sim.node("a", 1)
+    peer = ScriptedPeer(sim, 7)
     await peer.accept(node)
     dialled = await peer.dial(node)
     await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
@@ -161,10 +161,10 @@ async def test_link_lost_by_the_other_side_is_replaced_at_once(
 
 
 async def test_silent_link_is_reset_once_its_peer_keeps_responding_on_new_connections(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
-    peer = ScriptedPeer(world, 7)
+    node = await sim.node("a", 1)
+    peer = ScriptedPeer(sim, 7)
     await peer.accept(node)
 
     with trio.fail_after(60.0):
@@ -178,10 +178,10 @@ async def test_silent_link_is_reset_once_its_peer_keeps_responding_on_new_connec
 
 
 async def test_second_connection_of_one_side_replaces_the_first(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
-    peer = ScriptedPeer(world, 7)
+    node = await sim.node("a", 1)
+    peer = ScriptedPeer(sim, 7)
     first = await peer.dial(node)
     second = await peer.dial(node)
     await trio.sleep(0.1)

@@ -21,7 +21,7 @@ from microos._net.network import LOCAL, Stream
 from microos._net.tls import Tls
 from microos._net.wire import Channel
 from microos._security.keyring import Keyring
-from tests.net.nodes import Node, World, until
+from tests.net.nodes import Node, Simulation, until
 
 A, B = b"a" * 32, b"b" * 32
 LABEL = label_hash("test")
@@ -41,8 +41,8 @@ def tls(node: str, *, key: bytes = A, name: str = "") -> Tls:
     )
 
 
-async def outsider(world: World, node: Node, *, ip: str = "127.0.0.1") -> Connection:
-    return Connection(await world.network.host("outsider", ip=ip).dial(node.address))
+async def outsider(sim: Simulation, node: Node, *, ip: str = "127.0.0.1") -> Connection:
+    return Connection(await sim.network.host("outsider", ip=ip).dial(node.address))
 
 
 async def read_all(stream: Stream) -> bytes:
@@ -56,18 +56,18 @@ async def read_all(stream: Stream) -> bytes:
     return data
 
 
-async def assert_alive(world: World, node: Node) -> None:
-    other = await world.node("other", 99)
+async def assert_alive(sim: Simulation, node: Node) -> None:
+    other = await sim.node("other", 99)
     other.send(node, b"alive")
     await until(lambda: node.bodies[-1:] == [b"alive"])
 
 
 async def test_plain_connection_is_rejected_with_a_reason(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
-    connection = await outsider(world, node)
+    connection = await outsider(sim, node)
     await connection.stream.send_all(OPENING + wire.pack_frame(Channel.RAFT, b"vote"))
     answer = await read_all(connection.stream)
 
@@ -75,13 +75,13 @@ async def test_plain_connection_is_rejected_with_a_reason(
     assert node.frames == []
     assert node.foreign == ["plain"]
     assert node.count("plain") == 1
-    await assert_alive(world, node)
+    await assert_alive(sim, node)
 
 
 async def test_node_with_a_secret_and_node_without_do_not_connect(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    sealed, plain = await world.node("a", 1), await world.node("b", 2, keys=())
+    sealed, plain = await sim.node("a", 1), await sim.node("b", 2, keys=())
 
     from_plain = await plain.links.dial(sealed.address, None, 1.0)
     from_sealed = await sealed.links.dial(plain.address, None, 1.0)
@@ -95,9 +95,9 @@ async def test_node_with_a_secret_and_node_without_do_not_connect(
 
 
 async def test_nodes_with_different_keys_do_not_connect(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    a, b = await world.node("a", 1), await world.node("b", 2, keys=(B,))
+    a, b = await sim.node("a", 1), await sim.node("b", 2, keys=(B,))
 
     for dialler, other in ((a, b), (b, a)):
         result = await dialler.links.dial(other.address, None, 1.0)
@@ -113,9 +113,9 @@ async def test_nodes_with_different_keys_do_not_connect(
 
 
 async def test_node_trusted_by_only_one_side_is_rejected(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    first, other = await world.node("a", 1, keys=(A, B)), await world.node("b", 2, keys=(B,))
+    first, other = await sim.node("a", 1, keys=(A, B)), await sim.node("b", 2, keys=(B,))
 
     result = await first.links.dial(other.address, None, 1.0)
     await trio.sleep(2.0)
@@ -125,10 +125,12 @@ async def test_node_trusted_by_only_one_side_is_rejected(
     assert first.foreign == other.foreign == ["unauthenticated"]
 
 
-async def test_dialler_must_match_its_certificate(world: World, autojump_clock: MockClock) -> None:
-    node = await world.node("a", 1)
+async def test_dialler_must_match_its_certificate(
+    sim: Simulation, autojump_clock: MockClock
+) -> None:
+    node = await sim.node("a", 1)
 
-    connection = await outsider(world, node)
+    connection = await outsider(sim, node)
     await connection.seal(tls("t").dial(), SystemClock())
     answer = await introduce(connection, LABEL, HELLO)
 
@@ -138,22 +140,22 @@ async def test_dialler_must_match_its_certificate(world: World, autojump_clock: 
 
 
 async def test_dialler_cannot_claim_to_be_another_service(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
     for service, accepted in (("web", True), ("bank", False)):
-        connection = await outsider(world, node)
+        connection = await outsider(sim, node)
         await connection.seal(tls("s", name="web").dial(), SystemClock())
         answer = await introduce(connection, LABEL, msgspec.structs.replace(HELLO, service=service))
         assert isinstance(answer, Hello) == accepted, answer
 
 
 async def test_dialled_node_must_match_its_certificate(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
-    listener = await world.network.host("liar").listen(Address("127.0.0.1", 0))
+    node = await sim.node("a", 1)
+    listener = await sim.network.host("liar").listen(Address("127.0.0.1", 0))
     received = []
 
     async def impersonate() -> None:
@@ -174,11 +176,11 @@ async def test_dialled_node_must_match_its_certificate(
 
 
 async def test_command_line_certificate_cannot_open_a_link(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
-    connection = await outsider(world, node)
+    connection = await outsider(sim, node)
     await connection.seal(tls(certificates.CONTROL).dial(), SystemClock())
     answer = await introduce(connection, LABEL, HELLO)
 
@@ -189,9 +191,9 @@ async def test_command_line_certificate_cannot_open_a_link(
 
 @pytest.mark.parametrize(("peer", "served"), [(LOCAL, True), (Address("127.0.0.1", 7), False)])
 async def test_plain_control_connections_must_use_the_unix_socket(
-    world: World, autojump_clock: MockClock, peer: Address, served: bool
+    sim: Simulation, autojump_clock: MockClock, peer: Address, served: bool
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
     accept = node.links._handle_accepted
 
     async def accept_from_peer(connection: Connection) -> None:
@@ -199,7 +201,7 @@ async def test_plain_control_connections_must_use_the_unix_socket(
         await accept(connection)
 
     node.links._handle_accepted = accept_from_peer  # type: ignore[method-assign]
-    connection = await outsider(world, node)
+    connection = await outsider(sim, node)
 
     async def serve(stream: Stream) -> None:
         await stream.send_all(b"answer")
@@ -213,15 +215,15 @@ async def test_plain_control_connections_must_use_the_unix_socket(
 
 
 async def test_remote_control_connection_requires_the_secret(
-    world: World, autojump_clock: MockClock
+    sim: Simulation, autojump_clock: MockClock
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
     async def serve(stream: Stream) -> None:
         await stream.send_all(b"answer")
 
     node.on_control = serve
-    connection = await outsider(world, node, ip="10.0.0.2")
+    connection = await outsider(sim, node, ip="10.0.0.2")
     await connection.seal(tls(certificates.CONTROL).dial(), SystemClock())
     await connection.stream.send_all(CONTROL)
 
@@ -230,18 +232,18 @@ async def test_remote_control_connection_requires_the_secret(
 
 @pytest.mark.parametrize("data", [b"\x16\x03", b"\x16\x03\x01\x00\x10", b"\x16\x03\x01\x40\x00abc"])
 async def test_stalled_handshake_times_out(
-    world: World, autojump_clock: MockClock, data: bytes
+    sim: Simulation, autojump_clock: MockClock, data: bytes
 ) -> None:
-    node = await world.node("a", 1)
+    node = await sim.node("a", 1)
 
-    connection = await outsider(world, node)
+    connection = await outsider(sim, node)
     await connection.stream.send_all(data)
     started = trio.current_time()
     await read_all(connection.stream)
 
     assert trio.current_time() - started <= HANDSHAKE_TIMEOUT + 0.1
     assert node.connections == 0
-    await assert_alive(world, node)
+    await assert_alive(sim, node)
 
 
 @settings(max_examples=40)
@@ -249,9 +251,9 @@ async def test_stalled_handshake_times_out(
 def test_node_survives_any_input(chunks: list[bytes], valid_steps: int) -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            world = World(nursery, (A,))
-            node = await world.node("a", 1)
-            connection = await outsider(world, node)
+            sim = Simulation(nursery, (A,))
+            node = await sim.node("a", 1)
+            connection = await outsider(sim, node)
             raw = connection.stream
             try:
                 if valid_steps == 1:
@@ -264,8 +266,8 @@ def test_node_survives_any_input(chunks: list[bytes], valid_steps: int) -> None:
             except trio.BrokenResourceError:
                 pass
             await trio.sleep(1.0)
-            world.check()
-            await assert_alive(world, node)
+            sim.check()
+            await assert_alive(sim, node)
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -42,7 +42,7 @@ def node(acceptor: Address) -> NodeId:
     return NodeId(f"node-{acceptor.host}")
 
 
-class World:
+class Simulation:
     """Acceptors with their disks, and a network whose messages a test delivers or drops."""
 
     def __init__(self, count: int, seed: int = 0) -> None:
@@ -135,16 +135,16 @@ class World:
 
 
 def test_all_nodes_of_a_healthy_network_bootstrap_one_cluster_after_quiet() -> None:
-    world = World(5)
-    world.update_all_reachable()
+    sim = Simulation(5)
+    sim.update_all_reachable()
 
-    world.settle(world.now + SETTINGS.quiet)
+    sim.settle(sim.now + SETTINGS.quiet)
 
-    clusters = {encode(cluster) for cluster in world.founded.values()}
-    assert len(world.founded) == 5
+    clusters = {encode(cluster) for cluster in sim.founded.values()}
+    assert len(sim.founded) == 5
     assert len(clusters) == 1
-    assert world.founded[FIVE[0]].voters == tuple(node(acceptor) for acceptor in FIVE)
-    assert world.now == 100.0 + SETTINGS.quiet
+    assert sim.founded[FIVE[0]].voters == tuple(node(acceptor) for acceptor in FIVE)
+    assert sim.now == 100.0 + SETTINGS.quiet
 
 
 def test_the_chosen_cluster_is_the_first_snapshot_of_its_voters() -> None:
@@ -156,43 +156,43 @@ def test_the_chosen_cluster_is_the_first_snapshot_of_its_voters() -> None:
 
 
 def test_a_minority_of_acceptors_never_proposes() -> None:
-    world = World(5)
+    sim = Simulation(5)
     for acceptor in FIVE[2:]:
-        del world.up[acceptor]
-    world.update_all_reachable()
+        del sim.up[acceptor]
+    sim.update_all_reachable()
 
-    assert [core.deadline for core in world.up.values()] == [inf, inf]
+    assert [core.deadline for core in sim.up.values()] == [inf, inf]
 
 
 def test_later_acceptors_wait_for_those_before_them() -> None:
-    world = World(3)
-    world.update_all_reachable()
+    sim = Simulation(3)
+    sim.update_all_reachable()
 
-    waits = [world.up[acceptor].deadline - world.now for acceptor in world.acceptors]
+    waits = [sim.up[acceptor].deadline - sim.now for acceptor in sim.acceptors]
 
     assert waits == [SETTINGS.quiet + RANK_DELAY * rank for rank in range(3)]
 
 
 def test_the_quiet_time_starts_when_a_majority_is_reachable() -> None:
-    world = World(3)
-    first = world.acceptors[0]
-    world.reachable[first] = {first}
-    world.update_reachable(first)
-    world.now += 60.0
-    assert world.up[first].deadline == inf
+    sim = Simulation(3)
+    first = sim.acceptors[0]
+    sim.reachable[first] = {first}
+    sim.update_reachable(first)
+    sim.now += 60.0
+    assert sim.up[first].deadline == inf
 
-    world.reachable[first] = set(world.acceptors)
-    world.update_reachable(first)
+    sim.reachable[first] = set(sim.acceptors)
+    sim.update_reachable(first)
 
-    assert world.up[first].deadline == world.now + SETTINGS.quiet
+    assert sim.up[first].deadline == sim.now + SETTINGS.quiet
 
 
 def test_a_node_that_hears_of_a_cluster_does_not_bootstrap() -> None:
-    world = World(3)
+    sim = Simulation(3)
     heard = Cluster(b"x" * 16, 1)
-    core = world.up[world.acceptors[0]]
+    core = sim.up[sim.acceptors[0]]
 
-    core.heard(heard, world.now)
+    core.heard(heard, sim.now)
 
     assert core.take().founded == heard
     assert core.take().founded is None
@@ -224,30 +224,30 @@ def bootstrap_of_three(acceptor: Address | None, state: BootstrapState | None = 
 
 def test_an_accepted_value_is_proposed_again_by_the_next_proposer() -> None:
     """Lamport, "Paxos Made Simple", §2.2: P2c."""
-    world = World(3)
-    world.update_all_reachable()
-    first, second, _third = world.acceptors
-    world.now += SETTINGS.quiet
-    world.wake(first)
-    while not any(state and state.value for state in world.disks.values()):
-        world.deliver(0)
-    value = world.disks[first]
+    sim = Simulation(3)
+    sim.update_all_reachable()
+    first, second, _third = sim.acceptors
+    sim.now += SETTINGS.quiet
+    sim.wake(first)
+    while not any(state and state.value for state in sim.disks.values()):
+        sim.deliver(0)
+    value = sim.disks[first]
     assert value is not None
-    world.deliver(next(n for n, (_, to, _b) in enumerate(world.wire) if to == second))
-    world.wire.clear()
-    del world.up[first]
-    world.update_all_reachable()
+    sim.deliver(next(n for n, (_, to, _b) in enumerate(sim.wire) if to == second))
+    sim.wire.clear()
+    del sim.up[first]
+    sim.update_all_reachable()
 
-    world.settle(world.now + 20.0)
+    sim.settle(sim.now + 20.0)
 
-    assert {cluster.id for cluster in world.founded.values()} == {value.value and value.value.id}
+    assert {cluster.id for cluster in sim.founded.values()} == {value.value and value.value.id}
 
 
 def test_a_promise_is_persisted_with_its_message() -> None:
-    world = World(3)
-    core = world.up[world.acceptors[1]]
+    sim = Simulation(3)
+    core = sim.up[sim.acceptors[1]]
 
-    core.receive(Prepare(Ballot(3, 0), world.acceptors), world.acceptors[0], world.now)
+    core.receive(Prepare(Ballot(3, 0), sim.acceptors), sim.acceptors[0], sim.now)
     effects = core.take()
 
     assert effects.persist is not None
@@ -256,15 +256,15 @@ def test_a_promise_is_persisted_with_its_message() -> None:
 
 
 def test_a_lower_ballot_is_rejected_with_the_promised_ballot() -> None:
-    world = World(3)
-    core = world.up[world.acceptors[1]]
-    core.receive(Prepare(Ballot(3, 0), world.acceptors), world.acceptors[0], world.now)
+    sim = Simulation(3)
+    core = sim.up[sim.acceptors[1]]
+    core.receive(Prepare(Ballot(3, 0), sim.acceptors), sim.acceptors[0], sim.now)
     core.take()
 
-    core.receive(Prepare(Ballot(2, 2), world.acceptors), world.acceptors[2], world.now)
+    core.receive(Prepare(Ballot(2, 2), sim.acceptors), sim.acceptors[2], sim.now)
 
     ((to, answer),) = core.take().messages
-    assert to == world.acceptors[2]
+    assert to == sim.acceptors[2]
     assert isinstance(answer, Reject)
     assert answer.promised == Ballot(3, 0)
 
@@ -303,12 +303,12 @@ def test_a_node_that_is_no_acceptor_waits_for_the_result() -> None:
 
 
 def test_a_single_acceptor_bootstraps_alone() -> None:
-    world = World(1)
-    world.update_all_reachable()
+    sim = Simulation(1)
+    sim.update_all_reachable()
 
-    world.settle(world.now + SETTINGS.quiet)
+    sim.settle(sim.now + SETTINGS.quiet)
 
-    assert world.founded[FIVE[0]].voters == (node(FIVE[0]),)
+    assert sim.founded[FIVE[0]].voters == (node(FIVE[0]),)
 
 
 def test_the_number_of_voters_is_odd_and_at_most_the_number_of_nodes() -> None:
@@ -345,30 +345,30 @@ def test_undecodable_bytes_raise_a_protocol_error(body: bytes) -> None:
 
 @pytest.mark.seeds(30)
 def test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap(seed: int) -> None:
-    world, faulty = World(5, seed), FIVE[4]
-    del world.up[faulty]
-    world.update_all_reachable()
+    sim, faulty = Simulation(5, seed), FIVE[4]
+    del sim.up[faulty]
+    sim.update_all_reachable()
     nonsense = Nonsense(
-        world.random,
-        lambda: [core._highest.counter for core in world.up.values()],
+        sim.random,
+        lambda: [core._highest.counter for core in sim.up.values()],
         {
             "acceptor": lambda: 4,
             "acceptors": lambda: FIVE,
-            "seed_digest": lambda: world.up[FIVE[0]]._digest,
+            "seed_digest": lambda: sim.up[FIVE[0]]._digest,
         },
     )
     for _ in range(60):
         message = decode_bootstrap_message(encode(nonsense.of(BootstrapMessage)))
         if isinstance(message, Chosen):
             continue  # The announcement of another cluster is believed.
-        acceptor = world.random.choice(FIVE[:4])
-        world.up[acceptor].receive(message, faulty, world.now)
-        world.turn(acceptor)
-        world.now += world.random.choice([0.0, 0.1])
-        world.wake(acceptor)
+        acceptor = sim.random.choice(FIVE[:4])
+        sim.up[acceptor].receive(message, faulty, sim.now)
+        sim.turn(acceptor)
+        sim.now += sim.random.choice([0.0, 0.1])
+        sim.wake(acceptor)
 
-    world.settle(world.now + 120.0)
-    assert len(world.founded) == 4
+    sim.settle(sim.now + 120.0)
+    assert len(sim.founded) == 4
 
 
 @pytest.mark.prop
@@ -377,38 +377,38 @@ def test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap(seed: int) -> None
 def test_every_schedule_chooses_at_most_one_cluster_and_exactly_one_after_healing(
     count: int, seed: int, steps: int
 ) -> None:
-    world = World(count, seed)
-    chance = world.random
+    sim = Simulation(count, seed)
+    chance = sim.random
     for _ in range(steps):
-        world.now += chance.choice([0.0, 0.01, 0.3, 1.5])
-        acceptor = chance.choice(world.acceptors)
+        sim.now += chance.choice([0.0, 0.01, 0.3, 1.5])
+        acceptor = chance.choice(sim.acceptors)
         crash = chance.choice(["", "", "", "", "", "", "before", "after"])
         match chance.randrange(10):
             case 0:  # Change which acceptors receive the messages of this one.
-                world.reachable[acceptor] = set(
-                    chance.sample(world.acceptors, chance.randrange(count + 1))
+                sim.reachable[acceptor] = set(
+                    chance.sample(sim.acceptors, chance.randrange(count + 1))
                 )
-                world.reachable[acceptor].add(acceptor)
-            case 1 | 2 | 3 if acceptor in world.up:
-                world.update_reachable(acceptor)
-                world.wake(acceptor, crash=crash)
+                sim.reachable[acceptor].add(acceptor)
+            case 1 | 2 | 3 if acceptor in sim.up:
+                sim.update_reachable(acceptor)
+                sim.wake(acceptor, crash=crash)
             case 1 | 2 | 3:
-                world.start(acceptor)
-            case 4 if world.wire:
-                world.wire.pop(chance.randrange(len(world.wire)))
-            case 5 if world.wire:
-                world.deliver(chance.randrange(len(world.wire)), keep=True)
-            case _ if world.wire:
-                world.deliver(chance.randrange(len(world.wire)), crash=crash)
-        assert len(world.chosen()) <= 1
-        assert {encode(cluster) for cluster in world.founded.values()} <= world.chosen()
+                sim.start(acceptor)
+            case 4 if sim.wire:
+                sim.wire.pop(chance.randrange(len(sim.wire)))
+            case 5 if sim.wire:
+                sim.deliver(chance.randrange(len(sim.wire)), keep=True)
+            case _ if sim.wire:
+                sim.deliver(chance.randrange(len(sim.wire)), crash=crash)
+        assert len(sim.chosen()) <= 1
+        assert {encode(cluster) for cluster in sim.founded.values()} <= sim.chosen()
 
-    world.heal()
-    for acceptor in list(world.founded):
-        world.up[acceptor].heard(world.founded[acceptor], world.now)
-        world.turn(acceptor)
-    world.settle(world.now + 120.0)
+    sim.heal()
+    for acceptor in list(sim.founded):
+        sim.up[acceptor].heard(sim.founded[acceptor], sim.now)
+        sim.turn(acceptor)
+    sim.settle(sim.now + 120.0)
 
-    assert len(world.founded) == count
-    assert {encode(cluster) for cluster in world.founded.values()} == world.chosen()
-    assert len(world.chosen()) == 1
+    assert len(sim.founded) == count
+    assert {encode(cluster) for cluster in sim.founded.values()} == sim.chosen()
+    assert len(sim.chosen()) == 1

@@ -222,7 +222,7 @@ class Walk:
 
 @pytest.mark.parametrize("shrinking", [False, True])
 @pytest.mark.seeds(25)
-def test_a_random_world_keeps_every_invariant_and_recovers(seed: int, shrinking: bool) -> None:
+def test_a_random_run_keeps_every_invariant_and_recovers(seed: int, shrinking: bool) -> None:
     walk = Walk(seed, shrinking=shrinking)
 
     for _ in range(600):

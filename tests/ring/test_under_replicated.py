@@ -9,7 +9,7 @@ from microos.ring.core import MembersUp, RingChanged, StoreCore
 from microos.ring.planner import View
 from microos.ring.ring import SLOTS, Owner
 from tests.ring.log import Log, owner
-from tests.ring.world import SETTINGS
+from tests.ring.simulation import SETTINGS
 
 
 def whole(names: str, epoch: int) -> dict[Owner, int]:

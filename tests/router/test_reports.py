@@ -22,7 +22,7 @@ from microos._cluster.membership.health import (
 )
 from microos.router._pick import Pool
 from microos.router._reports import FailureReports
-from tests.gossip.network import Process, World
+from tests.gossip.network import Process, Simulation
 from tests.router.fake import Endpoint, FakeKernel, node, raises, refused, router_on
 
 BUY = Endpoint()
@@ -79,11 +79,11 @@ async def test_only_the_reports_of_two_live_nodes_count(autojump_clock: MockCloc
 class Caller:
     """A node that calls 20 services. One instance of each fails."""
 
-    def __init__(self, world: World, process: Process) -> None:
-        self.world, self.process = world, process
+    def __init__(self, sim: Simulation, process: Process) -> None:
+        self.sim, self.process = sim, process
         random = Random(process.me.node)
-        clock: Any = SimpleNamespace(now=lambda: world.now, call_at=world._schedule)
-        membership: Any = SimpleNamespace(ask=partial(world.do, process))
+        clock: Any = SimpleNamespace(now=lambda: sim.now, call_at=sim._schedule)
+        membership: Any = SimpleNamespace(ask=partial(sim.do, process))
         kernel = SimpleNamespace(
             runtime=SimpleNamespace(clock=clock, random=lambda consumer: random),
             members=SimpleNamespace(health=HealthAnnouncer(membership, clock)),
@@ -102,32 +102,32 @@ class Caller:
         for service, pool in self.pools.items():
             (instance,) = pool.candidates
             is_reported = self.reports.failing(service, [instance.node])
-            if not is_reported and not pool.is_suspect(instance, self.world.now):
-                pool.failed(instance, self.world.now)
+            if not is_reported and not pool.is_suspect(instance, self.sim.now):
+                pool.failed(instance, self.sim.now)
 
 
 @pytest.mark.sim
 def test_reports_cost_at_most_a_kilobyte_per_second_if_an_instance_of_each_service_fails() -> None:
-    world = World(20)
-    world.checked = False
-    world.cluster(50)
-    world.run_until(world.agree, 10.0)
-    callers = [Caller(world, process) for process in world.running]
+    sim = Simulation(20)
+    sim.checked = False
+    sim.cluster(50)
+    sim.run_until(sim.agree, 10.0)
+    callers = [Caller(sim, process) for process in sim.running]
 
     def rate(seconds: int) -> float:
         """Return the bytes per second that each node sends."""
-        before = sum(process.bytes for process in world.running)
-        world.run(seconds)
-        return (sum(process.bytes for process in world.running) - before) / seconds / 50
+        before = sum(process.bytes for process in sim.running)
+        sim.run(seconds)
+        return (sum(process.bytes for process in sim.running) - before) / seconds / 50
 
-    world.run(5.0)
+    sim.run(5.0)
     usual = rate(10)
     for tick in range(600):
         # Most reports are sent in the first seconds.
         if tick < 50 or tick % 10 == 0:
             for caller in callers:
-                world._schedule(world.now + tick / 10, caller.call)
+                sim._schedule(sim.now + tick / 10, caller.call)
 
     assert rate(60) - usual <= 1000
-    reported = {hash for m in world.running[0].core.members() for hash in health_of(m).failing}
+    reported = {hash for m in sim.running[0].core.members() for hash in health_of(m).failing}
     assert len(reported) == 20

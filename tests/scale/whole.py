@@ -108,7 +108,7 @@ class Users:
 async def disturb(cluster: Cluster, chance: Random) -> None:
     """Let nodes crash, lose messages, and cut off a tenth of the nodes; then repair all."""
     nodes = range(len(cluster.machines))
-    cluster.weather(loss=0.01)
+    cluster.set_fault_profile(loss=0.01)
     # With few nodes, two that crash at once may have both copies of a key.
     crashed = [cluster.leader(), *chance.sample(nodes, len(nodes) // 50)]
     for number in dict.fromkeys(crashed):
@@ -120,7 +120,7 @@ async def disturb(cluster: Cluster, chance: Random) -> None:
     cluster.partition(away, [number for number in nodes if number not in away])
     await cluster.sleep(ROUND)
     cluster.heal()
-    cluster.weather()
+    cluster.set_fault_profile()
 
 
 def measure(nodes: int, *, seed: int = 0, settings: Settings | None = None) -> Outcome:

@@ -22,7 +22,7 @@ from microos._portal.activity import current_activity
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter, OwnLoop
 from microos._portal.threads import ThreadBridge
-from microos.testing._sim.process import Process
+from microos.testing._sim.process import SimulatedProcess
 
 FrontEnd = Literal["trio", "threads", "asyncio"]
 
@@ -111,7 +111,7 @@ class SimulatedApplication(OwnLoop):
         return run
 
 
-class ApplicationProcess(Process):
+class ApplicationProcess(SimulatedProcess):
     """A process whose application code runs in a simulated front end."""
 
     @cached_property

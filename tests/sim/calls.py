@@ -17,7 +17,7 @@ from typing import Protocol
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
 from microos.errors import RemoteProtocolError
-from microos.testing._sim.world import MILLISECOND, SECOND
+from microos.testing._sim.simulation import MILLISECOND, SECOND
 from tests.sim.heap_clock import HeapAlarm
 from tests.sim.host import Host
 
@@ -50,7 +50,7 @@ class Stream:
         self._arrives = [0, 0]
         """By receiver: when the last frame sent to it arrives [ns]."""
         self._network = one.host.cluster.network
-        self._world = one.host.world
+        self._sim = one.host.sim
         one.streams[other] = other.streams[one] = self
 
     def is_open(self, me: HeapCalls) -> bool:
@@ -68,15 +68,15 @@ class Stream:
         if self._held[side] or not self._transmit(side, frame):
             self._held[side].append(frame)
             if len(self._held[side]) == 1:
-                self._retry_later(side, self._world.now)
+                self._retry_later(side, self._sim.now)
 
     def _transmit(self, side: int, frame: bytes) -> bool:
         delay = self._delay(side)
         if delay is None:
             return False
         to = 1 - side
-        at = self._arrives[to] = max(self._world.now + delay, self._arrives[to] + 1)
-        self._world.at(at, lambda: self._arrive(to, frame))
+        at = self._arrives[to] = max(self._sim.now + delay, self._arrives[to] + 1)
+        self._sim.at(at, lambda: self._arrive(to, frame))
         return True
 
     def _delay(self, side: int) -> int | None:
@@ -90,12 +90,12 @@ class Stream:
                 del held[0]
             if not held or not self._open[side]:
                 return
-            if self._world.now - since < LOST_AFTER:
+            if self._sim.now - since < LOST_AFTER:
                 self._retry_later(side, since)
             else:
                 self._sides[side].gate(lambda: self.close(self._sides[side]))
 
-        self._world.after(RETRY, retry)
+        self._sim.after(RETRY, retry)
 
     def _arrive(self, to: int, frame: bytes) -> None:
         """Pass frames through the gate in the order of their arrival."""
@@ -131,7 +131,7 @@ class Stream:
         self._open[side] = False
         self._forget()
         if silent:
-            self._world.after(LOST_AFTER, lambda: self._reset(1 - side))
+            self._sim.after(LOST_AFTER, lambda: self._reset(1 - side))
         else:
             self._reset_other(side)
 
@@ -145,8 +145,8 @@ class Stream:
     def _reset_other(self, side: int) -> None:
         to = 1 - side
         delay = self._delay(side)
-        at = self._world.now + LOST_AFTER if delay is None else self._world.now + delay
-        self._world.at(max(at, self._arrives[to] + 1), lambda: self._reset(to))
+        at = self._sim.now + LOST_AFTER if delay is None else self._sim.now + delay
+        self._sim.at(max(at, self._arrives[to] + 1), lambda: self._reset(to))
 
     def _reset(self, to: int) -> None:
         side = self._sides[to]
@@ -165,7 +165,7 @@ class HeapCalls(CallDriver):
         """Of this process: the next one on the host has another."""
         self._number = host.boot
         self._exchange = exchange
-        self._world = host.world
+        self._sim = host.sim
         self._linked: dict[NodeId, Stream] = {}
         """By node: the stream that its frames take."""
         self._queued: dict[NodeId, list[bytes]] = {}
@@ -207,7 +207,7 @@ class HeapCalls(CallDriver):
                 return
             stream = self.streams.get(there) or Stream(self, there)
             there.gate(lambda: there._connected(stream))
-            self._world.after(delays[1], lambda: self.gate(lambda: connected(stream)))
+            self._sim.after(delays[1], lambda: self.gate(lambda: connected(stream)))
 
         def connected(stream: Stream) -> None:
             if stream.is_open(self):
@@ -215,14 +215,14 @@ class HeapCalls(CallDriver):
             else:
                 self._fail_dial(node, MILLISECOND)
 
-        self._world.after(delays[0], reached)
+        self._sim.after(delays[0], reached)
 
     def _fail_dial(self, node: NodeId, delay: int) -> None:
         def failed() -> None:
             if self._queued.pop(node, None) is not None:
                 self.dial_failed(node, "the dial has failed")
 
-        self._world.after(delay, lambda: self.gate(failed))
+        self._sim.after(delay, lambda: self.gate(failed))
 
     def _connected(self, stream: Stream) -> None:
         """Use a new stream; it replaces one to an earlier process of the node."""
@@ -243,14 +243,14 @@ class HeapCalls(CallDriver):
     def stream_lost(self, stream: Stream) -> None:
         there = stream.other(self)
         if self._linked.get(there.host.id) is stream:
-            self._world.sometimes("calls.stream_lost")
+            self._sim.sometimes("calls.stream_lost")
             del self._linked[there.host.id]
             self.link_lost(there.host.id, there.boot)
 
     def take_frame(self, stream: Stream, frame: bytes) -> None:
         """Handle one frame of a stream."""
         there = stream.other(self)
-        self._world.trace("call", self.host.name, there.host.name, frame)
+        self._sim.trace("call", self.host.name, there.host.name, frame)
         try:
             self.receive(there.host.id, there.boot, [frame])
         except RemoteProtocolError as error:
@@ -260,8 +260,8 @@ class HeapCalls(CallDriver):
             if there.host.is_faulty or is_clock:
                 stream.close(self)
             else:
-                self._world.fail("safety", "rpc.protocol", f"{self.host.name}: {error}")
-        if self._world.executed & 63 == 0:
+                self._sim.fail("safety", "rpc.protocol", f"{self.host.name}: {error}")
+        if self._sim.executed & 63 == 0:
             self.check()
 
     def end(self, *, silent: bool) -> None:

@@ -9,7 +9,7 @@ The quoted text must occur exactly once in the module. If the code changes, a te
 quote is updated.
 
     python -m tests.sim.canaries NAME                    run worlds until one finds the bug
-    python -m tests.sim.canaries NAME --sound --world N  run world N with the unchanged code
+    python -m tests.sim.canaries NAME --sound --seed N   run seed N with the unchanged code
 
 A change of the code may change what happens in a world. So each planted bug lists many worlds,
 first the one that found it last.
@@ -45,11 +45,11 @@ class Canary:
     text: str
     """The code to replace. It occurs exactly once in the module."""
     replacement: str
-    world: str
-    """A function of `canary_worlds` that takes a number and returns an `Outcome`."""
+    scenario: str
+    """A function of `canary_scenarios` that takes a number and returns an `Outcome`."""
     dies: tuple[str, ...]
     """Patterns of `Outcome.cause`, kind and invariant. One of them must match."""
-    worlds: Sequence[int]
+    seeds: Sequence[int]
     """Numbers of the worlds to run, in order, until one finds the bug."""
 
 
@@ -78,9 +78,9 @@ CANARIES = (
         module="microos.raft.core",
         text="self.commit == commit:\n            self._writes.promise(sender, answer)",
         replacement="self.commit == commit:\n            self._out.send(sender, answer)",
-        world="swarm",
+        scenario="swarm",
         dies=("safety raft.durability",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="writes-without-a-sync",
@@ -88,9 +88,9 @@ CANARIES = (
         module="microos._storage.wal",
         text="        await self._file.write([batch], self._offset, sync=True)\n",
         replacement="        await self._file.write([batch], self._offset)\n",
-        world="swarm",
+        scenario="swarm",
         dies=("exception n?.DamagedError", "safety raft.entry_lost", "safety raft.vote_*"),
-        worlds=first(0, 20),
+        seeds=first(0, 20),
     ),
     Canary(
         name="retries-a-failed-sync",
@@ -103,9 +103,9 @@ CANARIES = (
             "        except OSError:\n"
             "            await self._file.sync()\n"
         ),
-        world="worn",
+        scenario="worn",
         dies=("exception n?.DamagedError", "safety raft.entry_lost", "safety raft.vote_*"),
-        worlds=first(2, 20),
+        seeds=first(2, 20),
     ),
     Canary(
         name="believes-rotten-records",
@@ -116,9 +116,9 @@ CANARIES = (
             "        return None\n"
         ),
         replacement="",
-        world="rotten",
+        scenario="rotten",
         dies=("safety storage.rot",),
-        worlds=first(0, 4),
+        seeds=first(0, 4),
     ),
     Canary(
         name="forgets-its-vote-over-a-restart",
@@ -129,9 +129,9 @@ CANARIES = (
             "return Record(RecordKind.HARD_STATE, "
             "encode(HardState(hard_state.term, NodeId(''), hard_state.commit)))"
         ),
-        world="swarm",
+        scenario="swarm",
         dies=("safety raft.vote_changed", "safety raft.voted_twice"),
-        worlds=first(1, 20),
+        seeds=first(1, 20),
     ),
     Canary(
         name="votes-for-older-logs",
@@ -139,9 +139,9 @@ CANARIES = (
         module="microos.raft.election",
         text="(is_free or is_ahead) and log.is_at_least(request.last_index, request.last_term)",
         replacement="(is_free or is_ahead)",
-        world="swarm",
+        scenario="swarm",
         dies=("safety raft.leader_completeness",),
-        worlds=first(5, 30),
+        seeds=first(5, 30),
     ),
     Canary(
         name="appends-behind-an-entry-it-lacks",
@@ -149,9 +149,9 @@ CANARIES = (
         module="microos.raft.replication",
         text="if log.term(append.previous_index) == append.previous_term:",
         replacement="if append.previous_index <= log.last_index:",
-        world="quarrel",
+        scenario="quarrel",
         dies=("safety raft.log_matching",),
-        worlds=first(4, 20),
+        seeds=first(4, 20),
     ),
     Canary(
         name="commits-an-old-term-by-counting",
@@ -159,9 +159,9 @@ CANARIES = (
         module="microos.raft.replication",
         text="return index if self._log.term(index) == self._term else None",
         replacement="return index",
-        world="figure_8",
+        scenario="figure_8",
         dies=("safety raft.leader_completeness", "safety raft.state_machine_safety"),
-        worlds=first(0, 20),
+        seeds=first(0, 20),
     ),
     Canary(
         name="waits-until-a-configuration-is-applied",
@@ -171,9 +171,9 @@ CANARIES = (
         replacement=(
             "        configuration, *_ = self.log.configurations(self._apply_queue.applied)\n"
         ),
-        world="deserted",
+        scenario="deserted",
         dies=("liveness leader",),
-        worlds=first(1, 10),
+        seeds=first(1, 10),
     ),
     Canary(
         name="reads-without-a-round",
@@ -181,9 +181,9 @@ CANARIES = (
         module="microos.raft.reads",
         text="reached = joint_reached(configuration, self._echoed)",
         replacement="reached = self.round",
-        world="slumber",
+        scenario="slumber",
         dies=("linearizability real_time",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="applies-a-retried-command-again",
@@ -191,9 +191,9 @@ CANARIES = (
         module="microos.raft.composite",
         text="return self._sessions.keep(command, self._perform(command, stamp, events))",
         replacement="return self._perform(command, stamp, events)",
-        world="quarrel",
+        scenario="quarrel",
         dies=("safety exactly_once",),
-        worlds=first(0, 20),
+        seeds=first(0, 20),
     ),
     Canary(
         name="reuses-a-fencing-token",
@@ -201,9 +201,9 @@ CANARIES = (
         module="microos.sync._machine",
         text="max(packed(stamp.epoch, stamp.index), self._last_token + 1)",
         replacement="packed(stamp.epoch, stamp.term)",
-        world="swarm",
+        scenario="swarm",
         dies=("safety sync.token",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="grants-two-locks-under-one-token",
@@ -211,9 +211,9 @@ CANARIES = (
         module="microos.sync._machine",
         text="max(packed(stamp.epoch, stamp.index), self._last_token + 1)",
         replacement="packed(stamp.epoch, stamp.index)",
-        world="swarm",
+        scenario="swarm",
         dies=("safety sync.token",),
-        worlds=first(21, 40),
+        seeds=first(21, 40),
     ),
     Canary(
         name="keeps-a-lock-that-nobody-waits-for",
@@ -221,9 +221,9 @@ CANARIES = (
         module="microos.sync._lock",
         text="            if self._asked:\n",
         replacement="            if False:\n",
-        world="nodes",
+        scenario="nodes",
         dies=("liveness sync.abandoned",),
-        worlds=first(6, 40),
+        seeds=first(6, 40),
     ),
     Canary(
         name="owner-outlives-its-lease",
@@ -231,9 +231,9 @@ CANARIES = (
         module="microos._cluster.consensus.sessions",
         text="return sent + ttl * (1.0 - CLOCK_DRIFT_MAX) - MARGIN",
         replacement="return sent + ttl * 2.0",
-        world="parted",
+        scenario="parted",
         dies=("safety sync.lost_after_grant",),
-        worlds=first(9, 20),
+        seeds=first(9, 20),
     ),
     Canary(
         name="renews-leases-only-over-the-direct-link",
@@ -241,9 +241,9 @@ CANARIES = (
         module="microos._cluster.consensus.sessions",
         text="                self._send_keep_alive(forwarder, ids)",
         replacement="                pass",
-        world="broken_link",
+        scenario="broken_link",
         dies=("liveness link.lease",),
-        worlds=first(0, 6),
+        seeds=first(0, 6),
     ),
     Canary(
         name="never-forwards-a-conditional-write",
@@ -251,9 +251,9 @@ CANARIES = (
         module="microos.ring.relay",
         text="FORWARDERS = 2",
         replacement="FORWARDERS = 0",
-        world="broken_link",
+        scenario="broken_link",
         dies=("liveness link.incr",),
-        worlds=first(0, 6),
+        seeds=first(0, 6),
     ),
     Canary(
         name="deposed-leader-keeps-sessions-alive",
@@ -261,9 +261,9 @@ CANARIES = (
         module="microos._cluster.consensus.session_expiry",
         text="        if not await self._confirm(term):\n            return\n        known =",
         replacement="        known =",
-        world="usurped",
+        scenario="usurped",
         dies=("safety sync.lost_after_grant",),
-        worlds=first(11, 30),
+        seeds=first(11, 30),
     ),
     Canary(
         name="reports-what-was-handed-out-during-the-write",
@@ -274,9 +274,9 @@ CANARIES = (
             "for batch in (*batches, *self.storage.unwritten):\n"
             "            self.inbox.pass_on(Persisted(batch.token))"
         ),
-        world="restless",
+        scenario="restless",
         dies=("safety storage.entry_lost", "safety storage.vote_lost"),
-        worlds=first(1, 10),
+        seeds=first(1, 10),
     ),
     Canary(
         name="drains-for-a-fixed-time",
@@ -284,9 +284,9 @@ CANARIES = (
         module="microos._cluster.shutdown.handover",
         text="now >= self._advanced_at + self._settings.stall_timeout",
         replacement="now >= self._began + 15.0",
-        world="rollout",
+        scenario="rollout",
         dies=("safety rollout.handover",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="is-ready-without-its-replicas",
@@ -294,9 +294,9 @@ CANARIES = (
         module="microos.kv._handover",
         text="if not all(map(anti_entropy.is_beyond_repair, unsynced)):",
         replacement="if False:",
-        world="rollout",
+        scenario="rollout",
         dies=("safety rollout.ready",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="never-fetches-the-events-that-a-snapshot-names",
@@ -304,9 +304,9 @@ CANARIES = (
         module="microos.event._chunk_store",
         text="return closed.file in self._files or self._machine.is_unsaved(closed.file)",
         replacement="return True",
-        world="event_rollout",
+        scenario="event_rollout",
         dies=("safety event.missing",),
-        worlds=first(4, 10),
+        seeds=first(4, 10),
     ),
     Canary(
         name="settles-before-copies-are-whole",
@@ -314,9 +314,9 @@ CANARIES = (
         module="microos.ring.planner",
         text="if is_awaited or have < wanted(len(row)):",
         replacement="if False:",
-        world="moving",
+        scenario="moving",
         dies=KV_BREACH,
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="fills-a-copy-from-one-source",
@@ -324,9 +324,9 @@ CANARIES = (
         module="microos.ring.anti_entropy",
         text="needed = min(sources_needed(len(current)), len(living))",
         replacement="needed = 1",
-        world="bridged",
+        scenario="bridged",
         dies=KV_BREACH,
-        worlds=first(3, 30),
+        seeds=first(3, 30),
     ),
     Canary(
         name="stays-on-the-old-chain",
@@ -334,9 +334,9 @@ CANARIES = (
         module="microos.ring.operation",
         text="elif code & Code.NEWER_SLOT:",
         replacement="elif code & 1024:",
-        world="moving",
+        scenario="moving",
         dies=KV_BREACH,
-        worlds=first(1, 30),
+        seeds=first(1, 30),
     ),
     Canary(
         name="does-not-write-back",
@@ -344,9 +344,9 @@ CANARIES = (
         module="microos.ring.get",
         text="        if not behind:",
         replacement="        if True:",
-        world="moving",
+        scenario="moving",
         dies=KV_BREACH,
-        worlds=first(0, 30),
+        seeds=first(0, 30),
     ),
     Canary(
         name="chooses-a-version-by-its-own-clock",
@@ -354,9 +354,9 @@ CANARIES = (
         module="microos.ring.fast_path",
         text="        if needed:\n",
         replacement="        if False:\n",
-        world="moving",
+        scenario="moving",
         dies=KV_BREACH,
-        worlds=first(0, 30),
+        seeds=first(0, 30),
     ),
     Canary(
         name="writes-again-above-a-newer-version",
@@ -370,9 +370,9 @@ CANARIES = (
             "                    self._give_up(number, write)\n"
             "                    continue\n"
         ),
-        world="raced",
+        scenario="raced",
         dies=("linearizability kv.linearizable", "safety kv.no_effect"),
-        worlds=first(2, 10),
+        seeds=first(2, 10),
     ),
     Canary(
         name="accepts-below-a-promise",
@@ -384,9 +384,9 @@ CANARIES = (
             "        kept"
         ),
         replacement="        kept",
-        world="contended",
+        scenario="contended",
         dies=KV_BREACH,
-        worlds=first(0, 30),
+        seeds=first(0, 30),
     ),
     Canary(
         name="writes-two-values-under-one-ballot",
@@ -394,9 +394,9 @@ CANARIES = (
         module="microos.ring.conditional_write",
         text="            and read._accepting is None\n",
         replacement="",
-        world="contended",
+        scenario="contended",
         dies=("safety kv.provenance", "safety kv.no_effect", *KV_BREACH),
-        worlds=first(0, 30),
+        seeds=first(0, 30),
     ),
     Canary(
         name="renews-a-value-under-another-version",
@@ -404,9 +404,9 @@ CANARIES = (
         module="microos.ring.entry",
         text="else entry[:VERSION] + entry[HEAD:]\n    return ballot",
         replacement="else ballot + entry[HEAD:]\n    return ballot",
-        world="moving",
+        scenario="moving",
         dies=("safety kv.version", "safety kv.provenance"),
-        worlds=first(0, 30),
+        seeds=first(0, 30),
     ),
     Canary(
         name="takes-another-version-for-a-confirmation",
@@ -414,9 +414,9 @@ CANARIES = (
         module="microos.ring.fast_path",
         text="            if head == head_of(entry):",
         replacement="            if head:",
-        world="moving",
+        scenario="moving",
         dies=KV_BREACH,
-        worlds=first(0, 30),
+        seeds=first(0, 30),
     ),
     Canary(
         name="is-content-with-one-acknowledgement",
@@ -424,9 +424,9 @@ CANARIES = (
         module="microos.ring.fast_path",
         text="                write.needed -= 1\n",
         replacement="                write.needed = 0\n",
-        world="moving",
+        scenario="moving",
         dies=KV_BREACH,
-        worlds=first(0, 30),
+        seeds=first(0, 30),
     ),
     Canary(
         name="reads-current-alone",
@@ -434,9 +434,9 @@ CANARIES = (
         module="microos.ring.get",
         text="        up = self._start_votes(chain)\n",
         replacement="        up = self._start_votes(chain[:1])\n",
-        world="emptied",
+        scenario="emptied",
         dies=KV_BREACH,
-        worlds=first(2, 30),
+        seeds=first(2, 30),
     ),
     Canary(
         name="delete-leaves-no-trace",
@@ -450,9 +450,9 @@ CANARIES = (
             "                return True\n"
             "        entries[name] = entry\n"
         ),
-        world="moving",
+        scenario="moving",
         dies=("safety assertion", *KV_BREACH),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="answers-for-an-earlier-boot",
@@ -460,9 +460,9 @@ CANARIES = (
         module="microos.ring.replica",
         text="if request.boot != self.me.boot:",
         replacement="if False:",
-        world="moving",
+        scenario="moving",
         dies=("safety kv.boot", *KV_BREACH),
-        worlds=first(9, 30),
+        seeds=first(9, 30),
     ),
     Canary(
         name="forgets-a-delete-that-an-owner-has-not-heard-of",
@@ -470,9 +470,9 @@ CANARIES = (
         module="microos.ring.slot_transfer",
         text="self._failed |= not isinstance(answer, Answer) or answer.code != 0",
         replacement="self._failed |= False",
-        world="purged",
+        scenario="purged",
         dies=KV_BREACH,
-        worlds=first(3, 30),
+        seeds=first(3, 30),
     ),
     Canary(
         name="keeps-a-value-older-than-a-purged-delete",
@@ -480,9 +480,9 @@ CANARIES = (
         module="microos.ring.replica",
         text="return version_of(entry) <= self.store.floor(slot) and not is_tombstone(entry)",
         replacement="return False",
-        world="belated",
+        scenario="belated",
         dies=KV_BREACH,
-        worlds=first(8, 30),
+        seeds=first(8, 30),
     ),
     Canary(
         name="shows-the-all-clear-during-a-fill",
@@ -490,9 +490,9 @@ CANARIES = (
         module="microos.ring.ring",
         text="if whole.get(owner, 0) < self.number:",
         replacement="if owner not in whole:",
-        world="moving",
+        scenario="moving",
         dies=("safety kv.all_clear",),
-        worlds=first(9, 10),
+        seeds=first(9, 10),
     ),
     Canary(
         name="uses-an-id-again",
@@ -500,9 +500,9 @@ CANARIES = (
         module="microos.rpc.core",
         text="        id = next(self._ids)\n",
         replacement=("        id = 1\n        while id in self._pending:\n            id += 1\n"),
-        world="hasty",
+        scenario="hasty",
         dies=("safety rpc.answer", "safety rpc.protocol"),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="does-not-refute",
@@ -513,9 +513,9 @@ CANARIES = (
             "            self._state.raise_incarnation("
         ),
         replacement="        if False:\n            self._state.raise_incarnation(",
-        world="dozed",
+        scenario="dozed",
         dies=("liveness members",),
-        worlds=first(0, 20),
+        seeds=first(0, 20),
     ),
     Canary(
         name="forgets-the-dead-at-once",
@@ -523,9 +523,9 @@ CANARIES = (
         module="microos.gossip.updates",
         text='self._state.timers.set(("forget", entry.node), entry.since + lifetime)',
         replacement='self._state.timers.set(("forget", entry.node), now)',
-        world="nodes",
+        scenario="nodes",
         dies=("safety gossip.forgotten",),
-        worlds=first(0, 30),
+        seeds=first(0, 30),
     ),
     Canary(
         name="probes-in-the-order-of-a-set",
@@ -533,9 +533,9 @@ CANARIES = (
         module="microos.gossip.probe",
         text="self._rotation = nodes\n",
         replacement="self._rotation = [*{*nodes}]\n",
-        world="nodes",
+        scenario="nodes",
         dies=("determinism trace",),
-        worlds=first(0, 6),
+        seeds=first(0, 6),
     ),
     Canary(
         name="answers-a-stream-before-its-items-have-arrived",
@@ -543,9 +543,9 @@ CANARIES = (
         module="microos.service._serving",
         text="            await results.wait_arrived()\n",
         replacement="            pass\n",
-        world="streams",
+        scenario="streams",
         dies=("safety stream.whole", "safety stream.order"),
-        worlds=first(0, 6),
+        seeds=first(0, 6),
     ),
     Canary(
         name="repeats-a-message-with-an-unknown-outcome",
@@ -553,9 +553,9 @@ CANARIES = (
         module="microos.event._transient",
         text="elif isinstance(outcome, UnavailableError):\n            failed = batch",
         replacement="elif outcome:\n            failed = batch",
-        world="streams",
+        scenario="streams",
         dies=("safety message.once",),
-        worlds=first(3, 12),
+        seeds=first(3, 12),
     ),
     Canary(
         name="counts-an-event-as-handled-while-its-handler-runs",
@@ -567,9 +567,9 @@ CANARIES = (
             "                continue\n"
             "            attempts = event.attempts\n"
         ),
-        world="events",
+        scenario="events",
         dies=("safety event.reported",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="resigns-while-the-thread-of-a-leader-task-runs",
@@ -577,9 +577,9 @@ CANARIES = (
         module="microos.sync._leader_task",
         text="else run())\n                        await activity.wait_ended()\n",
         replacement="else run())\n",
-        world="deployed",
+        scenario="deployed",
         dies=("safety sync.leader_task",),
-        worlds=first(8, 10),
+        seeds=first(8, 10),
     ),
     Canary(
         name="renews-leases-while-the-event-loop-is-hung",
@@ -587,9 +587,9 @@ CANARIES = (
         module="microos._cluster.consensus.sessions",
         text="return [session for session in own if not session.has_leases]",
         replacement="return own",
-        world="hung",
+        scenario="hung",
         dies=("liveness sync.hung",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="gives-a-partition-away-before-its-owner-has-given-it-back",
@@ -597,9 +597,9 @@ CANARIES = (
         module="microos.event._group_machine",
         text="        if partition.owner is None:\n            partition.owner = member",
         replacement="        if True:\n            partition.owner = member",
-        world="events",
+        scenario="events",
         dies=("safety event.overlap", "safety event.order"),
-        worlds=first(2, 20),
+        seeds=first(2, 20),
     ),
     Canary(
         name="removes-events-by-its-own-clock",
@@ -616,9 +616,9 @@ CANARIES = (
             "            events,\n"
             "        )\n"
         ),
-        world="forgotten_events",
+        scenario="forgotten_events",
         dies=("safety digest",),
-        worlds=first(0, 5),
+        seeds=first(0, 5),
     ),
     Canary(
         name="accepts-an-event-again",
@@ -626,9 +626,9 @@ CANARIES = (
         module="microos.event._machine",
         text="known = self._ids.find(event.topic, event.id) if event.id else None",
         replacement="known = None",
-        world="events",
+        scenario="events",
         dies=("safety event.once",),
-        worlds=first(0, 20),
+        seeds=first(0, 20),
     ),
     Canary(
         name="writes-a-snapshot-before-the-files-that-it-names",
@@ -646,9 +646,9 @@ CANARIES = (
             "        if self._save_files is not None:\n"
             "            await self._save_files()\n"
         ),
-        world="stored_events",
+        scenario="stored_events",
         dies=("safety event.missing", "safety event.reported"),
-        worlds=first(6, 20),
+        seeds=first(6, 20),
     ),
     Canary(
         name="accepts-a-refresh-token-again",
@@ -656,9 +656,9 @@ CANARIES = (
         module="microos.auth._machine",
         text="        if command.refresh != login.refresh and not is_repetition:\n",
         replacement="        if False:\n",
-        world="logins",
+        scenario="logins",
         dies=("safety auth.refreshed_again",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="keeps-ended-tokens-in-its-cache",
@@ -666,9 +666,9 @@ CANARIES = (
         module="microos.auth._tokens",
         text="        self._known.clear()\n",
         replacement="",
-        world="logins",
+        scenario="logins",
         dies=("safety auth.revoked",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="forgets-revocations-in-snapshots",
@@ -676,9 +676,9 @@ CANARIES = (
         module="microos.auth._machine",
         text="            tuple(self.revoked.items()),\n",
         replacement="            (),\n",
-        world="logins",
+        scenario="logins",
         dies=("safety auth.revoked",),
-        worlds=first(0, 20),
+        seeds=first(0, 20),
     ),
     Canary(
         name="grants-a-semaphore-above-its-limit",
@@ -686,9 +686,9 @@ CANARIES = (
         module="microos.sync._machine",
         text="            if len(lock.owners) >= limit:\n",
         replacement="            if len(lock.owners) > limit:\n",
-        world="shared_locks",
+        scenario="shared_locks",
         dies=("safety sync.lost_after_grant",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="shares-a-lock-that-is-held-exclusively",
@@ -696,9 +696,9 @@ CANARIES = (
         module="microos.sync._machine",
         text="    return min((owner.limit for owner in lock.owners.values()), default=",
         replacement="    return max((owner.limit for owner in lock.owners.values()), default=",
-        world="shared_locks",
+        scenario="shared_locks",
         dies=("safety sync.lost_after_grant",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="lets-readers-overtake-a-writer",
@@ -708,9 +708,9 @@ CANARIES = (
         replacement=(
             "            me, waiter = max(lock.waiters.items(), key=lambda item: item[1].limit)\n"
         ),
-        world="shared_locks",
+        scenario="shared_locks",
         dies=("safety sync.fifo",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="skips-keys-that-another-owner-has",
@@ -718,9 +718,9 @@ CANARIES = (
         module="microos.ring.find",
         text="if name <= min(ends)",
         replacement="if name <= max(ends)",
-        world="scanned",
+        scenario="scanned",
         dies=("safety kv.scan",),
-        worlds=(0,),
+        seeds=(0,),
     ),
     Canary(
         name="counts-only-the-last-of-several-increments",
@@ -728,9 +728,9 @@ CANARIES = (
         module="microos._cluster.combiner",
         text="partial(update.context.run, update.change, after)",
         replacement="partial(update.context.run, update.change, before)",
-        world="counted",
+        scenario="counted",
         dies=("safety kv.counter",),
-        worlds=(0,),
+        seeds=(0,),
     ),
     Canary(
         name="evicts-a-value-without-a-trace",
@@ -738,9 +738,9 @@ CANARIES = (
         module="microos.ring.store",
         text="self.apply(its_slot, oldest, ended(self._slots[its_slot][oldest]))",
         replacement="self.forget(its_slot, oldest)",
-        world="evicted",
+        scenario="evicted",
         dies=("safety kv.evicted",),
-        worlds=(0,),
+        seeds=(0,),
     ),
     Canary(
         name="forgets-the-version-before-the-last",
@@ -748,9 +748,9 @@ CANARIES = (
         module="microos.config._machine",
         text="if len(revisions) >= limits.HISTORY_VERSIONS:",
         replacement="if len(revisions) >= 1:",
-        world="features",
+        scenario="features",
         dies=("safety config.history",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="drops-all-instances-at-once",
@@ -758,9 +758,9 @@ CANARIES = (
         module="microos.discovery._self_preservation",
         text="return {node: end for node, end in ends.items() if now < end}",
         replacement="return {}",
-        world="vanished",
+        scenario="vanished",
         dies=("safety discovery.guard",),
-        worlds=(0,),
+        seeds=(0,),
     ),
     Canary(
         name="continues-a-leader-task-without-its-lease",
@@ -768,9 +768,9 @@ CANARIES = (
         module="microos.sync._lock",
         text="self._stop_watching = lease._session.on_lost(self._scope.cancel)",
         replacement="self._stop_watching = do_nothing",
-        world="features",
+        scenario="features",
         dies=("safety sync.leader_task",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="lets-each-instance-accept-the-shared-rate",
@@ -778,9 +778,9 @@ CANARIES = (
         module="microos.service._protection",
         text="        interval = count / limit.rate\n",
         replacement="        interval = 1 / limit.rate\n",
-        world="features",
+        scenario="features",
         dies=("safety service.rate",),
-        worlds=first(2, 10),
+        seeds=first(2, 10),
     ),
     Canary(
         name="lets-several-callers-load-a-cached-value",
@@ -788,9 +788,9 @@ CANARIES = (
         module="microos.kv._cache",
         text="token, if_version=replaced, ttl=",
         replacement="token, ttl=",
-        world="features",
+        scenario="features",
         dies=("safety kv.cache",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="shows-a-watch-no-value-that-was-written-before-it-waits",
@@ -798,9 +798,9 @@ CANARIES = (
         module="microos.kv._watches",
         text="        key.waiters += 1\n",
         replacement="        key.waiters += 1\n        key.heads.clear()\n",
-        world="features",
+        scenario="features",
         dies=("liveness kv.watch",),
-        worlds=first(10, 40),
+        seeds=first(10, 40),
     ),
     Canary(
         name="writes-an-override-to-the-cluster",
@@ -809,9 +809,9 @@ CANARIES = (
         text="        documents = [] if document is None else [document.document]\n        data",
         replacement="        documents = self._resolver.documents_of(path, namespace)\n"
         "        data",
-        world="features",
+        scenario="features",
         dies=("safety config.layers", "safety exactly_once"),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="leaves-deletes-out-of-the-history",
@@ -819,9 +819,9 @@ CANARIES = (
         module="microos.config._machine",
         text="        if before.version:\n            self._add",
         replacement="        if before.document:\n            self._add",
-        world="features",
+        scenario="features",
         dies=("safety config.history",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="reports-only-changes-of-the-state-of-an-instance",
@@ -829,9 +829,9 @@ CANARIES = (
         module="microos.discovery._discovery",
         text="        elif old[node] != i:\n",
         replacement="        elif old[node].state != i.state:\n",
-        world="features",
+        scenario="features",
         dies=("safety discovery.changes",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="avoids-an-instance-that-fails-one-caller",
@@ -839,9 +839,9 @@ CANARIES = (
         module="microos.router._reports",
         text="if n >= REPORTERS_MIN",
         replacement="if n >= 1",
-        world="reported",
+        scenario="reported",
         dies=("safety router.reports",),
-        worlds=(0,),
+        seeds=(0,),
     ),
     Canary(
         name="reads-a-durable-bucket-without-a-barrier",
@@ -849,9 +849,9 @@ CANARIES = (
         module="microos._cluster.consensus.queries",
         text="        await self._kernel.log.member_barrier(deadline)\n",
         replacement="",
-        world="features",
+        scenario="features",
         dies=("safety durable.linearizable",),
-        worlds=first(0, 10),
+        seeds=first(0, 10),
     ),
 )
 
@@ -905,16 +905,16 @@ def mutated(source: str, canary: Canary) -> str:
     return source.replace(canary.text, canary.replacement)
 
 
-def run_worlds(canary: Canary, numbers: Iterable[int], arguments: Sequence[str]) -> dict[str, Any]:
+def run_seeds(canary: Canary, numbers: Iterable[int], arguments: Sequence[str]) -> dict[str, Any]:
     """Run worlds until one fails; return the last outcome as a dict of plain values."""
     # Import only now, after the import hook is installed.
-    worlds = importlib.import_module("tests.sim.canary_worlds")
+    scenarios = importlib.import_module("tests.sim.canary_scenarios")
     found: dict[str, Any] = {}
     for number in numbers:
-        outcome = getattr(worlds, canary.world)(number)
+        outcome = getattr(scenarios, canary.scenario)(number)
         cause, detail = outcome.cause, outcome.detail
         if not cause and "determinism trace" in canary.dies and "--once" not in arguments:
-            other = in_fresh_process(canary, *arguments, "--once", "--world", str(number), salt=7)
+            other = in_fresh_process(canary, *arguments, "--once", "--seed", str(number), salt=7)
             if other["trace"] != outcome.trace:
                 cause, detail = "determinism trace", f"{outcome.trace} and {other['trace']}"
         found = {"number": number, "cause": cause, "detail": detail, "trace": outcome.trace}
@@ -947,15 +947,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.canaries")
     parser.add_argument("name", choices=BY_NAME)
     parser.add_argument("--sound", action="store_true", help="run the unchanged code")
-    parser.add_argument("--world", type=int, help="run only this world")
+    parser.add_argument("--seed", type=int, help="run only this seed")
     parser.add_argument("--once", action="store_true", help="skip the comparison of two processes")
     options = parser.parse_args()
     canary = BY_NAME[options.name]
     if not options.sound:
         sys.meta_path.insert(0, Mutation(canary))
-    numbers = canary.worlds if options.world is None else (options.world,)
+    numbers = canary.seeds if options.seed is None else (options.seed,)
     flags = [flag for flag, on in (("--sound", options.sound), ("--once", options.once)) if on]
-    print(json.dumps(run_worlds(canary, numbers, flags)))
+    print(json.dumps(run_seeds(canary, numbers, flags)))
 
 
 if __name__ == "__main__":

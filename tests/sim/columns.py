@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 
 KEPT = 200
 """Number of lines kept for a failure report."""
@@ -17,15 +17,15 @@ KEPT = 200
 class Columns:
     """Keeps the latest lines."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
         self.printed = False
         """Print every line at once."""
         self._lines: deque[tuple[int, int, str, int, str, object]] = deque(maxlen=KEPT)
 
     def add(self, node: str, boot: int, source: str, what: object) -> None:
         """Add a line. `what` is formatted only when the line is printed or reported."""
-        line = (self._world.now, self._world.executed, node, boot, source, what)
+        line = (self._sim.now, self._sim.executed, node, boot, source, what)
         self._lines.append(line)
         if self.printed:
             print(_line(*line))

@@ -28,9 +28,9 @@ from microos.ring.core import StoreCore
 from microos.ring.planner import View
 from microos.ring.ring import Owner
 from microos.sync._machine import LockMachine
-from microos.testing._sim.clock import Line
-from microos.testing._sim.machine import Machine
-from microos.testing._sim.world import SECOND
+from microos.testing._sim.clock import MachineClock
+from microos.testing._sim.machine import SimulatedMachine
+from microos.testing._sim.simulation import SECOND
 from tests.sim.calls import HeapCalls
 from tests.sim.checkers.events import EventChecker
 from tests.sim.checkers.gossip import GossipChecker
@@ -57,7 +57,7 @@ ELECTED_WITHIN, SERVED_WITHIN = 10, 20
 """Time limits in the quiet tail, in election timeouts."""
 
 
-class CoresWorld(Layer):
+class CoresSimulation(Layer):
     """One simulated world of layer `cores`."""
 
     machines: Sequence[Host]
@@ -69,8 +69,8 @@ class CoresWorld(Layer):
         self._at = {address_of(n): n for n in range(host_count)}
         self.machines = [Host(self, n, self._line(n)) for n in range(host_count)]
         self._gossips: list[GossipDriver | None] = [None] * host_count
-        self._gossip = GossipChecker(self.world, self._running_gossip)
-        self._membership = MembershipChecker(self.world, config.gossip.reconnect_timeout)
+        self._gossip = GossipChecker(self.sim, self._running_gossip)
+        self._membership = MembershipChecker(self.sim, config.gossip.reconnect_timeout)
         self._gone: list[NodeId] = []
         self._leaving: dict[int, Index] = {}
         """By node: the entry that removes it from the group for good."""
@@ -78,50 +78,50 @@ class CoresWorld(Layer):
         """Nodes that have learned of their removal; they never start again."""
         self._members: list[Member | None] = [None] * config.nodes
         self._agents: list[Agent | None] = [None] * config.nodes
-        self._witness = Witness(self.world, self._running_agents)
+        self._witness = Witness(self.sim, self._running_agents)
         self._rings = Rings()
         self._ring = SharingMachine(self._rings)
         self._events, groups = EventMachine(), GroupMachine()
-        self._event_checker = EventChecker(self.world, groups)
+        self._event_checker = EventChecker(self.sim, groups)
         machines = (LockMachine(), ConfigMachine(), self._events, groups, self._ring)
         oracle = Machines(EPOCH, machines)
-        self._checker = RaftChecker(self.world, oracle, self._committed)
+        self._checker = RaftChecker(self.sim, oracle, self._committed)
         self._calls: list[HeapCalls | None] = [None] * config.nodes
         self._store_drivers: dict[Owner, HeapStoreDriver] = {}
         """Of the running processes."""
         self._fake_membership: FakeMembership | None = None
         if config.store is not None and config.members < config.nodes:
             hosts = self.machines[: config.nodes]
-            self._fake_membership = FakeMembership(self.world, hosts, config.store, config.tail_ns)
+            self._fake_membership = FakeMembership(self.sim, hosts, config.store, config.tail_ns)
         voters = tuple(node_id(n) for n in range(config.nodes))
         self._first_mark = SnapshotMark(Index(1), Term(1), Configuration(voters=voters))
 
-    def _line(self, number: int) -> Line:
+    def _line(self, number: int) -> MachineClock:
         if number >= self.config.nodes:
-            return Line(self.world, offset=number * SECOND)
+            return MachineClock(self.sim, offset=number * SECOND)
         offset, ppm = self.config.offsets_ns[number], self.config.ppm[number]
-        return Line(self.world, offset=offset, ppm=ppm)
+        return MachineClock(self.sim, offset=offset, ppm=ppm)
 
     # The run.
 
     def run(self) -> None:
-        """Run to the end or to the first failure, which is then in `world.failure`."""
-        config, world = self.config, self.world
+        """Run to the end or to the first failure, which is then in `sim.failure`."""
+        config, sim = self.config, self.sim
         collecting = gc.isenabled()
         gc.disable()
         try:
             for n in range(len(self.machines)):
-                world.at(0, lambda n=n: self.start(n))  # type: ignore[misc]
+                sim.at(0, lambda n=n: self.start(n))  # type: ignore[misc]
             if config.members:
-                world.at(SAMPLE_EVERY, self._sample)
+                sim.at(SAMPLE_EVERY, self._sample)
             self._schedule()
-            world.run(config.end_ns)
-            if world.failure is None:
+            sim.run(config.end_ns)
+            if sim.failure is None:
                 self._final()
         except AssertionError:
-            world.fail("safety", "assertion", traceback.format_exc())
+            sim.fail("safety", "assertion", traceback.format_exc())
         except Exception:
-            world.fail("exception", "cores", traceback.format_exc())
+            sim.fail("exception", "cores", traceback.format_exc())
         finally:
             if collecting:
                 gc.enable()
@@ -144,7 +144,7 @@ class CoresWorld(Layer):
             last = len(self.machines) - 1
             self._gone.append(self.machines[last].id)
             self.crash(last, silent=True)
-        self._gossip.settled_ns = self.world.now + self._longest_suspicion()
+        self._gossip.settled_ns = self.sim.now + self._longest_suspicion()
 
     def _longest_suspicion(self) -> int:
         """Return how long a suspicion from before the quiet tail may last [ns]."""
@@ -154,7 +154,7 @@ class CoresWorld(Layer):
 
     def _sample(self) -> None:
         self._gossip.sample()
-        self.world.after(SAMPLE_EVERY, self._sample)
+        self.sim.after(SAMPLE_EVERY, self._sample)
 
     def _expect(self, timeouts: int, fulfilled: object) -> None:
         """Call the check `fulfilled` after so many election timeouts; one may be extended."""
@@ -167,12 +167,12 @@ class CoresWorld(Layer):
         wait += (max(terms) - min(terms)) // LEAP * LEAP_INTERVAL
         at = self.config.tail_ns + int(wait * SECOND)
         if at < self.config.end_ns:
-            self.world.at(at, fulfilled)  # type: ignore[arg-type]
+            self.sim.at(at, fulfilled)  # type: ignore[arg-type]
 
     def _one_leader(self) -> None:
         leaders = [m for m in self._members if m is not None and m.is_leader()]
         if not leaders:
-            self.world.fail("liveness", "leader", f"none {ELECTED_WITHIN} E after the last fault")
+            self.sim.fail("liveness", "leader", f"none {ELECTED_WITHIN} E after the last fault")
 
     def _served(self) -> None:
         since = self.config.tail_ns
@@ -181,7 +181,7 @@ class CoresWorld(Layer):
             for o in self.history
         )
         if not served:
-            self.world.fail("liveness", "service", f"nothing {SERVED_WITHIN} E after the faults")
+            self.sim.fail("liveness", "service", f"nothing {SERVED_WITHIN} E after the faults")
 
     def _final(self) -> None:
         self._witness.final(self.history)
@@ -198,14 +198,14 @@ class CoresWorld(Layer):
             if number in self._left:
                 continue
             if member is None or member.raft is None:
-                self.world.fail("liveness", "recovery", f"n{number} has not come back")
+                self.sim.fail("liveness", "recovery", f"n{number} has not come back")
                 continue
             self._checker.final(member.host, member.machines)
             behind = self._settled - member.machines.applied
             if behind > 0 and member.host.id in voters:
                 raft = member.raft
                 detail = f"{raft.role} of term {raft.term}, commit {raft.commit}"
-                self.world.fail("liveness", "views", f"{member.host.name} lacks {behind}: {detail}")
+                self.sim.fail("liveness", "views", f"{member.host.name} lacks {behind}: {detail}")
 
     def _final_calls(self) -> None:
         """Check that the store and calls work again on all nodes."""
@@ -227,7 +227,7 @@ class CoresWorld(Layer):
         host.gate(lambda: self._receive(number, data, sender))
 
     def _receive(self, number: int, data: bytes, sender: NodeId) -> None:
-        self.world.trace("frame", self.machines[number].name, sender[-2:], data)
+        self.sim.trace("frame", self.machines[number].name, sender[-2:], data)
         try:
             self._handle(number, data[:FRAME_HEAD], data[FRAME_HEAD:], sender)
         except RemoteProtocolError:
@@ -251,7 +251,7 @@ class CoresWorld(Layer):
         host, member = self.machines[number], self._members[number]
         if host.gate.dead or member is None or member.raft is None:
             return False
-        self.world.sometimes("raft.snapshot_sent")
+        self.sim.sometimes("raft.snapshot_sent")
         host.gate(lambda: member.arrived(data, message, sender))
         return True
 
@@ -320,7 +320,7 @@ class CoresWorld(Layer):
     def _running_gossip(self) -> list[GossipDriver]:
         return [r for r in self._gossips if r is not None and r.is_alive()]
 
-    def note(self, machine: Machine, source: str, what: object) -> None:
+    def note(self, machine: SimulatedMachine, source: str, what: object) -> None:
         super().note(machine, source, what)
         if source == "gossip":
             self._gossip.noted(machine.name, what)
@@ -328,13 +328,13 @@ class CoresWorld(Layer):
 
     def restart(self, number: int) -> None:
         """Restart a process that has ended by itself, as a supervisor does."""
-        fault = Fault(self.world.now, "crash", {"node": number, "for_ns": RESTART_AFTER})
-        self.world.after(0, lambda: self._restart(fault))
+        fault = Fault(self.sim.now, "crash", {"node": number, "for_ns": RESTART_AFTER})
+        self.sim.after(0, lambda: self._restart(fault))
 
     def _restart(self, fault: Fault) -> None:
         number = fault.number("node")
         self.crash(number, silent=False)
-        self.world.after(RESTART_AFTER, lambda: self.start(number))
+        self.sim.after(RESTART_AFTER, lambda: self.start(number))
 
     def trigger(self, node: int, point: str) -> None:
         if node in self._leaving:
@@ -474,7 +474,7 @@ class CoresWorld(Layer):
         elif len(inside) <= 2:
             return
         if isinstance(member.consensus.change(change), Proposed):
-            self.world.sometimes("raft.change_proposed")
+            self.sim.sometimes("raft.change_proposed")
 
     def leave(self, node: int) -> None:
         """Let the leader remove a member, which ends for good once it has learned of that."""
@@ -492,5 +492,5 @@ class CoresWorld(Layer):
         if member.host.id not in member.machines.configuration.members():
             self._left[number] = None
             self._gone.append(member.host.id)
-            self.world.sometimes("raft.left_for_ever")
-            self.world.after(0, lambda: self.crash(number, silent=False))
+            self.sim.sometimes("raft.left_for_ever")
+            self.sim.after(0, lambda: self.crash(number, silent=False))

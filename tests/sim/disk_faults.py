@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 
 from microos._storage.memory import MemoryDisk, _Write
-from microos.testing._sim.machine import Machine
+from microos.testing._sim.machine import SimulatedMachine
 
 
-def set_disk_fault(machine: Machine, kind: str, on: bool) -> None:
+def set_disk_fault(machine: SimulatedMachine, kind: str, on: bool) -> None:
     """Begin or end a fault of the disk: `stall`, `full` or `sync_error`."""
     if kind == "stall":
         machine.stalled = on
@@ -18,7 +18,7 @@ def set_disk_fault(machine: Machine, kind: str, on: bool) -> None:
         machine.sync_fails = on
 
 
-def crash_disk(machine: Machine, chance: Random) -> None:
+def crash_disk(machine: SimulatedMachine, chance: Random) -> None:
     """Let the process lose its files; half of the time the machine loses power, too."""
     machine.sync_fails = False
     if machine.fsync_failed or chance.random() < 0.5:

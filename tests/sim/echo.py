@@ -8,69 +8,69 @@ import trio
 
 from microos._base.types import Address
 from microos._net.network import Stream
-from microos.testing._sim.clock import Line
+from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.memory_network import MemoryNetwork
-from microos.testing._sim.network import SimulatedNetwork, Weather
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.network import FaultProfile, SimulatedNetwork
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import SECOND, Simulation
 
 NODES = 5
 LENGTH = 20 * SECOND
 
 
-class EchoWorld:
+class EchoSimulation:
     """Five nodes ping each other by datagrams and streams for 20 virtual seconds."""
 
     def __init__(self, seed: int) -> None:
-        self.world = World(seed)
+        self.sim = Simulation(seed)
         self.seen: Counter[str] = Counter()
-        weather = Weather(loss_ppm=50_000, duplication_ppm=10_000, corruption_ppm=10_000)
-        self.rules = SimulatedNetwork(self.world, weather)
+        fault_profile = FaultProfile(loss_ppm=50_000, duplication_ppm=10_000, corruption_ppm=10_000)
+        self.rules = SimulatedNetwork(self.sim, fault_profile)
         self.hub = MemoryNetwork(self.rules)
-        self.lines = [Line(self.world, offset=i * SECOND, ppm=i * 100) for i in range(NODES)]
+        self.lines = [MachineClock(self.sim, offset=i * SECOND, ppm=i * 100) for i in range(NODES)]
         self.boots = [0] * NODES
-        self.processes: dict[int, Process] = {}
+        self.processes: dict[int, SimulatedProcess] = {}
 
     def run(self) -> str:
-        simulate(self.world, self._main)
-        assert self.world.failure is None, self.world.failure
-        return self.world.trace_hash()
+        simulate(self.sim, self._main)
+        assert self.sim.failure is None, self.sim.failure
+        return self.sim.trace_hash()
 
     async def _main(self) -> None:
         async with trio.open_nursery() as nursery:
             for node in range(NODES):
                 self._boot(nursery, node)
-            chance = self.world.random("plan")
+            chance = self.sim.random("plan")
             for _ in range(8):
                 self._plan(nursery, chance.randrange(LENGTH), chance.randrange(NODES))
             end = trio.Event()
-            self.world.at(LENGTH, end.set)
+            self.sim.at(LENGTH, end.set)
             await end.wait()
             nursery.cancel_scope.cancel()
 
     def _plan(self, nursery: trio.Nursery, at: int, node: int) -> None:
         def fault() -> None:
-            self.world.trace("fault", str(node))
+            self.sim.trace("fault", str(node))
             process = self.processes[node]
             if at % 3 == 0:
                 process.gate.pause()
-                self.world.after(SECOND, process.gate.resume)
+                self.sim.after(SECOND, process.gate.resume)
             elif at % 3 == 1:
                 process.crash(silent=at % 2 == 0)
-                self.world.after(SECOND, lambda: self._boot(nursery, node))
+                self.sim.after(SECOND, lambda: self._boot(nursery, node))
             else:
                 self.rules.cut(f"n{node}", f"n{(node + 1) % NODES}")
-                self.world.after(
+                self.sim.after(
                     SECOND, lambda: self.rules.mend(f"n{node}", f"n{(node + 1) % NODES}")
                 )
 
-        self.world.at(at, fault, 0)
+        self.sim.at(at, fault, 0)
 
     def _boot(self, nursery: trio.Nursery, node: int) -> None:
         self.boots[node] += 1
-        process = Process(
-            self.world,
+        process = SimulatedProcess(
+            self.sim,
             f"n{node}",
             self.boots[node],
             line=self.lines[node],
@@ -80,7 +80,7 @@ class EchoWorld:
         self.processes[node] = process
         nursery.start_soon(process.run, self._node)
 
-    async def _node(self, process: Process) -> None:
+    async def _node(self, process: SimulatedProcess) -> None:
         udp = await process.network.udp(Address("", 7000))
         listener = await process.network.listen(Address("", 7000))
 
@@ -111,7 +111,7 @@ class EchoWorld:
             nursery.start_soon(answer_streams)
             nursery.start_soon(ask)
 
-    async def _ask_once(self, process: Process, other: Address, number: int) -> None:
+    async def _ask_once(self, process: SimulatedProcess, other: Address, number: int) -> None:
         data = b"%d;" % number * 2000
         try:
             stream = await process.network.dial(other)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from microos._base.types import BootId, Incarnation
 from microos.ring.planner import View
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.host import Host
 from tests.sim.swarm import Store
 
@@ -38,17 +38,17 @@ class FakeMembership:
         tail_ns: Begin of the quiet tail. From then on, no live node is reported dead [ns].
     """
 
-    def __init__(self, world: World, hosts: Sequence[Host], store: Store, tail_ns: int) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation, hosts: Sequence[Host], store: Store, tail_ns: int) -> None:
+        self._sim = sim
         self._hosts = hosts
         self._dead_after = store.dead_after_ns
         self._wrong = store.wrong_ppm
         self._tail = tail_ns
-        self._chance = world.random("membership")
+        self._chance = sim.random("membership")
         self._beliefs: dict[tuple[int, int], _Belief] = {}
         self._whole: dict[BootId, int] = {}
         """The latest ring epoch in which each process reported complete copies."""
-        world.after(CHECK_EVERY, self._check_all)
+        sim.after(CHECK_EVERY, self._check_all)
 
     def forget(self, number: int) -> None:
         """Reset the view of a restarted node to what it can reach now."""
@@ -85,21 +85,21 @@ class FakeMembership:
             if not observer.gate.dead and not observer.gate.paused:
                 for other in self._hosts:
                     self._check(observer, other)
-        self._world.after(CHECK_EVERY, self._check_all)
+        self._sim.after(CHECK_EVERY, self._check_all)
 
     def _check(self, observer: Host, other: Host) -> None:
         belief = self._beliefs[observer.number, other.number]
         if self._can_reach(observer, other):
-            belief.reached_ns = self._world.now
+            belief.reached_ns = self._sim.now
             belief.boot = other.boot_id
             belief.whole_epoch = self._whole.get(belief.boot, 0)
             state = "alive"
-            if observer is not other and self._wrong and self._world.now < self._tail:
+            if observer is not other and self._wrong and self._sim.now < self._tail:
                 state = "dead" if self._chance.randrange(PPM) < self._wrong else "alive"
         elif not belief.state:
             return
         else:
-            silent = self._world.now - belief.reached_ns
+            silent = self._sim.now - belief.reached_ns
             if silent >= self._dead_after:
                 state = "dead"
             else:

@@ -18,7 +18,7 @@ from microos._net.wire import Channel
 from microos.gossip.core import Gossip
 from microos.gossip.members import LocalMember, MemberFile
 from microos.settings import GossipSettings
-from microos.testing._sim.world import MILLISECOND, SECOND
+from microos.testing._sim.simulation import MILLISECOND, SECOND
 from tests.sim.heap_clock import HeapAlarm
 from tests.sim.heap_coroutine import HeapNursery
 from tests.sim.host import Host
@@ -71,14 +71,14 @@ class GossipDriver(GossipDriver):
         )
         self._boot_number = host.boot
         self._group = group
-        self._world = host.world
+        self._sim = host.sim
         self._linked: dict[NodeId, GossipDriver] = {}
         """Processes to which a link is open."""
         self._arrivals: dict[NodeId, int] = {}
         """By node: when the last frame sent to it arrives [ns]."""
         self._gate = host.gate
         self._nursery = HeapNursery(  # type: ignore[assignment]
-            host.world, alive=self.is_alive, gate=host.gate, failed=host.failed
+            host.sim, alive=self.is_alive, gate=host.gate, failed=host.failed
         )
         self._alarm = HeapAlarm(host.clock, lambda: self.gossip.deadline, self.turn)
         now = host.line.now()
@@ -94,7 +94,7 @@ class GossipDriver(GossipDriver):
         super().turn()
         if self._remember is not None:
             self.host.remembered = self._remember
-        if self._world.executed & 15 == 0:
+        if self._sim.executed & 15 == 0:
             self.gossip.check()
         self._alarm.moved()
 
@@ -125,7 +125,7 @@ class GossipDriver(GossipDriver):
                 del self._linked[node]
                 self.link_lost(node, other.boot, clean=False)
 
-        self._world.after(delay, lambda: self._gate(lost))
+        self._sim.after(delay, lambda: self._gate(lost))
 
     # Sockets and links.
 
@@ -143,10 +143,10 @@ class GossipDriver(GossipDriver):
                 self.lose_link(self._linked[node], SECOND)
             return
         self._link(other)
-        arrival = max(self._world.now + delays[0], self._arrivals.get(node, 0) + 1)
+        arrival = max(self._sim.now + delays[0], self._arrivals.get(node, 0) + 1)
         self._arrivals[node] = arrival
         cluster, sender = self.host.cluster, self.host.id
-        self._world.at(arrival, lambda: cluster.deliver(node, LINK + body, sender))
+        self._sim.at(arrival, lambda: cluster.deliver(node, LINK + body, sender))
 
     def _link(self, other: GossipDriver) -> None:
         self._linked[other.host.id] = other

@@ -6,20 +6,20 @@ from collections.abc import Callable
 from math import inf
 
 from microos._base.alarm import Alarm
-from microos.testing._sim.clock import Gate, Line, NodeClock
+from microos.testing._sim.clock import Gate, MachineClock, NodeClock
 from tests.sim.heap_coroutine import Delay
 
 
 class HeapClock(NodeClock):
     """`microos._base.clock.Clock` for coroutines of a `HeapNursery`; without `timeout_at`."""
 
-    def __init__(self, line: Line, gate: Gate) -> None:
+    def __init__(self, line: MachineClock, gate: Gate) -> None:
         super().__init__(line, gate)
         self.line = line
         self.gate = gate
 
     async def sleep_until(self, at: float) -> None:
-        await Delay(max(0, self.line.when(at) - self.line.world.now))
+        await Delay(max(0, self.line.when(at) - self.line.sim.now))
 
 
 class HeapAlarm(Alarm):
@@ -38,7 +38,7 @@ class HeapAlarm(Alarm):
         if deadline < self._armed:
             self._armed = deadline
             line = self._heap_clock.line
-            line.world.at(line.when(deadline), lambda: self._ring(deadline))
+            line.sim.at(line.when(deadline), lambda: self._ring(deadline))
 
     def _ring(self, deadline: float) -> None:
         if self._armed == deadline:

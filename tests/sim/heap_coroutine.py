@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 
 
 class Delay:
@@ -60,13 +60,13 @@ class HeapNursery:
 
     def __init__(
         self,
-        world: World,
+        sim: Simulation,
         *,
         alive: Callable[[], bool],
         gate: Callable[[Callable[[], object]], None],
         failed: Callable[[Exception], None],
     ) -> None:
-        self._world = world
+        self._sim = sim
         self._alive = alive
         self._gate = gate
         self._failed = failed
@@ -95,7 +95,7 @@ class HeapNursery:
             self._step_after(delay, work)
 
     def _step_after(self, delay: int, work: Coroutine[Any, Any, None]) -> None:
-        self._world.after(delay, lambda: self._gate(lambda: self._step(work)))
+        self._sim.after(delay, lambda: self._gate(lambda: self._step(work)))
 
 
 class HeapLock:

@@ -10,11 +10,11 @@ from microos._base.types import BootId, NodeId
 from microos._cluster.runtime import Runtime
 from microos._net.network import Network
 from microos.raft.messages import Snapshot
-from microos.testing._sim.clock import Line
+from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.gate import Gate
-from microos.testing._sim.machine import Machine
+from microos.testing._sim.machine import SimulatedMachine
 from microos.testing._sim.network import SimulatedNetwork
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 from tests.sim.disk_faults import crash_disk
 from tests.sim.heap_clock import HeapClock
 from tests.sim.heap_coroutine import Delay
@@ -33,7 +33,7 @@ def node_name(id: NodeId) -> str:
 class Surroundings(Protocol):
     """The cluster, as a host sees it."""
 
-    world: World
+    sim: Simulation
     network: SimulatedNetwork
     config: Config
 
@@ -46,14 +46,14 @@ class Surroundings(Protocol):
     def has_faulty_member(self) -> bool: ...
     def restart(self, number: int) -> None: ...
     def trigger(self, number: int, point: str) -> None: ...
-    def note(self, machine: Machine, source: str, what: object) -> None: ...
+    def note(self, machine: SimulatedMachine, source: str, what: object) -> None: ...
 
 
-class Host(Machine):
+class Host(SimulatedMachine):
     """A machine of layer `cores`."""
 
-    def __init__(self, cluster: Surroundings, number: int, line: Line) -> None:
-        super().__init__(cluster.world, number, line)
+    def __init__(self, cluster: Surroundings, number: int, line: MachineClock) -> None:
+        super().__init__(cluster.sim, number, line)
         self.cluster = cluster
         self.id = node_id(number)
         self.platter.before = self._before
@@ -64,7 +64,7 @@ class Host(Machine):
         """Whether the whole machine is gone, so that connections to it are not refused."""
         self.remembered: object = None
         """The member file of gossip, for the next boot."""
-        self._crash_chance = self.world.random(f"{self.name}/crash")
+        self._crash_chance = self.sim.random(f"{self.name}/crash")
 
     # Processes.
 
@@ -72,7 +72,7 @@ class Host(Machine):
         """Start the next process."""
         assert self.gate.dead
         self.boot += 1
-        self.gate = Gate(self.world)
+        self.gate = Gate(self.sim)
         self.clock = HeapClock(self.line, self.gate)
         self.runtime = Runtime(
             clock=self.clock,
@@ -103,7 +103,7 @@ class Host(Machine):
 
     def random(self, consumer: str) -> Random:
         """Return the random stream of one consumer of this boot."""
-        return self.world.random(f"{self.name}/{self.boot}/{consumer}")
+        return self.sim.random(f"{self.name}/{self.boot}/{consumer}")
 
     # For processes.
 
@@ -117,9 +117,9 @@ class Host(Machine):
             return False
         for delay, copy in cluster.network.datagram(self.name, node_name(node), data):
             if copy is data:
-                self.world.after(delay, lambda: cluster.deliver(node, data, self.id))
+                self.sim.after(delay, lambda: cluster.deliver(node, data, self.id))
             else:
-                self.world.sometimes("net.checksum")  # A frame with a flipped bit is no frame.
+                self.sim.sometimes("net.checksum")  # A frame with a flipped bit is no frame.
         return True
 
     def distance(self, node: NodeId) -> tuple[int, int] | None:
@@ -135,7 +135,7 @@ class Host(Machine):
     def failed(self, error: Exception) -> None:
         """Let the world fail by an exception of the process."""
         text = "".join(traceback.format_exception(error))
-        self.world.fail("exception", f"{self.name}.{type(error).__name__}", text)
+        self.sim.fail("exception", f"{self.name}.{type(error).__name__}", text)
 
     # The disk.
 
@@ -148,7 +148,7 @@ class Host(Machine):
 
     def sync_time(self) -> int:
         self.trigger("sync")
-        return self.cluster.config.sync_time(self.chance.getrandbits(64), self.world.now)
+        return self.cluster.config.sync_time(self.chance.getrandbits(64), self.sim.now)
 
     async def wait(self, delay: int) -> None:
         await Delay(delay)

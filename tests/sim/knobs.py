@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
-from microos.testing._sim.world import MILLISECOND, SECOND
+from microos.testing._sim.simulation import MILLISECOND, SECOND
 
 
 def draw_raft(chance: Random, tail: int) -> RaftSettings:

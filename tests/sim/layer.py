@@ -8,15 +8,15 @@ from typing import Any
 from microos._base.types import Index
 from microos.ring.core import StoreCore
 from microos.ring.ring import Owner
-from microos.testing._sim.machine import Machine
+from microos.testing._sim.machine import SimulatedMachine
 from microos.testing._sim.network import SimulatedNetwork
-from microos.testing._sim.world import FAULT, SECOND, World, exponential
+from microos.testing._sim.simulation import FAULT, SECOND, Simulation, exponential
 from tests.sim.checkers.calls import CallChecker
 from tests.sim.checkers.kv import KvChecker
 from tests.sim.columns import Columns
 from tests.sim.disk_faults import set_disk_fault
 from tests.sim.faulty_member import FaultyMember
-from tests.sim.swarm import LEADER, Config, Fault, calmed, tail_weather
+from tests.sim.swarm import LEADER, Config, Fault, calmed, tail_fault_profile
 from tests.sim.workloads.store_history import keys_of
 
 DEATH_WITHIN = 5
@@ -30,16 +30,16 @@ SERVED_AT_THE_END = 3 * SECOND // 2
 class Layer:
     """One simulated world."""
 
-    machines: Sequence[Machine]
+    machines: Sequence[SimulatedMachine]
 
     def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
         self.config = config
-        self.world = World(config.seed)
-        self.network = SimulatedNetwork(self.world, config.weather)
+        self.sim = Simulation(config.seed)
+        self.network = SimulatedNetwork(self.sim, config.fault_profile)
         self.network.horizon = config.tail_ns
         zones = {f"n{number}": zone for number, zone in enumerate(config.zones)}
         self.network.separate(zones, config.distance_ns)
-        self.columns = Columns(self.world)
+        self.columns = Columns(self.sim)
         self.faults: list[Fault] = []
         """All faults applied so far, including triggered ones. This list is a valid plan."""
         self.history: list[Any] = []
@@ -47,21 +47,21 @@ class Layer:
         self._plan = plan
         self.is_operated = any(fault.kind in ("operator", "rollout") for fault in plan)
         """An operator stops and starts the nodes, and no process ends otherwise."""
-        self._trigger_chance = self.world.random("triggers")
-        self._nonsense_chance = self.world.random("nonsense")
+        self._trigger_chance = self.sim.random("triggers")
+        self._nonsense_chance = self.sim.random("nonsense")
         self._faulty: dict[tuple[int, int], FaultyMember] = {}
         """By node and boot."""
-        self.call_checker = CallChecker(self.world)
+        self.call_checker = CallChecker(self.sim)
         self.kv: KvChecker | None = None
         if config.store is not None:
-            self.kv = KvChecker(self.world, keys_of(config.store), self._store_cores)
+            self.kv = KvChecker(self.sim, keys_of(config.store), self._store_cores)
         self.stop_ns = config.end_ns - min(3 * SECOND, (config.end_ns - config.tail_ns) // 3)
         """When the clients stop [ns]."""
         self._settled = Index(0)
         """The last index that every member must have applied at the end."""
 
     def run(self) -> None:
-        """Run to the end or to the first failure, which is then in `world.failure`."""
+        """Run to the end or to the first failure, which is then in `sim.failure`."""
         raise NotImplementedError
 
     def _store_cores(self) -> Mapping[Owner, StoreCore]:
@@ -71,9 +71,9 @@ class Layer:
     def _schedule(self) -> None:
         """Schedule the faults of the plan and the end of all faults."""
         self.plan(self._plan)
-        self.world.at(self.config.tail_ns, self._calm, FAULT)
+        self.sim.at(self.config.tail_ns, self._calm, FAULT)
         travel = int(2 * self.config.raft.election_timeout_max * SECOND)
-        self.world.at(self.config.end_ns - travel, self._settle)
+        self.sim.at(self.config.end_ns - travel, self._settle)
 
     def _settle(self) -> None:
         """Note the last committed index at a time when every member must still apply it."""
@@ -84,17 +84,17 @@ class Layer:
         asked = len(self.kv.history) if self.kv is not None else 0
         return len(self.history) + asked + len(self.call_checker.history)
 
-    def note(self, machine: Machine, source: str, what: object) -> None:
+    def note(self, machine: SimulatedMachine, source: str, what: object) -> None:
         """Record an observation of the current process of a machine."""
         self.columns.add(machine.name, machine.boot, source, what)
         kind = what.partition(" ")[0] if isinstance(what, str) else type(what).__name__
-        self.world.sometimes(f"{source}.{kind}")
-        self.world.trace("note", machine.name, f"{source}.{kind}")
+        self.sim.sometimes(f"{source}.{kind}")
+        self.sim.trace("note", machine.name, f"{source}.{kind}")
 
     def _calm(self) -> None:
         """Begin the quiet tail: end all faults and start all nodes."""
         timeout = int(self.config.raft.election_timeout_max * SECOND)
-        self.network.calm(tail_weather(timeout))
+        self.network.calm(tail_fault_profile(timeout))
         self.config = calmed(self.config, timeout)
         for machine in self.machines:
             for kind in ("stall", "full", "sync_error"):
@@ -177,21 +177,21 @@ class Layer:
 
     # Faults.
 
-    def _speak(self, machine: Machine, pause: int, until: int) -> None:
+    def _speak(self, machine: SimulatedMachine, pause: int, until: int) -> None:
         """Let a process send nonsense now and then, until a time [ns]."""
         key = machine.number, machine.boot
         if machine.running and key not in self._faulty:
             made = self.faulty_member(machine.number)
             if made is not None:
                 self._faulty[key] = made
-        member, now = self._faulty.get(key), self.world.now
+        member, now = self._faulty.get(key), self.sim.now
         if member is not None:
             member.is_active = now < until
             if member.is_active:
                 machine.gate(member.speak)
         if now < until:
             later = now + 1 + exponential(self._nonsense_chance.getrandbits(64), pause)
-            self.world.at(min(later, until), lambda: self._speak(machine, pause, until))
+            self.sim.at(min(later, until), lambda: self._speak(machine, pause, until))
 
     def trigger(self, node: int, point: str) -> None:
         """Crash a node with a small probability, shortly after this critical step."""
@@ -200,25 +200,25 @@ class Layer:
             later = self._trigger_chance.randrange(DEATH_WITHIN * self.config.sync_ns)
             lasts = self._trigger_chance.randrange(1, SECOND)
             what: dict[str, int | list[int]] = {"node": node, "for_ns": lasts}
-            self.plan([Fault(self.world.now + later, "crash", what)])
-            self.world.sometimes(f"trigger.{point}")
+            self.plan([Fault(self.sim.now + later, "crash", what)])
+            self.sim.sometimes(f"trigger.{point}")
 
     def plan(self, faults: Sequence[Fault]) -> None:
         """Schedule faults."""
         for fault in faults:
-            self.world.at(fault.at_ns, lambda fault=fault: self._apply(fault), FAULT)  # type: ignore[misc]
+            self.sim.at(fault.at_ns, lambda fault=fault: self._apply(fault), FAULT)  # type: ignore[misc]
 
     def _apply(self, fault: Fault) -> None:
         """Begin a fault now and schedule its end. None begins in the quiet tail."""
-        if self.world.now >= self.network.horizon:
+        if self.sim.now >= self.network.horizon:
             return
         self.faults.append(fault)
         self.columns.add("-", 0, "fault", fault)
-        self.world.sometimes(f"fault.{fault.kind}")
-        self.world.trace("fault", fault.kind, str(fault.what))
+        self.sim.sometimes(f"fault.{fault.kind}")
+        self.sim.trace("fault", fault.kind, str(fault.what))
         undo = self._begin(fault)
         if undo is not None:
-            self.world.at(self.world.now + fault.number("for_ns"), undo, FAULT)
+            self.sim.at(self.sim.now + fault.number("for_ns"), undo, FAULT)
 
     def _begin(self, fault: Fault) -> Callable[[], None] | None:
         """Begin a fault; return the function that ends it."""
@@ -246,7 +246,7 @@ class Layer:
                 side = fault.numbers("side")
                 return self._cut_links([p for p in self._between(side) if node not in p])
             case "clog":
-                until = min(self.network.horizon, self.world.now + fault.number("for_ns"))
+                until = min(self.network.horizon, self.sim.now + fault.number("for_ns"))
                 for other in range(self.config.nodes):
                     if other != node:
                         self.network.clog(machine.name, f"n{other}", until)
@@ -272,7 +272,7 @@ class Layer:
                 set_disk_fault(machine, fault.kind, True)
             case "nonsense":
                 machine.is_faulty = True
-                until = min(self.network.horizon, self.world.now + fault.number("for_ns"))
+                until = min(self.network.horizon, self.sim.now + fault.number("for_ns"))
                 self._speak(machine, fault.number("pause_ns"), until)
             case "wall":
                 machine.line.wall_offset += fault.number("jump_ns")

@@ -40,7 +40,7 @@ from microos.raft.log import Log
 from microos.raft.machine import Machine
 from microos.raft.messages import Snapshot
 from microos.sync._machine import LockMachine
-from microos.testing._sim.world import SECOND
+from microos.testing._sim.simulation import SECOND
 from tests.sim.checkers.raft import RaftChecker
 from tests.sim.heap_clock import HeapAlarm
 from tests.sim.heap_coroutine import HeapLock, HeapNursery, Parked
@@ -80,14 +80,14 @@ class Member:
         self.on_event: Callable[[int, object], None] = _ignore
         """Called with (machine, event) for each event of the machines."""
         self.failed = False
-        self._world = host.world
+        self._sim = host.sim
         self._checker = checker
         self._config = host.cluster.config
         self._first_mark = first_mark
         self._alarm = HeapAlarm(host.clock, self._deadline, self._turn)
         self._is_turn_due = False
         self.nursery = HeapNursery(
-            host.world, alive=self.is_alive, gate=host.gate, failed=self._failed
+            host.sim, alive=self.is_alive, gate=host.gate, failed=self._failed
         )
         self.nursery.start_soon(self._start)
 
@@ -137,7 +137,7 @@ class Member:
             raft,
             self._watched(wal),
             self.machines,
-            on_status=lambda status: self._world.sometimes(f"storage.{status}"),
+            on_status=lambda status: self._sim.sometimes(f"storage.{status}"),
         )
         storage.attach(self.nursery, self.soon)  # type: ignore[arg-type]
         consensus = self.consensus = HeapConsensus(
@@ -177,7 +177,7 @@ class Member:
         """Take a turn soon."""
         if not self._is_turn_due and self.consensus is not None:
             self._is_turn_due = True
-            self._world.after(self._config.turn_ns, lambda: self.host.gate(self._turn))
+            self._sim.after(self._config.turn_ns, lambda: self.host.gate(self._turn))
 
     def is_alive(self) -> bool:
         return self.host.is_running(self.boot) and not self.failed
@@ -201,7 +201,7 @@ class Member:
         consensus.turn()
         if self.machines.applied > applied:
             self.host.trigger("applied")
-        if self._world.executed & 7 == 0:
+        if self._sim.executed & 7 == 0:
             raft.check()
         self._alarm.moved()
 
@@ -270,9 +270,9 @@ class Member:
     def _failed(self, error: Exception) -> None:
         """End this member after a failed write or sync. Its supervisor restarts it."""
         if isinstance(error, StorageError) and error.reason == "full" and self.raft is None:
-            self._world.sometimes("storage.full_at_start")
+            self._sim.sometimes("storage.full_at_start")
         elif isinstance(error, StorageError | OSError) and self.host.fsync_failed:
-            self._world.sometimes("storage.failed_sync_ended_member")
+            self._sim.sometimes("storage.failed_sync_ended_member")
         else:
             self.host.failed(error)
             return

@@ -25,12 +25,12 @@ from microos.ring.core import StoreCore
 from microos.ring.ring import Owner
 from microos.service._service import Service
 from microos.settings import EventSettings, Settings, ShutdownSettings, SyncSettings
-from microos.testing._sim.clock import Line
+from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
-from microos.testing._sim.machine import PORT, Machine, NodeMachine
+from microos.testing._sim.machine import PORT, NodeMachine, SimulatedMachine
 from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import BREAKAGES
-from microos.testing._sim.world import FAULT, SECOND
+from microos.testing._sim.simulation import FAULT, SECOND
 from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.nodes import NodesChecker, core_of, raft_of
 from tests.sim.disk_faults import crash_disk
@@ -57,10 +57,10 @@ class Member(NodeMachine):
     process_type = ApplicationProcess
     process: ApplicationProcess | None
 
-    def __init__(self, cluster: NodesWorld, number: int) -> None:
+    def __init__(self, cluster: NodesSimulation, number: int) -> None:
         config = cluster.config
-        line = Line(cluster.world, offset=config.offsets_ns[number], ppm=config.ppm[number])
-        super().__init__(cluster.world, number, line)
+        line = MachineClock(cluster.sim, offset=config.offsets_ns[number], ppm=config.ppm[number])
+        super().__init__(cluster.sim, number, line)
         self._cluster = cluster
         self.is_client = number >= config.nodes - config.client_nodes
         self.end_requested = trio.Event()
@@ -72,10 +72,10 @@ class Member(NodeMachine):
 
     def sync_time(self) -> int:
         self._cluster.trigger(self.number, "sync")
-        return self._cluster.config.sync_time(self.chance.getrandbits(64), self.world.now)
+        return self._cluster.config.sync_time(self.chance.getrandbits(64), self.sim.now)
 
 
-class NodesWorld(Layer):
+class NodesSimulation(Layer):
     """One simulated world of layer `node`."""
 
     machines: Sequence[Member]
@@ -85,15 +85,15 @@ class NodesWorld(Layer):
         self._hub = MemoryNetwork(self.network)
         self._holdings: dict[int, Holding] = {}
         self._checker = NodesChecker(
-            self.world,
+            self.sim,
             lambda: list(self._holdings.values()),
             config.gossip,
-            FeatureChecker(self.world, self.stop_ns),
+            FeatureChecker(self.sim, self.stop_ns),
         )
         self.machines = [Member(self, number) for number in range(config.nodes)]
         self._checker.kv = self.kv
-        self._link_checker = LinkChecker(self.world)
-        self._durable = DurableHistory(self.world)
+        self._link_checker = LinkChecker(self.sim)
+        self._durable = DurableHistory(self.sim)
         self._abandoned: dict[FencingToken, str] = {}
         """Locks that had an owner but no running `async with` block at that time."""
         self._access_tokens: list[str] = []
@@ -103,8 +103,8 @@ class NodesWorld(Layer):
     # The run.
 
     def run(self) -> None:
-        simulate(self.world, self._main)
-        if self.world.failure is None:
+        simulate(self.sim, self._main)
+        if self.sim.failure is None:
             self._checker.final(self.history)
             self._durable.check()
 
@@ -123,8 +123,8 @@ class NodesWorld(Layer):
             for machine in self.machines:
                 self.start(machine.number)
             self._schedule()
-            self.world.at(self.config.end_ns, end.set, FAULT)
-            self.world.at(CHECK_EVERY, self._check)
+            self.sim.at(self.config.end_ns, end.set, FAULT)
+            self.sim.at(CHECK_EVERY, self._check)
             await end.wait()
             self._final()
             nursery.cancel_scope.cancel()
@@ -155,7 +155,7 @@ class NodesWorld(Layer):
                 if core is not None:
                     core.check()
                 machine.node._kernel.calls.check()
-        self.world.after(CHECK_EVERY * (16 if self.config.ballast else 1), self._check)
+        self.sim.after(CHECK_EVERY * (16 if self.config.ballast else 1), self._check)
 
     def _final(self) -> None:
         """Check that the cluster has recovered: one leader, equal state, and successful clients."""
@@ -169,20 +169,20 @@ class NodesWorld(Layer):
                 continue
             raft = None if node is None else raft_of(node)
             if raft is None:
-                self.world.fail("liveness", "recovery", f"{machine.name} is not in the Raft group")
+                self.sim.fail("liveness", "recovery", f"{machine.name} is not in the Raft group")
                 return
             if raft.role is Role.LEADER:
                 leaders.append(machine.name)
             applied.append(raft.applied)
         if len(leaders) != 1:
-            self.world.fail("liveness", "leader", f"leaders at the end: {leaders}")
+            self.sim.fail("liveness", "leader", f"leaders at the end: {leaders}")
         if min(applied) < self._settled:
-            self.world.fail(
+            self.sim.fail(
                 "liveness", "views", f"applied {applied}, expected at least {self._settled}"
             )
         writes = [o for o in self.history if o.kind == "set" and o.called_ns >= self.config.tail_ns]
         if writes and not any(write.outcome == "ok" for write in writes):
-            self.world.fail("liveness", "service", "no config write succeeded in the quiet tail")
+            self.sim.fail("liveness", "service", "no config write succeeded in the quiet tail")
         for machine in staying:
             assert machine.node is not None
             accounts = machine.node.auth.accounts.list()
@@ -190,15 +190,15 @@ class NodesWorld(Layer):
             alive = [m for m in machine.node.members() if m.state == State.ALIVE]
             if len(alive) != len(staying):
                 names = [m.name for m in alive]
-                self.world.fail("liveness", "members", f"{machine.name} sees only {names} alive")
+                self.sim.fail("liveness", "members", f"{machine.name} sees only {names} alive")
 
         kept = self._abandoned.keys() & self._checker.abandoned(self._nodes()).keys()
         if kept:
             names = [self._abandoned[token] for token in sorted(kept)]
-            self.world.fail("liveness", "sync.abandoned", f"locks are never released: {names}")
+            self.sim.fail("liveness", "sync.abandoned", f"locks are never released: {names}")
 
-        if self.is_operated and self.world.counts.get("ring.CopiesLost"):
-            self.world.fail("safety", "operator.copies", "the steps of the operator have lost keys")
+        if self.is_operated and self.sim.counts.get("ring.CopiesLost"):
+            self.sim.fail("safety", "operator.copies", "the steps of the operator have lost keys")
 
         if self.config.has_features:
             running = {m.process: m.node for m in staying if m.process and m.node}
@@ -273,7 +273,7 @@ class NodesWorld(Layer):
             features.declare(service)
 
         def is_over() -> bool:
-            return self.world.now >= self.network.horizon or machine.end_requested.is_set()
+            return self.sim.now >= self.network.horizon or machine.end_requested.is_set()
 
         async def run(node: Node) -> None:
             async with trio.open_nursery() as nursery:
@@ -295,7 +295,7 @@ class NodesWorld(Layer):
 
     def _event_users(self, machine: Member, process: ApplicationProcess) -> EventUsers | None:
         def end() -> None:
-            self.world.after(0, lambda: self._end(machine, process))
+            self.sim.after(0, lambda: self._end(machine, process))
 
         events = self.config.events
         if events is None:
@@ -311,13 +311,13 @@ class NodesWorld(Layer):
         machine.has_left = machine.shall_leave
         self.note(machine, "process", "Left" if machine.shall_leave else "Stopped")
         self.crash(machine.number, silent=False)
-        self.world.after(RESTART_AFTER, lambda: self.start(machine.number))
+        self.sim.after(RESTART_AFTER, lambda: self.start(machine.number))
 
     def _end(self, machine: Member, process: ApplicationProcess) -> None:
         """Restart a process that has ended by itself, as a supervisor does."""
         if machine.process is process and not process.gate.dead:
             self.crash(machine.number, silent=False)
-            self.world.after(RESTART_AFTER, lambda: self.start(machine.number))
+            self.sim.after(RESTART_AFTER, lambda: self.start(machine.number))
 
     def _settings(self, machine: Member) -> Settings:
         config = self.config
@@ -345,12 +345,12 @@ class NodesWorld(Layer):
         assert not faults, faults
         return settings
 
-    def note(self, machine: Machine, source: str, what: object) -> None:
+    def note(self, machine: SimulatedMachine, source: str, what: object) -> None:
         super().note(machine, source, what)
         if isinstance(what, InternalError):
-            self.world.fail("exception", machine.name, what.traceback)
+            self.sim.fail("exception", machine.name, what.traceback)
         if isinstance(what, HandoverIncomplete) and self.config.ballast:
-            self.world.fail("safety", "rollout.handover", f"{machine.name}: {what}")
+            self.sim.fail("safety", "rollout.handover", f"{machine.name}: {what}")
 
     # Faults.
 
@@ -420,12 +420,12 @@ class NodesWorld(Layer):
         return self.network.break_link(self._hub, machine.name, self.machines[peer].name, how)
 
     def operate(self, number: int) -> None:
-        chance = self.world.random(f"operator {number}")
+        chance = self.sim.random(f"operator {number}")
         operator = Operator(self, self.machines, chance, self.network.horizon)
         self._nursery.start_soon(operator.run)
 
     def roll_out(self, number: int) -> None:
-        chance = self.world.random(f"rollout {number}")
+        chance = self.sim.random(f"rollout {number}")
         rollout = Rollout(self, self.machines, chance, self.network.horizon, self.config.ballast)
         self._nursery.start_soon(rollout.run)
 
@@ -443,7 +443,7 @@ class NodesWorld(Layer):
             for session in sessions:
                 if session.has_leases and session.deadline > began + session.ttl:
                     detail = f"{machine.name} renewed session {session.id} while it was hung"
-                    self.world.fail("liveness", "sync.hung", detail)
+                    self.sim.fail("liveness", "sync.hung", detail)
             application.resume()
 
         return resume

@@ -23,7 +23,7 @@ from microos.errors import MicroosError
 from microos.kv._bucket import Bucket
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.swarm import BALLAST_VALUE_BYTES
 
 PAUSE = SECOND // 2
@@ -55,7 +55,7 @@ class Member(Protocol):
 class Cluster(Protocol):
     """The part of a world that the operator uses."""
 
-    world: World
+    sim: Simulation
 
     def start(self, node: int) -> None: ...
     def stop(self, node: int) -> None: ...
@@ -70,7 +70,7 @@ class Operator:
         self, cluster: Cluster, machines: Sequence[Member], chance: Random, until: int
     ) -> None:
         self._cluster = cluster
-        self._world = cluster.world
+        self._sim = cluster.sim
         self._machines = machines
         self._chance = chance
         self._until = until
@@ -81,7 +81,7 @@ class Operator:
         touched = self._machines[0]
         while True:
             await self._pause(PAUSE)
-            if self._world.now >= self._until:
+            if self._sim.now >= self._until:
                 return
             if await self._is_well(touched):
                 touched = self._chance.choice(self._machines)
@@ -89,7 +89,7 @@ class Operator:
 
     async def _pause(self, delay: int) -> None:
         lot = trio.lowlevel.ParkingLot()
-        self._world.after(delay, lot.unpark_all)
+        self._sim.after(delay, lot.unpark_all)
         await lot.park()
 
     async def _is_well(self, touched: Member) -> bool:
@@ -105,7 +105,7 @@ class Operator:
     def _step(self, machine: Member) -> None:
         number = machine.number
         if machine.has_left:
-            self._world.sometimes("operator.add")
+            self._sim.sometimes("operator.add")
             machine.has_left = False
             machine.platter = MemoryDisk()
             self._cluster.start(number)
@@ -115,11 +115,11 @@ class Operator:
         if len(staying) > STAYING_MIN and not machine.is_client:
             steps.append("remove")
         step = self._chance.choice(steps)
-        self._world.sometimes(f"operator.{step}")
+        self._sim.sometimes(f"operator.{step}")
         match step:
             case "kill":
                 self._cluster.crash(number, silent=self._chance.random() < 0.5)
-                self._world.after(RESTART_AFTER, lambda: self._cluster.start(number))
+                self._sim.after(RESTART_AFTER, lambda: self._cluster.start(number))
             case "remove":
                 self._cluster.leave(number)
             case _:
@@ -141,7 +141,7 @@ class Rollout(Operator):
     ) -> None:
         super().__init__(cluster, machines, chance, until)
         keys = [b"%d" % number for number in range(ballast)]
-        self._keeps_no_disk = self._world.random("rollout disks").random() > 0.6
+        self._keeps_no_disk = self._sim.random("rollout disks").random() > 0.6
         """Whether every member gets an empty disk, so that only a handover preserves data."""
         self._values = {key: key.ljust(BALLAST_VALUE_BYTES) for key in keys}
 
@@ -161,11 +161,11 @@ class Rollout(Operator):
                 await self._replace(batch)
             found = await self._bucket().get_many(list(self._values), timeout=30.0)
         except (MicroosError, TimeoutError) as error:
-            self._world.fail("liveness", "rollout.progress", str(error))
+            self._sim.fail("liveness", "rollout.progress", str(error))
             return
-        self._world.sometimes("rollout.done")
+        self._sim.sometimes("rollout.done")
         if lost := [key for key, value in self._values.items() if found.get(key) != value]:
-            self._world.fail("safety", "rollout.lost", f"{len(lost)} keys are lost: {lost[:5]}")
+            self._sim.fail("safety", "rollout.lost", f"{len(lost)} keys are lost: {lost[:5]}")
 
     def _bucket(self) -> Bucket[bytes]:
         node = self._machines[0].node
@@ -179,12 +179,12 @@ class Rollout(Operator):
         is_one_member = len(batch) == 1 and not batch[0].is_client
         if is_one_member and (self._keeps_no_disk or self._chance.random() < 0.5):
             (machine,) = batch
-            self._world.sometimes("rollout.new_disk")
+            self._sim.sometimes("rollout.new_disk")
             self._cluster.leave(machine.number)
             await self._wait_for(lambda: machine.has_left, "a node has left")
             self._step(machine)
         else:
-            self._world.sometimes("rollout.together" if len(batch) > 1 else "rollout.restart")
+            self._sim.sometimes("rollout.together" if len(batch) > 1 else "rollout.restart")
             for machine in batch:
                 self._cluster.stop(machine.number)
         starting = list(batch)
@@ -204,16 +204,16 @@ class Rollout(Operator):
         assert machine.node is not None
         core = machine.node.kv._driver.core
         if core.me not in core.ring.holdings:
-            self._world.fail("safety", "rollout.ready", f"n{machine.number} is not in the ring")
+            self._sim.fail("safety", "rollout.ready", f"n{machine.number} is not in the ring")
         for key in self._values:
             slot = slot_of(seed_of(BALLAST), key)
             is_assigned = core.me in core.ring.all_owners[slot]
             if is_assigned and core.replica.store.get(slot, name_of(BALLAST, key), 0) is None:
-                self._world.fail("safety", "rollout.ready", f"n{machine.number} lacks {key!r}")
+                self._sim.fail("safety", "rollout.ready", f"n{machine.number} lacks {key!r}")
 
     async def _wait_for(self, condition: Callable[[], bool], what: str) -> None:
         while not condition():
-            if self._world.now >= self._until:
+            if self._sim.now >= self._until:
                 raise TimeoutError(f"the rollout is still waiting until {what}")
             await self._pause(PAUSE)
 

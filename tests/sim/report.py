@@ -11,16 +11,16 @@ from pathlib import Path
 
 import msgspec
 
-from microos.testing._sim.world import KINDS, Failure
-from tests.sim.cores import CoresWorld
+from microos.testing._sim.simulation import KINDS, SimulationFailure
+from tests.sim.cores import CoresSimulation
 from tests.sim.layer import Layer
-from tests.sim.nodes import NodesWorld
-from tests.sim.streams import StreamsWorld
+from tests.sim.nodes import NodesSimulation
+from tests.sim.streams import StreamsSimulation
 from tests.sim.swarm import Config, Fault, draw
 
 FOLDER = Path("sim-failures")
 FORMAT = 1
-WORLDS = {"cores": CoresWorld, "node": NodesWorld, "streams": StreamsWorld}
+RUNS = {"cores": CoresSimulation, "node": NodesSimulation, "streams": StreamsSimulation}
 
 
 class PlanFile(msgspec.Struct, kw_only=True):
@@ -42,7 +42,7 @@ class Verdict(msgspec.Struct, kw_only=True):
     """The result of one world."""
 
     seed: int
-    failure: Failure | None
+    failure: SimulationFailure | None
     trace_hash: str
     events: int
     operations: int
@@ -73,19 +73,19 @@ def run(config: Config, plan: list[Fault], *, printed: bool = False) -> Verdict:
     Effects: writes the plan file of a failed world into `sim-failures/`.
     """
     original = msgspec.convert(msgspec.to_builtins(config), Config)
-    world = WORLDS[config.layer](config, plan)
-    world.columns.printed = printed
-    world.run()
+    sim = RUNS[config.layer](config, plan)
+    sim.columns.printed = printed
+    sim.run()
     verdict = Verdict(
         seed=config.seed,
-        failure=world.world.failure,
-        trace_hash=world.world.trace_hash(),
-        events=world.world.executed,
-        operations=world.operations(),
-        counts=world.world.counts,
+        failure=sim.sim.failure,
+        trace_hash=sim.sim.trace_hash(),
+        events=sim.sim.executed,
+        operations=sim.operations(),
+        counts=sim.sim.counts,
     )
     if verdict.failure is not None:
-        verdict.file = str(_write(original, world, verdict))
+        verdict.file = str(_write(original, sim, verdict))
     return verdict
 
 
@@ -111,7 +111,7 @@ def load(path: Path) -> PlanFile:
     return found
 
 
-def _write(config: Config, world: Layer, verdict: Verdict) -> Path:
+def _write(config: Config, sim: Layer, verdict: Verdict) -> Path:
     failure = verdict.failure
     assert failure is not None
     found = PlanFile(
@@ -121,9 +121,9 @@ def _write(config: Config, world: Layer, verdict: Verdict) -> Path:
         at_ns=failure.at_ns,
         commit=_commit(),
         config=config,
-        plan=world.faults,
+        plan=sim.faults,
         trace_hash=verdict.trace_hash,
-        columns=world.columns.lines(),
+        columns=sim.columns.lines(),
     )
     FOLDER.mkdir(exist_ok=True)
     path = FOLDER / f"{failure.kind}-{config.layer}-{config.seed}.json"

@@ -16,7 +16,7 @@ from microos.settings import GossipSettings, Settings
 from microos.testing._sim import cluster as engine
 from microos.testing._sim.cluster import SCENARIO_TIMEOUT
 from microos.testing._sim.memory_network import MemoryHost
-from microos.testing._sim.network import Weather
+from microos.testing._sim.network import FaultProfile
 from tests.sim.checkers.cluster import ClusterChecks, Note
 from tests.sim.packets import Captured, kinds_in
 
@@ -40,11 +40,11 @@ class Cluster(engine.Cluster):
 
     def __init__(self, nodes: int, **options: Any) -> None:
         super().__init__(nodes, **options)
-        self.world, self.machines, self.departed = self._world, self._machines, self._departed
+        self.sim, self.machines, self.departed = self._sim, self._machines, self._departed
         self.rules, self.hub, self.seeds = self._rules, self._hub, self._seeds
         self.zones, self.is_whole = self._zones, self._is_whole
         self.notes: list[Note] = []
-        self.checks = ClusterChecks(self.world, self.settings.gossip, self.machines, self.departed)
+        self.checks = ClusterChecks(self.sim, self.settings.gossip, self.machines, self.departed)
 
     @property
     def bounds(self) -> Bounds:
@@ -111,7 +111,7 @@ def run_cluster(
     seed: int = 0,
     settings: Settings | None = None,
     seeds: int = 3,
-    weather: Weather | None = None,
+    fault_profile: FaultProfile | None = None,
     first: int | None = None,
     services: Callable[[int], Sequence[Service]] = lambda _: (),
     middleware: Sequence[Callable[..., Any]] = (),
@@ -128,7 +128,7 @@ def run_cluster(
         seed=seed,
         settings=settings,
         seeds=seeds,
-        weather=weather,
+        fault_profile=fault_profile,
         first=first,
         services=services,
         middleware=middleware,

@@ -21,12 +21,12 @@ from random import Random
 import msgspec
 import xxhash
 
-from microos.testing._sim.world import Failure
+from microos.testing._sim.simulation import SimulationFailure
 from tests.sim.report import Verdict, run_seed
 from tests.sim.swarm import has_fault
 
 FOLDER = Path("build/sim")
-WORLDS_PER_PROCESS = 50
+RUNS_PER_PROCESS = 50
 TIME_LIMIT = 300
 """Limit for one world [s of processor time]."""
 
@@ -81,7 +81,7 @@ def _run(jobs: list[Job]) -> Iterable[Verdict]:
         yield from map(_run_job, jobs)
         return
     context = multiprocessing.get_context("spawn")
-    with context.Pool(workers, maxtasksperchild=WORLDS_PER_PROCESS) as pool:
+    with context.Pool(workers, maxtasksperchild=RUNS_PER_PROCESS) as pool:
         yield from pool.imap_unordered(_run_job, jobs)
 
 
@@ -101,7 +101,7 @@ def _run_job(job: Job) -> Verdict:
         return run_seed(job.seed, job.nodes, job.seconds, job.layer)
     except SpinError:
         detail = traceback.format_exc()
-        failure = Failure("storm", "spin", detail, 0)
+        failure = SimulationFailure("storm", "spin", detail, 0)
         return Verdict(
             seed=job.seed, failure=failure, trace_hash="", events=0, operations=0, counts={}
         )

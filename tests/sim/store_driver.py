@@ -28,7 +28,7 @@ from microos.ring.messages import AnyAnswer, Code, Request
 from microos.ring.planner import MemberTable, Planner, Report, View
 from microos.ring.ring import Owner
 from microos.settings import KvSettings, RingSettings
-from microos.testing._sim.world import SECOND
+from microos.testing._sim.simulation import SECOND
 from tests.sim.heap_clock import HeapAlarm
 from tests.sim.member import Member
 from tests.sim.rings import Rings, SharingMachine
@@ -101,7 +101,7 @@ class HeapStoreDriver(StoreDriver):
         self._alarm = HeapAlarm(host.clock, self._deadline, self._wake)
         self.proposer: OwnershipProposer | None = None
         self._host = host
-        self._world = host.world
+        self._sim = host.sim
         self._machine = machine
         self._rings = rings
         self._views = views
@@ -123,7 +123,7 @@ class HeapStoreDriver(StoreDriver):
         def watched(request: Request, sender: NodeId, now: float, handle: int) -> AnyAnswer | None:
             answer = serve(request, sender, now, handle)
             if request.boot != core.me.boot and not (answer and answer.code & Code.WRONG_BOOT):
-                self._world.fail("safety", "kv.boot", f"{core.me} answers {request}")
+                self._sim.fail("safety", "kv.boot", f"{core.me} answers {request}")
             return answer
 
         core.serve = watched  # type: ignore[method-assign]
@@ -162,7 +162,7 @@ class HeapStoreDriver(StoreDriver):
 
     def _pump(self, core: StoreCore) -> None:
         super()._pump(core)
-        if self._world.executed & 127 == 0 and not self._pumping:
+        if self._sim.executed & 127 == 0 and not self._pumping:
             core.check()
 
     def _take_report(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
@@ -170,7 +170,7 @@ class HeapStoreDriver(StoreDriver):
 
     def _later_on(self, delay: int, fn: Callable[[], None]) -> None:
         gate = self._host.gate
-        self._world.after(delay, lambda: gate(fn))
+        self._sim.after(delay, lambda: gate(fn))
 
 
 class HeapProposer(OwnershipProposer):

@@ -7,23 +7,23 @@ from collections.abc import Awaitable, Callable, Sequence
 from microos._node.node import Node
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.testing._sim.process import Process
+from microos.testing._sim.process import SimulatedProcess
 from tests.sim.layer import SERVED_AT_THE_END
-from tests.sim.nodes import Member, NodesWorld
+from tests.sim.nodes import Member, NodesSimulation
 from tests.sim.swarm import Config, Fault
 from tests.sim.workloads.stream import StreamChecker, StreamWorkload
 
 
-class StreamsWorld(NodesWorld):
+class StreamsSimulation(NodesSimulation):
     """One simulated world of layer `streams`."""
 
     def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
         config.store = None
         super().__init__(config, plan)
-        self._streams = StreamChecker(self.world)
+        self._streams = StreamChecker(self.sim)
 
     def _workload(
-        self, machine: Member, process: Process
+        self, machine: Member, process: SimulatedProcess
     ) -> tuple[Service, Callable[[Node], Awaitable[None]]]:
         workload = StreamWorkload(self._streams, process, self.stop_ns)
         return workload.service, workload.run

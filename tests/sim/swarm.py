@@ -14,8 +14,8 @@ import msgspec
 
 from microos._base.types import region_of
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
-from microos.testing._sim.network import BREAKAGES, Weather
-from microos.testing._sim.world import MILLISECOND, SECOND, exponential
+from microos.testing._sim.network import BREAKAGES, FaultProfile
+from microos.testing._sim.simulation import MILLISECOND, SECOND, exponential
 from tests.sim.application import FrontEnd
 from tests.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring, log_uniform
 
@@ -121,7 +121,7 @@ class Config(msgspec.Struct, kw_only=True):
     nodes: int
     seconds: int
     layer: str
-    weather: Weather
+    fault_profile: FaultProfile
     raft: RaftSettings
     gossip: GossipSettings
     ppm: list[int]
@@ -278,7 +278,7 @@ def _operated(config: Config) -> Config:
     timeout = max(raft.election_timeout_max, (config.end_ns - config.tail_ns) / SECOND / 40)
     config = msgspec.structs.replace(
         calmed(config, int(timeout * SECOND)),
-        weather=tail_weather(int(timeout * SECOND)),
+        fault_profile=tail_fault_profile(int(timeout * SECOND)),
         triggers_ppm=0,
         ttl=config.ttl * timeout / raft.election_timeout_max,
         think_ns=SECOND,
@@ -292,7 +292,7 @@ def _operated(config: Config) -> Config:
             heartbeat_interval=timeout / 8,
         ),
     )
-    config.weather.loss_ppm = 10_000
+    config.fault_profile.loss_ppm = 10_000
     return config
 
 
@@ -319,7 +319,7 @@ def with_rollout(config: Config, move_seconds: int) -> Config:
         calmed(config, SECOND),
         seconds=seconds,
         ballast=move_seconds * ROLLOUT_TRANSFER_RATE // BALLAST_VALUE_BYTES,
-        weather=tail_weather(SECOND),
+        fault_profile=tail_fault_profile(SECOND),
         triggers_ppm=0,
         raft=msgspec.structs.replace(
             config.raft,
@@ -353,13 +353,13 @@ def has_fault(kind: str, seed: int, nodes: int, seconds: int, layer: str) -> boo
     return any(fault.kind == kind for fault in draw(seed, nodes, seconds, layer)[1])
 
 
-def tail_weather(timeout: int) -> Weather:
+def tail_fault_profile(timeout: int) -> FaultProfile:
     """Return the network conditions of the quiet tail for an election timeout of `timeout` [ns].
 
     Messages arrive in order then. A burst of many small appends in any order would be rejected
     and repeated again and again.
     """
-    return Weather(
+    return FaultProfile(
         latency_min_ns=timeout // 400,
         latency_mean_ns=timeout // 400,
         rare=False,
@@ -387,7 +387,7 @@ def _config(chance: Random, seed: int, nodes: int, seconds: int, layer: str) -> 
         nodes=nodes,
         seconds=seconds,
         layer=layer,
-        weather=Weather(
+        fault_profile=FaultProfile(
             latency_mean_ns=_log_uniform(chance, 200 * MICROSECOND, 100 * MILLISECOND),
             loss_ppm=chance.choice((0, 0, 10_000, 50_000, 200_000, 350_000)),
             duplication_ppm=chance.choice((0, 10_000, 200_000, 500_000)),

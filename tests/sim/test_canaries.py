@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.canaries import CANARIES, Canary, in_fresh_process, mutated, run_worlds
+from tests.sim.canaries import CANARIES, Canary, in_fresh_process, mutated, run_seeds
 
 COUNT_MIN = 30
 """Minimum number of planted bugs."""
@@ -26,25 +26,25 @@ def test_planted_bug_is_found(canary: Canary) -> None:
     found = in_fresh_process(canary)
 
     assert any(fnmatchcase(found["cause"], wanted) for wanted in canary.dies), found
-    if found["number"] != canary.worlds[0]:
+    if found["number"] != canary.seeds[0]:
         assert_unchanged_code_passes(canary, found["number"])
 
 
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.prop
-@pytest.mark.sampled("world", sorted({canary.world for canary in CANARIES}), 8)
+@pytest.mark.sampled("scenario", sorted({canary.scenario for canary in CANARIES}), 8)
 @pytest.mark.system
-def test_unchanged_code_passes_the_worlds_that_find_planted_bugs(world: str, scale: int) -> None:
+def test_unchanged_code_passes_the_runs_that_find_planted_bugs(scenario: str, scale: int) -> None:
     """Run one world of every eighth kind, and more with SCALE."""
-    found = {canary.worlds[0]: canary for canary in CANARIES if canary.world == world}
+    found = {canary.seeds[0]: canary for canary in CANARIES if canary.scenario == scenario}
 
     for number in sorted(found)[:scale]:
         assert_unchanged_code_passes(found[number], number)
 
 
 def assert_unchanged_code_passes(canary: Canary, number: int) -> None:
-    sound = run_worlds(canary, (number,), ("--sound",))
+    sound = run_seeds(canary, (number,), ("--sound",))
     assert sound["cause"] == "", sound
 
 

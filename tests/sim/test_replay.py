@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.echo import EchoWorld
+from tests.sim.echo import EchoSimulation
 
 ROOT = Path(__file__).parents[2]
 
@@ -33,7 +33,7 @@ def hash_in_fresh_process(seed: int, hash_seed: str) -> str:
 
 @pytest.mark.slow
 def test_trace_hash_does_not_depend_on_the_hash_seed() -> None:
-    here = EchoWorld(7).run()
+    here = EchoSimulation(7).run()
 
     assert hash_in_fresh_process(7, "1") == here
     assert hash_in_fresh_process(7, "2") == here
@@ -41,12 +41,12 @@ def test_trace_hash_does_not_depend_on_the_hash_seed() -> None:
 
 @pytest.mark.slow
 def test_different_seeds_give_different_traces() -> None:
-    assert EchoWorld(1).run() != EchoWorld(2).run()
+    assert EchoSimulation(1).run() != EchoSimulation(2).run()
 
 
 @pytest.mark.slow
 def test_echo_works_despite_loss_pauses_and_crashes() -> None:
-    echo = EchoWorld(3)
+    echo = EchoSimulation(3)
 
     echo.run()
 

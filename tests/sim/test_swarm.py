@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import asdict, fields
 
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings, Settings
-from microos.testing._sim.world import SECOND
+from microos.testing._sim.simulation import SECOND
 from tests.sim.knobs import draw_gossip, draw_kv, draw_raft, draw_ring
 from tests.sim.swarm import TAIL_MIN, Config, Fault, draw
 
@@ -67,7 +67,7 @@ def test_drawn_settings_are_valid_and_fit_the_quiet_tail(seed: int) -> None:
 
 @given(SEEDS, st.integers(1, 7), st.integers(15, 40))
 @settings(max_examples=100, deadline=None)
-def test_drawn_world_survives_json(seed: int, nodes: int, seconds: int) -> None:
+def test_drawn_run_survives_json(seed: int, nodes: int, seconds: int) -> None:
     config, plan = draw(seed, nodes, seconds, "cores")
 
     assert msgspec.json.decode(msgspec.json.encode(config), type=Config) == config

@@ -16,8 +16,8 @@ from microos.service._service import Service
 from microos.settings import Settings
 from microos.sync._leader_task import LeaderTaskEnded, LeaderTaskStarted
 from microos.sync._lock import Lease
-from microos.testing._sim.clock import Line
-from microos.testing._sim.world import SECOND
+from microos.testing._sim.clock import MachineClock
+from microos.testing._sim.simulation import SECOND
 from tests.acceptance.test_client import start_client
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -117,7 +117,7 @@ def test_a_leader_task_runs_on_one_node_at_a_time_whatever_fails(seed: int) -> N
         ledger.cluster = cluster
         for number, ppm in enumerate((-50_000, 50_000, 0)):
             machine = cluster.machines[number]
-            machine.line = Line(cluster.world, offset=SECOND * (number + 1), ppm=ppm)
+            machine.line = MachineClock(cluster.sim, offset=SECOND * (number + 1), ppm=ppm)
             cluster.start(number)
         await cluster.ready()
         await cluster.wait_until(lambda: bool(ledger.writes), 5.0, "the task runs")

@@ -68,9 +68,9 @@ def test_a_lock_with_the_shortest_ttl_survives_lost_messages_and_an_election(
         owner = (cluster.leader() + 1) % 3
         async with cluster[owner].sync.lock("ledger", ttl=ttl) as lease:
             await cluster.sleep(20 * ttl)
-            cluster.weather(loss=loss)
+            cluster.set_fault_profile(loss=loss)
             await cluster.sleep(20 * ttl)
-            cluster.weather()
+            cluster.set_fault_profile()
             cluster.crash(cluster.leader(), silent=True)
             await cluster.sleep(5 * ttl)
             lease.check()

@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families as read_plai
 
 from microos.metrics import Counter, Registry
 from microos.metrics._prometheus import OPENMETRICS, PLAIN, text_of
-from microos.metrics._statsd import Encoder
+from microos.metrics._statsd import StatsdEncoder
 
 NAMES = ("city", "kind", "shop", "zone")
 
@@ -43,7 +43,7 @@ def test_any_order_gives_one_series_and_any_value_keeps_the_format(
         ("dogstatsd", rf"orders:\d\|c\|#city:{tag},kind:{tag},shop:{tag},zone:{tag}"),
         ("telegraf", rf"orders,city={part},kind={part},shop={part},zone={part}:\d\|c"),
     ):
-        (line,) = Encoder(dialect, "").lines(families)  # type: ignore[arg-type]
+        (line,) = StatsdEncoder(dialect, "").lines(families)  # type: ignore[arg-type]
         assert re.fullmatch(form, line), line
 
 

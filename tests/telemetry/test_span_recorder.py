@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 import microos
 from microos._base import limits
 from microos._telemetry.span import Span
-from microos._telemetry.span_recorder import BLOCK, Recorder, current_span, recorders
-from microos._telemetry.trace_context import Parent
+from microos._telemetry.span_recorder import BLOCK, SpanRecorder, current_span, recorders
+from microos._telemetry.trace_context import RemoteParent
 from microos.errors import RejectedError
 from microos.trace._tree import span_tree
 from tests.spans import new_recorder
@@ -35,9 +35,9 @@ def test_the_share_of_sampled_traces_is_right(share: float) -> None:
     assert abs(sampled - share * count) <= 3 * sqrt(count * share * (1 - share))
 
 
-def end_within(recorder: Recorder, *, is_sampled: bool, error: Exception | None = None) -> None:
+def end_within(recorder: SpanRecorder, *, is_sampled: bool, error: Exception | None = None) -> None:
     """End a handler whose caller has decided whether its trace is sampled."""
-    caller = Parent(bytes(15) + b"\1", 1, is_sampled)
+    caller = RemoteParent(bytes(15) + b"\1", 1, is_sampled)
     recorder.received("handler", "shop.order", caller)._end(error)
 
 

@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import Address
-from microos.testing._sim.clock import Line, NodeClock
+from microos.testing._sim.clock import MachineClock, NodeClock
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.memory_network import WINDOW, MemoryHost, MemoryNetwork, MemoryStream
-from microos.testing._sim.network import SimulatedNetwork, Weather
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.network import FaultProfile, SimulatedNetwork
+from microos.testing._sim.simulation import SECOND, Simulation
 
 ADDRESS = Address("10.0.0.2", 7000)
 
@@ -22,17 +22,17 @@ ADDRESS = Address("10.0.0.2", 7000)
 class Pair:
     """Two hosts, connected by a simulated network."""
 
-    def __init__(self, seed: int = 1, weather: Weather | None = None) -> None:
-        self.world = World(seed)
-        self.rules = SimulatedNetwork(self.world, weather or Weather())
+    def __init__(self, seed: int = 1, fault_profile: FaultProfile | None = None) -> None:
+        self.sim = Simulation(seed)
+        self.rules = SimulatedNetwork(self.sim, fault_profile or FaultProfile())
         hub = MemoryNetwork(self.rules)
         self.a: MemoryHost = hub.host("a", ip="10.0.0.1")
         self.b: MemoryHost = hub.host("b", ip="10.0.0.2")
-        self.clock = NodeClock(Line(self.world), _call)
+        self.clock = NodeClock(MachineClock(self.sim), _call)
 
     def run(self, main: Callable[[Pair], Awaitable[None]]) -> None:
-        simulate(self.world, lambda: main(self))
-        assert self.world.failure is None, self.world.failure
+        simulate(self.sim, lambda: main(self))
+        assert self.sim.failure is None, self.sim.failure
 
     async def connect(self) -> tuple[MemoryStream, MemoryStream]:
         listener = await self.b.listen(ADDRESS)
@@ -61,8 +61,8 @@ def test_stream_delivers_bytes_once_and_in_order_despite_loss_and_cuts(
 
     async def main(pair: Pair) -> None:
         ours, theirs = await pair.connect()
-        pair.world.after(SECOND // 1000, pair.cut)
-        pair.world.after(SECOND, pair.mend)
+        pair.sim.after(SECOND // 1000, pair.cut)
+        pair.sim.after(SECOND, pair.mend)
 
         async def write() -> None:
             for i, size in enumerate(sizes):
@@ -74,7 +74,7 @@ def test_stream_delivers_bytes_once_and_in_order_despite_loss_and_cuts(
             while data := await theirs.receive_some(8000):
                 got.extend(data)
 
-    Pair(seed, Weather(latency_mean_ns=SECOND // 100, loss_ppm=200_000)).run(main)
+    Pair(seed, FaultProfile(latency_mean_ns=SECOND // 100, loss_ppm=200_000)).run(main)
 
     assert bytes(got) == sent
 
@@ -109,7 +109,7 @@ def test_dial_succeeds_once_the_link_is_restored() -> None:
     async def main(pair: Pair) -> None:
         await pair.b.listen(ADDRESS)
         pair.cut()
-        pair.world.after(2 * SECOND, pair.mend)
+        pair.sim.after(2 * SECOND, pair.mend)
         await pair.a.dial(ADDRESS)
         assert 2.0 < pair.clock.now() < 5.0
 
@@ -191,7 +191,9 @@ def test_address_in_use_raises_os_error_and_port_0_selects_a_free_port() -> None
 
 def test_loss_and_duplication_depend_only_on_the_seed() -> None:
     def copies(seed: int) -> list[int]:
-        rules = SimulatedNetwork(World(seed), Weather(loss_ppm=200_000, duplication_ppm=200_000))
+        rules = SimulatedNetwork(
+            Simulation(seed), FaultProfile(loss_ppm=200_000, duplication_ppm=200_000)
+        )
         return [len(rules.datagram("a", "b", b"x")) for _ in range(1000)]
 
     assert copies(1) == copies(1) != copies(2)

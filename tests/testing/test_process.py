@@ -10,27 +10,32 @@ import trio
 
 from microos._base.clock import Clock
 from microos._base.types import Address
-from microos.testing._sim.clock import Line
+from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.memory_network import MemoryNetwork
-from microos.testing._sim.network import SimulatedNetwork, Weather
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.network import FaultProfile, SimulatedNetwork
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import SECOND, Simulation
 
-Main = Callable[[Process], Awaitable[None]]
+Main = Callable[[SimulatedProcess], Awaitable[None]]
 
 
 def simulated(
-    main: Main, faults: Callable[[World, Process], None] | None = None, *, ppm: int = 0
-) -> World:
+    main: Main,
+    faults: Callable[[Simulation, SimulatedProcess], None] | None = None,
+    *,
+    ppm: int = 0,
+) -> Simulation:
     """Run one process, with scheduled faults if any; return its world."""
-    world = World(1)
-    hub = MemoryNetwork(SimulatedNetwork(world, Weather()))
-    process = Process(world, "n0", 1, line=Line(world, ppm=ppm), hub=hub, ip="10.0.0.1")
+    sim = Simulation(1)
+    hub = MemoryNetwork(SimulatedNetwork(sim, FaultProfile()))
+    process = SimulatedProcess(
+        sim, "n0", 1, line=MachineClock(sim, ppm=ppm), hub=hub, ip="10.0.0.1"
+    )
     if faults is not None:
-        faults(world, process)
-    simulate(world, lambda: process.run(main))
-    return world
+        faults(sim, process)
+    simulate(sim, lambda: process.run(main))
+    return sim
 
 
 def set_timers(clock: Clock, seen: list[float], *after: float) -> None:
@@ -41,7 +46,7 @@ def set_timers(clock: Clock, seen: list[float], *after: float) -> None:
 def test_timers_fire_in_order_of_time() -> None:
     seen: list[float] = []
 
-    async def main(process: Process) -> None:
+    async def main(process: SimulatedProcess) -> None:
         set_timers(process.clock, seen, 3.0, 1.0, 2.0)
         await process.clock.sleep_until(10.0)
 
@@ -52,7 +57,7 @@ def test_timers_fire_in_order_of_time() -> None:
 def test_cancelled_and_infinite_timers_never_fire() -> None:
     seen: list[float] = []
 
-    async def main(process: Process) -> None:
+    async def main(process: SimulatedProcess) -> None:
         process.clock.call_at(1.0, lambda: seen.append(1.0))()
         process.clock.call_at(inf, lambda: seen.append(inf))()
         await process.clock.sleep_until(5.0)
@@ -65,7 +70,7 @@ def test_cancelled_and_infinite_timers_never_fire() -> None:
 def test_timeout_cancels_its_block_on_time() -> None:
     times: list[float] = []
 
-    async def main(process: Process) -> None:
+    async def main(process: SimulatedProcess) -> None:
         with process.clock.timeout_at(2.5) as scope:
             await trio.sleep_forever()
         assert scope.cancelled_caught
@@ -75,26 +80,26 @@ def test_timeout_cancels_its_block_on_time() -> None:
     assert times == [2.5]
 
 
-def test_fast_clock_sleeps_for_less_world_time() -> None:
-    async def main(process: Process) -> None:
+def test_fast_clock_sleeps_for_less_simulated_time() -> None:
+    async def main(process: SimulatedProcess) -> None:
         await process.clock.sleep_until(10.0)
 
-    world = simulated(main, ppm=100_000)
+    sim = simulated(main, ppm=100_000)
 
-    assert world.now == pytest.approx(10 * SECOND / 1.1, abs=2)
+    assert sim.now == pytest.approx(10 * SECOND / 1.1, abs=2)
 
 
 def test_paused_process_gets_all_timers_when_it_resumes() -> None:
     seen: list[float] = []
 
-    async def main(process: Process) -> None:
+    async def main(process: SimulatedProcess) -> None:
         set_timers(process.clock, seen, 1.0, 2.0)
         await process.clock.sleep_until(3.0)
         seen.append(process.clock.now())
 
-    def pause(world: World, process: Process) -> None:
-        world.at(SECOND // 2, process.gate.pause)
-        world.at(9 * SECOND, process.gate.resume)
+    def pause(sim: Simulation, process: SimulatedProcess) -> None:
+        sim.at(SECOND // 2, process.gate.pause)
+        sim.at(9 * SECOND, process.gate.resume)
 
     assert simulated(main, pause).failure is None
     assert seen == [9.0, 9.0, 9.0]
@@ -103,7 +108,7 @@ def test_paused_process_gets_all_timers_when_it_resumes() -> None:
 def test_crashed_process_runs_its_clean_up_without_output() -> None:
     seen: list[str] = []
 
-    async def main(process: Process) -> None:
+    async def main(process: SimulatedProcess) -> None:
         udp = await process.network.udp(Address("", 1))
         try:
             await trio.sleep_forever()
@@ -113,40 +118,40 @@ def test_crashed_process_runs_its_clean_up_without_output() -> None:
                 await trio.sleep_forever()
             seen.append("cleaned up")
 
-    world = simulated(main, lambda w, p: void(w.at(SECOND, p.crash)))
+    sim = simulated(main, lambda w, p: void(w.at(SECOND, p.crash)))
 
-    assert (seen, world.failure, world.now) == (["cleaned up"], None, 5 * SECOND)
+    assert (seen, sim.failure, sim.now) == (["cleaned up"], None, 5 * SECOND)
 
 
-def test_tasks_that_do_not_end_after_a_crash_fail_the_world() -> None:
-    async def main(process: Process) -> None:
+def test_tasks_that_do_not_end_after_a_crash_fail_the_run() -> None:
+    async def main(process: SimulatedProcess) -> None:
         with trio.CancelScope(shield=True):
             await process.clock.sleep_until(60.0)
 
-    world = simulated(main, lambda w, p: void(w.at(SECOND, p.crash)))
+    sim = simulated(main, lambda w, p: void(w.at(SECOND, p.crash)))
 
-    assert world.failure is not None
-    assert "still run" in world.failure.detail
+    assert sim.failure is not None
+    assert "still run" in sim.failure.detail
 
 
-def test_unhandled_exception_of_a_node_fails_the_world() -> None:
-    async def main(process: Process) -> None:
+def test_unhandled_exception_of_a_node_fails_the_run() -> None:
+    async def main(process: SimulatedProcess) -> None:
         raise KeyError("lost")
 
-    world = simulated(main)
+    sim = simulated(main)
 
-    assert world.failure is not None
-    assert (world.failure.kind, world.failure.invariant) == ("exception", "n0")
+    assert sim.failure is not None
+    assert (sim.failure.kind, sim.failure.invariant) == ("exception", "n0")
 
 
-def test_deadlock_fails_the_world() -> None:
-    async def main(process: Process) -> None:
+def test_deadlock_fails_the_run() -> None:
+    async def main(process: SimulatedProcess) -> None:
         await trio.sleep_forever()
 
-    world = simulated(main)
+    sim = simulated(main)
 
-    assert world.failure is not None
-    assert world.failure.invariant == "deadlock"
+    assert sim.failure is not None
+    assert sim.failure.invariant == "deadlock"
 
 
 def void(_: object) -> None:

@@ -13,9 +13,9 @@ import pytest
 import trio
 import trio._core._run as internals
 
-from microos.testing._sim.clock import WorldClock
+from microos.testing._sim.clock import SimulationClock
 from microos.testing._sim.loop import simulate
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.simulation import SECOND, Simulation
 
 ROOT = Path(__file__).parents[1]
 
@@ -45,7 +45,7 @@ async def reference(seen: list[str]) -> None:
 
 def digest(seed: int) -> str:
     seen: list[str] = []
-    simulate(World(seed), lambda: reference(seen))
+    simulate(Simulation(seed), lambda: reference(seen))
     return hashlib.sha256("\n".join(seen).encode()).hexdigest()
 
 
@@ -85,12 +85,12 @@ def test_task_order_varies_without_the_seeded_shuffle() -> None:
 
 
 def test_clock_is_queried_only_when_no_task_is_runnable() -> None:
-    world = World(1)
-    clock = WorldClock(world)
+    sim = Simulation(1)
+    clock = SimulationClock(sim)
     asked: list[int] = []
 
     async def main() -> None:
-        world.at(SECOND, clock.scope.cancel)
+        sim.at(SECOND, clock.scope.cancel)
         before = clock.asked
         for _ in range(50):
             await trio.lowlevel.checkpoint()
@@ -101,7 +101,7 @@ def test_clock_is_queried_only_when_no_task_is_runnable() -> None:
     trio.run(main, clock=clock)
 
     assert asked == [0]
-    assert world.now == SECOND
+    assert sim.now == SECOND
 
 
 if __name__ == "__main__":

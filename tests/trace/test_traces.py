@@ -11,7 +11,7 @@ import trio
 
 import microos
 from microos._telemetry.span import Span
-from microos._telemetry.trace_context import Parent
+from microos._telemetry.trace_context import RemoteParent
 from microos.errors import RemoteError, UncertainError
 from microos.service._service import Service
 from microos.settings import Settings
@@ -305,7 +305,7 @@ def test_a_trace_that_goes_on_is_stored_meanwhile() -> None:
         await cluster[3].wait_ready()
         recorders = [node._kernel.telemetry.recorder for node in cluster.nodes]
         worker = recorders[0].span("span", "worker")
-        caller = Parent(worker._trace.id, worker._id, is_sampled=False)
+        caller = RemoteParent(worker._trace.id, worker._id, is_sampled=False)
         for number in range(50):  # Every node asks for it in turn.
             with suppress(OSError), recorders[number % 5].received("span", "job", caller):
                 raise OSError("the disk is full")

@@ -10,7 +10,7 @@ from flask import Flask
 from starlette.testclient import TestClient
 
 from microos import trace
-from microos._telemetry.span_recorder import Recorder, own_work, recorders
+from microos._telemetry.span_recorder import SpanRecorder, own_work, recorders
 from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware
 from tests.spans import new_recorder
 
@@ -18,20 +18,20 @@ PARENT = {"traceparent": f"00-{'12' * 16}-{'34' * 8}-01"}
 
 
 @pytest.fixture
-def recorder() -> Iterator[Recorder]:
+def recorder() -> Iterator[SpanRecorder]:
     recorder = new_recorder()
     recorders.append(recorder)
     yield recorder
     recorders.remove(recorder)
 
 
-def recorded(recorder: Recorder) -> list[tuple[str, str, dict[str, object]]]:
+def recorded(recorder: SpanRecorder) -> list[tuple[str, str, dict[str, object]]]:
     spans = recorder.read(["12" * 16])
     assert {(span.kind, span.parent) for span in spans} == {("server", "34" * 8)}
     return [(span.name, span.error, span.fields) for span in spans]
 
 
-def test_requests_to_fastapi_are_spans(recorder: Recorder) -> None:
+def test_requests_to_fastapi_are_spans(recorder: SpanRecorder) -> None:
     app = FastAPI()
     app.add_middleware(AsgiTracingMiddleware)
 
@@ -52,7 +52,7 @@ def test_requests_to_fastapi_are_spans(recorder: Recorder) -> None:
     ]
 
 
-def test_requests_for_own_work_are_not_listed(recorder: Recorder) -> None:
+def test_requests_for_own_work_are_not_listed(recorder: SpanRecorder) -> None:
     app = FastAPI()
     app.add_middleware(AsgiTracingMiddleware)
 
@@ -67,7 +67,7 @@ def test_requests_for_own_work_are_not_listed(recorder: Recorder) -> None:
     assert recorder.first_spans(lambda span: True, 10) == []
 
 
-def test_requests_to_flask_are_spans(recorder: Recorder) -> None:
+def test_requests_to_flask_are_spans(recorder: SpanRecorder) -> None:
     app = Flask("shop")
     app.wsgi_app = WsgiTracingMiddleware(app.wsgi_app)  # type: ignore[method-assign, assignment]
 

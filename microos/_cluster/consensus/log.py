@@ -21,7 +21,7 @@ from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.statistics import names_of
 from microos._cluster.telemetry import NodeTelemetry
-from microos._telemetry.durations import Durations
+from microos._telemetry.durations import SpanDurations
 from microos.errors import NoQuorumError, UnavailableError
 from microos.raft.entry import Configuration
 from microos.raft.machine import TypedMachine
@@ -50,7 +50,7 @@ class ReplicatedLog:
         self._recorder = telemetry.recorder
         self._members = members
         self._explain = explain
-        self._commits = Durations(
+        self._commits = SpanDurations(
             telemetry.metrics,
             "microos_commit_duration_seconds",
             "Time to commit a change of config, locks or the ring.",

@@ -1,6 +1,6 @@
 """Virtual time: the clock that drives trio, and the drifting clock of each simulated node.
 
-`WorldClock` advances the world. Trio calls `deadline_to_sleep_time` only when no task is
+`SimulationClock` advances the world. Trio calls `deadline_to_sleep_time` only when no task is
 runnable. At that moment the clock runs all events of the earliest instant. These events
 reschedule tasks, and trio continues. This needs no task per packet (measured: 7.5 µs per
 packet against 32 µs with a task).
@@ -23,7 +23,7 @@ from math import inf
 import trio
 
 from microos._base.callbacks import do_nothing
-from microos.testing._sim.world import SECOND, TIME_MAX, Timer, World, instant
+from microos.testing._sim.simulation import SECOND, TIME_MAX, Simulation, SimulationTimer, instant
 
 MILLION = 1_000_000
 WALL_BASE = 1_700_000_000
@@ -32,11 +32,11 @@ WALL_BASE = 1_700_000_000
 Gate = Callable[[Callable[[], object]], None]
 
 
-class WorldClock(trio.abc.Clock):
+class SimulationClock(trio.abc.Clock):
     """Trio's clock: shows world time and advances it by running the world's events."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
         self.scope = trio.CancelScope()
         """Entered by the main task; cancelled when the world fails."""
         self.describe_blocked: Callable[[], str] = str
@@ -50,7 +50,7 @@ class WorldClock(trio.abc.Clock):
         pass
 
     def current_time(self) -> float:
-        return self._world.now / 1e9
+        return self._sim.now / 1e9
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         """Advance to the earliest event or deadline and return 0.
@@ -62,36 +62,36 @@ class WorldClock(trio.abc.Clock):
         self.asked += 1
         if self.main_ended:
             return 0.0
-        world = self._world
-        if world.failure is not None and world.now > world.failure.at_ns + 10 * SECOND:
+        sim = self._sim
+        if sim.failure is not None and sim.now > sim.failure.at_ns + 10 * SECOND:
             raise RuntimeError(
                 f"tasks still run 10 s after the world failed: {self.describe_blocked()}"
             )
         try:
             self._step(deadline)
         except Exception:
-            world.fail("simulator", "exception", traceback.format_exc())
-        if world.failure is not None:
+            sim.fail("simulator", "exception", traceback.format_exc())
+        if sim.failure is not None:
             self.scope.cancel()
         return 0.0
 
     def _step(self, deadline: float) -> None:
-        world = self._world
-        due = world.next()
-        native = None if deadline == inf else max(world.now, instant(deadline))
+        sim = self._sim
+        due = sim.next()
+        native = None if deadline == inf else max(sim.now, instant(deadline))
         if due is not None and (native is None or due <= native):
-            world.run_instant()
+            sim.run_instant()
         elif native is not None:
-            world.advance(native)
-        elif world.failure is None:
-            world.fail(
+            sim.advance(native)
+        elif sim.failure is None:
+            sim.fail(
                 "liveness", "deadlock", f"no task can ever run again: {self.describe_blocked()}"
             )
         else:
-            world.advance(world.now + SECOND)
+            sim.advance(sim.now + SECOND)
 
 
-class Line:
+class MachineClock:
     """The clock of one machine, a linear function of world time. Restarts do not change it.
 
     Args:
@@ -99,10 +99,10 @@ class Line:
         ppm: Drift in parts per million; positive runs fast. Range ±200_000.
     """
 
-    def __init__(self, world: World, *, offset: int = 0, ppm: int = 0) -> None:
+    def __init__(self, sim: Simulation, *, offset: int = 0, ppm: int = 0) -> None:
         assert abs(ppm) <= MILLION // 5
         assert 0 <= offset < TIME_MAX // 2
-        self.world = world
+        self.sim = sim
         self.wall_offset = 0
         """Sum of all jumps of the wall clock [ns]."""
         self._offset = offset
@@ -116,10 +116,10 @@ class Line:
         return self.local(time) / 1e9
 
     def now(self) -> float:
-        return self.local(self.world.now) / 1e9
+        return self.local(self.sim.now) / 1e9
 
     def wall(self) -> float:
-        return (WALL_BASE * SECOND + self.local(self.world.now) + self.wall_offset) / 1e9
+        return (WALL_BASE * SECOND + self.local(self.sim.now) + self.wall_offset) / 1e9
 
     def when(self, at: float) -> int:
         """Return the first world time at which `now()` is at least `at` [ns]."""
@@ -136,9 +136,9 @@ class Line:
 class NodeClock:
     """The `Clock` of one process. Its timers fire through the process's gate."""
 
-    def __init__(self, line: Line, gate: Gate) -> None:
+    def __init__(self, line: MachineClock, gate: Gate) -> None:
         self._line = line
-        self._world = line.world
+        self._sim = line.sim
         self._gate = gate
         self._never = line.now_at(TIME_MAX - 1)
 
@@ -176,8 +176,8 @@ class NodeClock:
     def call_at(self, at: float, fn: Callable[[], object]) -> Callable[[], None]:
         if at >= self._never:
             return do_nothing
-        alarm = Timer(fn)  # It can be cancelled even while the gate holds it back.
-        timer = self._world.at(self._line.when(at), lambda: self._gate(alarm.fire))
+        alarm = SimulationTimer(fn)  # It can be cancelled even while the gate holds it back.
+        timer = self._sim.at(self._line.when(at), lambda: self._gate(alarm.fire))
 
         def undo() -> None:
             timer.cancel()

@@ -23,13 +23,13 @@ from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.testing._sim.clock import Line
+from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.machine import PORT, NodeMachine
 from microos.testing._sim.memory_network import MemoryNetwork
-from microos.testing._sim.network import Breakage, SimulatedNetwork, Weather
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import MILLISECOND, SECOND, World, exponential
+from microos.testing._sim.network import Breakage, FaultProfile, SimulatedNetwork
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential
 
 DISTANCE = 40 * MILLISECOND
 """Added to the latency between regions, in each direction [ns]."""
@@ -41,7 +41,7 @@ SCENARIO_TIMEOUT = 600.0
 """A scenario fails if it runs longer than this [s of world time]."""
 
 
-class Wires(SimulatedNetwork):
+class ObservableNetwork(SimulatedNetwork):
     """A simulated network whose packets can be observed.
 
     Args:
@@ -49,8 +49,10 @@ class Wires(SimulatedNetwork):
             their sizes. So the trace records sizes only, and the world can still be replayed.
     """
 
-    def __init__(self, world: World, weather: Weather, *, sealed: bool = False) -> None:
-        super().__init__(world, weather)
+    def __init__(
+        self, sim: Simulation, fault_profile: FaultProfile, *, sealed: bool = False
+    ) -> None:
+        super().__init__(sim, fault_profile)
         self._sealed = sealed
         self.taps: dict[str, Callable[[str, str, str, bytes], None]] = {}
         """Called with the kind, the sender, the receiver and the data of each delivered packet."""
@@ -66,8 +68,8 @@ class ClusterMachine(NodeMachine):
     """A machine of a `Cluster`."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
-        line = Line(cluster._world, offset=(number + 1) * SECOND)
-        super().__init__(cluster._world, number, line)
+        line = MachineClock(cluster._sim, offset=(number + 1) * SECOND)
+        super().__init__(cluster._sim, number, line)
         self.cluster = cluster
         self.sync_ns = cluster._sync_ns
         """Mean duration of an fsync [ns]."""
@@ -95,13 +97,13 @@ class ClusterMachine(NodeMachine):
         return replace(settings, **{**own, **self.changes})
 
     def observe(self, boot: int, source: str, what: object) -> None:
-        world = self.cluster._world
+        sim = self.cluster._sim
         kind = type(what).__name__
-        world.sometimes(f"{source}.{kind}")
-        world.trace("note", self.name, kind)
+        sim.sometimes(f"{source}.{kind}")
+        sim.trace("note", self.name, kind)
         self.cluster._record(self.number, boot, source, what)
 
-    async def live(self, process: Process) -> None:
+    async def live(self, process: SimulatedProcess) -> None:
         """Run a node until `stop` is set or the process is killed."""
         runtime = self.runtime(process, partial(self.observe, process.boot))
         cluster = self.cluster
@@ -128,7 +130,7 @@ class Cluster:
         seed: int = 0,
         settings: Settings | None = None,
         seeds: int = 3,
-        weather: Weather | None = None,
+        fault_profile: FaultProfile | None = None,
         sync_ns: int = MILLISECOND,
         first: int | None = None,
         services: Callable[[int], Sequence[Service]] = lambda _: (),
@@ -151,7 +153,7 @@ class Cluster:
             platform_events: Whether the nodes publish events such as `microos.member.died`.
             zones: The zone of each machine. Its regions are `DISTANCE` apart.
         """
-        self._world = World(seed)
+        self._sim = Simulation(seed)
         settings = settings or Settings.local()
         self.settings = settings.replace(event={"platform": platform_events})
         """The settings that all nodes share."""
@@ -160,7 +162,9 @@ class Cluster:
         self._middleware = middleware
         self._zones = zones
         sealed = self.settings.secret is not None or self.settings._uses_tokens
-        self._rules = Wires(self._world, weather or Weather(rare=False), sealed=sealed)
+        self._rules = ObservableNetwork(
+            self._sim, fault_profile or FaultProfile(rare=False), sealed=sealed
+        )
         self._hub = MemoryNetwork(self._rules)
         self._machines = [ClusterMachine(self, number) for number in range(nodes)]
         self._rules.separate({f"n{number}": zone for number, zone in enumerate(zones)}, DISTANCE)
@@ -182,18 +186,18 @@ class Cluster:
             AssertionError: A node failed, or the scenario took longer than `within`
                 [s of world time].
         """
-        self._world.at(int(within * SECOND), lambda: self._too_long(within))
-        simulate(self._world, lambda: self._main(scenario))
+        self._sim.at(int(within * SECOND), lambda: self._too_long(within))
+        simulate(self._sim, lambda: self._main(scenario))
         if self._error is not None:
             raise self._error
-        if self._world.failure is not None:
-            raise AssertionError(f"seed {self._world.seed}: {self._world.failure}")
+        if self._sim.failure is not None:
+            raise AssertionError(f"seed {self._sim.seed}: {self._sim.failure}")
 
     def _record(self, number: int, boot: int, source: str, what: object) -> None:
         """Receive an observation of a node. The checkers of microos's own tests override this."""
 
     def _too_long(self, within: float) -> None:
-        self._world.fail("liveness", "scenario", f"the scenario did not end within {within:g} s")
+        self._sim.fail("liveness", "scenario", f"the scenario did not end within {within:g} s")
 
     async def _main(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
@@ -225,7 +229,7 @@ class Cluster:
     @property
     def now(self) -> float:
         """World time [s]."""
-        return self._world.now / SECOND
+        return self._sim.now / SECOND
 
     def start_soon(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a task beside the scenario."""
@@ -235,7 +239,7 @@ class Cluster:
     async def sleep(self, seconds: float) -> None:
         """Sleep in world time [s]."""
         lot = trio.lowlevel.ParkingLot()
-        timer = self._world.at(self._world.now + int(seconds * SECOND), lot.unpark_all)
+        timer = self._sim.at(self._sim.now + int(seconds * SECOND), lot.unpark_all)
         try:
             await lot.park()
         finally:
@@ -275,7 +279,7 @@ class Cluster:
     @property
     def seed(self) -> int:
         """The seed that determines this run."""
-        return self._world.seed
+        return self._sim.seed
 
     def leader(self) -> int:
         """Return the machine number of the Raft leader.
@@ -304,7 +308,7 @@ class Cluster:
         assert machine.process is not None
         machine.process.crash(silent=silent)
         if power:
-            machine.platter.crash(self._world.random(f"{machine.name}/{machine.boot}/crash"))
+            machine.platter.crash(self._sim.random(f"{machine.name}/{machine.boot}/crash"))
         else:
             machine.platter.kill()
 
@@ -369,11 +373,11 @@ class Cluster:
     def heal(self) -> None:
         """Restore all cut links."""
         self._hub.rejected.clear()
-        self._rules.calm(self._rules.weather)
+        self._rules.calm(self._rules.fault_profile)
 
-    def weather(self, *, loss: float = 0.0, latency: float = 0.001) -> None:
+    def set_fault_profile(self, *, loss: float = 0.0, latency: float = 0.001) -> None:
         """Set the packet loss (0 to 1) and the mean one-way latency [s] of every link."""
-        self._rules.weather = Weather(
+        self._rules.fault_profile = FaultProfile(
             loss_ppm=int(loss * 1_000_000), latency_mean_ns=int(latency * SECOND), rare=False
         )
 
@@ -409,7 +413,7 @@ class Cluster:
         process = self._machines[number].process
         assert process is not None
         process.gate.pause()
-        self._world.at(self._world.now + int(seconds * SECOND), process.gate.resume)
+        self._sim.at(self._sim.now + int(seconds * SECOND), process.gate.resume)
 
     def shift_wall_clock(self, number: int, seconds: float) -> None:
         """Move the wall clock of a machine by `seconds`."""

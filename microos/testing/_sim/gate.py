@@ -10,19 +10,19 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 
 
 class Gate:
     """Delivers, delays, holds back or drops the wake-ups of one process."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, sim: Simulation) -> None:
         self.dead = False
         self.paused = False
-        self.undisturbed_ns = world.now
+        self.undisturbed_ns = sim.now
         """Begin of the time in which no fault has held back or delayed a wake-up [ns]."""
         self._delay = 0
-        self._world = world
+        self._sim = sim
         self._waiting: deque[tuple[Callable[[], object], bool]] = deque()
 
     def __call__(self, fn: Callable[[], object]) -> None:
@@ -41,7 +41,7 @@ class Gate:
         if self.paused:
             self._waiting.append((fn, timer))
         elif self._delay:
-            self._world.after(self._delay, lambda: self._late(fn, timer))
+            self._sim.after(self._delay, lambda: self._late(fn, timer))
         else:
             fn()
 
@@ -54,7 +54,7 @@ class Gate:
     def slow(self, delay: int) -> None:
         """Delay every wake-up from now on, to simulate an overloaded process [ns]."""
         self._delay = delay
-        self.undisturbed_ns = self._world.now
+        self.undisturbed_ns = self._sim.now
 
     def pause(self) -> None:
         self.paused = not self.dead
@@ -62,7 +62,7 @@ class Gate:
     def resume(self) -> None:
         """Deliver the wake-ups held back by the pause, in order."""
         self.paused = False
-        self.undisturbed_ns = self._world.now
+        self.undisturbed_ns = self._sim.now
         while self._waiting and not self.paused:
             fn, timer = self._waiting.popleft()
             if timer or not self.dead:

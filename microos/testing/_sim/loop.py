@@ -7,28 +7,28 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from microos.testing._sim.clock import WorldClock
+from microos.testing._sim.clock import SimulationClock
 from microos.testing._sim.schedule import repeatable
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 
 
-class Steps(trio.abc.Instrument):
+class StepTracer(trio.abc.Instrument):
     """Adds every task step to the world's trace."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._world.trace("step", task.name)
+        self._sim.trace("step", task.name)
 
 
-def simulate(world: World, main: Callable[[], Awaitable[None]]) -> None:
+def simulate(sim: Simulation, main: Callable[[], Awaitable[None]]) -> None:
     """Run `main` on virtual time until it returns or the world fails.
 
     Effects: disables garbage collection meanwhile. Finalizers run at times that a replay cannot
     repeat.
     """
-    clock = WorldClock(world)
+    clock = SimulationClock(sim)
     clock.describe_blocked = _blocked
 
     async def guarded() -> None:
@@ -41,11 +41,11 @@ def simulate(world: World, main: Callable[[], Awaitable[None]]) -> None:
     collecting = gc.isenabled()
     gc.disable()
     try:
-        with repeatable(str(world.seed)):
-            trio.run(guarded, clock=clock, instruments=[Steps(world)])
+        with repeatable(str(sim.seed)):
+            trio.run(guarded, clock=clock, instruments=[StepTracer(sim)])
     except (Exception, trio.TrioInternalError) as error:
-        if world.failure is None:
-            world.fail("simulator", "run", repr(error))
+        if sim.failure is None:
+            sim.fail("simulator", "run", repr(error))
     finally:
         if collecting:
             gc.enable()

@@ -10,31 +10,31 @@ import trio
 from microos._cluster.runtime import Runtime
 from microos._node.node import Node
 from microos._storage.memory import MemoryDisk
-from microos.testing._sim.clock import Line
+from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.gate import Gate
 from microos.testing._sim.memory_network import MemoryNetwork
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import MILLISECOND, World
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import MILLISECOND, Simulation
 
 PORT = 7946
 STALL_STEP = 10 * MILLISECOND
 
 
-class Machine:
+class SimulatedMachine:
     """A machine of either layer, on which one process runs at a time.
 
     Args:
         line: The clock of the machine.
     """
 
-    def __init__(self, world: World, number: int, line: Line) -> None:
-        self.world = world
+    def __init__(self, sim: Simulation, number: int, line: MachineClock) -> None:
+        self.sim = sim
         self.number = number
         self.name = f"n{number}"
         self.line = line
         self.platter = MemoryDisk()
         self.boot = 0
-        self.gate = Gate(world)
+        self.gate = Gate(sim)
         """The gate of the current process."""
         self.gate.dead = True
         self.stalled = False
@@ -43,7 +43,7 @@ class Machine:
         """An fsync has failed, so the current process will end."""
         self.is_faulty = False
         """Its processes send nonsense at times (`tests/sim/faulty_member.py`)."""
-        self.chance = world.random(f"{self.name}/disk")
+        self.chance = sim.random(f"{self.name}/disk")
 
     @property
     def running(self) -> bool:
@@ -59,7 +59,7 @@ class Machine:
         if self.sync_fails:
             self.fsync_failed = True
             raise OSError(errno.EIO, "input/output error", name)
-        self.world.trace("sync", self.name, name)
+        self.sim.trace("sync", self.name, name)
 
     def sync_time(self) -> int:
         """Return the duration of the fsync that begins now [ns]."""
@@ -70,30 +70,30 @@ class Machine:
         raise NotImplementedError
 
 
-class NodeMachine(Machine):
+class NodeMachine(SimulatedMachine):
     """A machine that runs whole nodes under trio."""
 
-    process_type = Process
+    process_type = SimulatedProcess
 
-    def __init__(self, world: World, number: int, line: Line) -> None:
-        super().__init__(world, number, line)
+    def __init__(self, sim: Simulation, number: int, line: MachineClock) -> None:
+        super().__init__(sim, number, line)
         self.ip = f"10.0.0.{number + 1}"
-        self.process: Process | None = None
+        self.process: SimulatedProcess | None = None
         self.node: Node | None = None
         """None until the current process has opened its node."""
 
-    def begin(self, hub: MemoryNetwork) -> Process:
+    def begin(self, hub: MemoryNetwork) -> SimulatedProcess:
         """Create the next process of this machine and return it."""
         self.boot += 1
         self.fsync_failed = False
         self.node = None
         self.process = self.process_type(
-            self.world, self.name, self.boot, line=self.line, hub=hub, ip=self.ip
+            self.sim, self.name, self.boot, line=self.line, hub=hub, ip=self.ip
         )
         self.gate = self.process.gate
         return self.process
 
-    def runtime(self, process: Process, observe: Callable[[str, object], None]) -> Runtime:
+    def runtime(self, process: SimulatedProcess, observe: Callable[[str, object], None]) -> Runtime:
         """Return the simulated runtime for a node in this process."""
         self.platter.before = self._before
         return Runtime(
@@ -107,5 +107,5 @@ class NodeMachine(Machine):
 
     async def wait(self, delay: int) -> None:
         lot, gate = trio.lowlevel.ParkingLot(), self.gate
-        self.world.after(delay, lambda: gate(lot.unpark_all))
+        self.sim.after(delay, lambda: gate(lot.unpark_all))
         await lot.park()

@@ -1,6 +1,6 @@
 """An in-memory network: datagrams and streams between simulated hosts in one process.
 
-`MemoryNetwork` knows which host listens at each address. `Rules` decide what happens to each
+`MemoryNetwork` knows which host listens at each address. `NetworkModel` decide what happens to each
 packet. They are passed in, so this module does not import the simulator.
 
     sender ──▶ rules: delay, if delivered ──▶ receiver's kernel ──▶ gate ──▶ its task
@@ -54,7 +54,7 @@ EPHEMERAL = 40_000
 DATAGRAMS_PER_READ = 64
 
 
-class Rules(Protocol):
+class NetworkModel(Protocol):
     """Decides what happens to packets. All times are integer nanoseconds."""
 
     def after(self, delay: int, fn: Callable[[], None]) -> None:
@@ -76,7 +76,7 @@ class Rules(Protocol):
 class MemoryNetwork:
     """The network between all hosts. `host()` returns the `Network` of one process."""
 
-    def __init__(self, rules: Rules) -> None:
+    def __init__(self, rules: NetworkModel) -> None:
         self.rules = rules
         self.names: dict[str, tuple[str, ...]] = {"localhost": ("127.0.0.1",)}
         """The host names that `resolve` knows."""

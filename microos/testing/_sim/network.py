@@ -15,7 +15,14 @@ import xxhash
 
 from microos._base.types import region_of
 from microos.testing._sim.memory_network import MemoryNetwork
-from microos.testing._sim.world import MILLISECOND, SECOND, U64, World, exponential, uniform
+from microos.testing._sim.simulation import (
+    MILLISECOND,
+    SECOND,
+    U64,
+    Simulation,
+    exponential,
+    uniform,
+)
 
 PPM = 1_000_000
 RARE_ONE_IN = 1000
@@ -31,7 +38,7 @@ Breakage = Literal["drop", "outbound", "inbound", "reset"]
 BREAKAGES: tuple[Breakage, ...] = get_args(Breakage)
 
 
-class Weather(msgspec.Struct):
+class FaultProfile(msgspec.Struct):
     """Latency, loss, duplication and corruption of all links."""
 
     latency_min_ns: int = MILLISECOND // 5
@@ -66,9 +73,9 @@ class SimulatedNetwork:
     Implements the `Rules` of `memory_network.py`. Layer `cores` uses it for its messages as well.
     """
 
-    def __init__(self, world: World, weather: Weather) -> None:
-        self.world = world
-        self.weather = weather
+    def __init__(self, sim: Simulation, fault_profile: FaultProfile) -> None:
+        self.sim = sim
+        self.fault_profile = fault_profile
         self.horizon = 0
         """Begin of the quiet tail [ns]. Packets sent earlier arrive by then at the latest."""
         self._distances: dict[tuple[str, str], int] = {}
@@ -122,16 +129,16 @@ class SimulatedNetwork:
         key = (sender, receiver)
         self._clogs[key] = max(until, self._clogs.get(key, 0))
 
-    def calm(self, weather: Weather) -> None:
-        """Remove all cuts and clogs, and use `weather` from now on."""
+    def calm(self, fault_profile: FaultProfile) -> None:
+        """Remove all cuts and clogs, and use `fault_profile` from now on."""
         self._cuts.clear()
         self._clogs.clear()
-        self.weather = weather
+        self.fault_profile = fault_profile
 
     # Rules.
 
     def after(self, delay: int, fn: Callable[[], None]) -> None:
-        self.world.after(delay, fn)
+        self.sim.after(delay, fn)
 
     def datagram(self, sender: str, receiver: str, data: bytes) -> Sequence[tuple[int, bytes]]:
         link = self._link(sender, receiver)
@@ -139,20 +146,23 @@ class SimulatedNetwork:
         link.datagrams = number + 1
         if self._cuts and (sender, receiver) in self._cuts:
             return ()
-        weather = self.weather
-        chance = self.world.chance
-        if weather.loss_ppm and chance(link.id, number, LOSS) % PPM < weather.loss_ppm:
+        fault_profile = self.fault_profile
+        chance = self.sim.chance
+        if fault_profile.loss_ppm and chance(link.id, number, LOSS) % PPM < fault_profile.loss_ppm:
             return ()
-        if weather.corruption_ppm and chance(link.id, number, FLIP) % PPM < weather.corruption_ppm:
+        if (
+            fault_profile.corruption_ppm
+            and chance(link.id, number, FLIP) % PPM < fault_profile.corruption_ppm
+        ):
             data = _flipped(data, chance(link.id, number, FLIP + 16))
         delay = self._delay(link, sender, receiver, 2 * number)
-        if weather.in_order:
-            link.arrives = max(self.world.now + delay, link.arrives)
-            delay = link.arrives - self.world.now
+        if fault_profile.in_order:
+            link.arrives = max(self.sim.now + delay, link.arrives)
+            delay = link.arrives - self.sim.now
         first = (delay, data)
         if (
-            weather.duplication_ppm
-            and chance(link.id, number, COPIES) % PPM < weather.duplication_ppm
+            fault_profile.duplication_ppm
+            and chance(link.id, number, COPIES) % PPM < fault_profile.duplication_ppm
         ):
             return first, (self._delay(link, sender, receiver, 2 * number + 1), data)
         return (first,)
@@ -164,8 +174,8 @@ class SimulatedNetwork:
         if self._cuts and (sender, receiver) in self._cuts:
             return None
         delay = self._delay(link, sender, receiver, 2 * number, 32)
-        loss = self.weather.loss_ppm
-        if loss and self.world.chance(link.id, number, LOSS + 32) % PPM < loss:
+        loss = self.fault_profile.loss_ppm
+        if loss and self.sim.chance(link.id, number, LOSS + 32) % PPM < loss:
             delay += 200 * MILLISECOND  # TCP retransmits the lost segment.
         return delay
 
@@ -173,37 +183,37 @@ class SimulatedNetwork:
         link = self._link(receiver, sender)
         number = link.segments
         link.segments = number + 1
-        bits = self.world.chance(link.id, number, CHUNK)
+        bits = self.sim.chance(link.id, number, CHUNK)
         if bits & 3 or size == 1:
             return size
         return uniform(bits, 1, size + 1)
 
     def delivered(self, kind: str, sender: str, receiver: str, data: bytes) -> None:
-        self.world.trace(kind, sender, receiver, data)
+        self.sim.trace(kind, sender, receiver, data)
 
     def _link(self, sender: str, receiver: str) -> _Link:
         link = self._links.get((sender, receiver))
         if link is None:
             id = xxhash.xxh3_64_intdigest(f"{sender}>{receiver}".encode())
-            bias = self.world.chance(id, 0, BIAS) % PPM
+            bias = self.sim.chance(id, 0, BIAS) % PPM
             link = self._links[sender, receiver] = _Link(id, bias)
         return link
 
     def _delay(self, link: _Link, sender: str, receiver: str, number: int, salt: int = 0) -> int:
-        weather = self.weather
-        bits = self.world.chance(link.id, number, LATENCY + salt)
-        delay = weather.latency_min_ns + exponential(bits, weather.latency_mean_ns)
-        if weather.bias:
+        fault_profile = self.fault_profile
+        bits = self.sim.chance(link.id, number, LATENCY + salt)
+        delay = fault_profile.latency_min_ns + exponential(bits, fault_profile.latency_mean_ns)
+        if fault_profile.bias:
             delay += delay * link.bias // PPM
-        if weather.rare and (bits & (U64 >> 16) - 1) % RARE_ONE_IN == 0:
+        if fault_profile.rare and (bits & (U64 >> 16) - 1) % RARE_ONE_IN == 0:
             delay *= RARE_FACTOR
         if self._distances:
             delay += self._distances.get((sender, receiver), 0)
         delay = min(delay, DELAY_MAX)
-        if self.world.now < self.horizon:
-            delay = min(delay, self.horizon - self.world.now)
+        if self.sim.now < self.horizon:
+            delay = min(delay, self.horizon - self.sim.now)
         if self._clogs:
-            held = self._clogs.get((sender, receiver), 0) - self.world.now
+            held = self._clogs.get((sender, receiver), 0) - self.sim.now
             if held > 0:
                 delay += held
         return delay

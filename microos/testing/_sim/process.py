@@ -8,16 +8,16 @@ from random import Random
 
 import trio
 
-from microos.testing._sim.clock import Line, NodeClock
+from microos.testing._sim.clock import MachineClock, NodeClock
 from microos.testing._sim.gate import Gate
 from microos.testing._sim.memory_network import MemoryHost, MemoryNetwork
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.simulation import SECOND, Simulation
 
 GRACE = 10 * SECOND
 """After a crash, all tasks of the process must end within this time [ns]."""
 
 
-class Process:
+class SimulatedProcess:
     """One run of a node, from its start to its crash or orderly end.
 
     Args:
@@ -26,13 +26,20 @@ class Process:
     """
 
     def __init__(
-        self, world: World, name: str, boot: int, *, line: Line, hub: MemoryNetwork, ip: str
+        self,
+        sim: Simulation,
+        name: str,
+        boot: int,
+        *,
+        line: MachineClock,
+        hub: MemoryNetwork,
+        ip: str,
     ) -> None:
-        self.world = world
+        self.sim = sim
         self.name = name
         self.boot = boot
         self.ended = False
-        self.gate = Gate(world)
+        self.gate = Gate(sim)
         self.clock = NodeClock(line, self.gate.timer)
         self.network: MemoryHost = hub.host(name, ip=ip, gate=self.gate)
         self._scope = trio.CancelScope()
@@ -43,21 +50,21 @@ class Process:
         """Return the random stream of one consumer. Repeated calls return the same object."""
         stream = self._streams.get(consumer)
         if stream is None:
-            stream = self.world.random(f"{self.name}/{self.boot}/{consumer}")
+            stream = self.sim.random(f"{self.name}/{self.boot}/{consumer}")
             self._streams[consumer] = stream
         return stream
 
     def entropy(self, size: int) -> bytes:
         return self._entropy.randbytes(size)
 
-    async def run(self, main: Callable[[Process], Awaitable[None]]) -> None:
+    async def run(self, main: Callable[[SimulatedProcess], Awaitable[None]]) -> None:
         """Run the process. An exception fails the world, unless the process has crashed."""
         try:
             with self._scope:
                 await main(self)
         except Exception:
             if not self.gate.dead:
-                self.world.fail("exception", self.name, traceback.format_exc())
+                self.sim.fail("exception", self.name, traceback.format_exc())
         finally:
             self.ended = True
             self.crash()
@@ -74,11 +81,11 @@ class Process:
         self.gate.kill()
         self._scope.cancel()
         if not self.ended:
-            self.world.after(GRACE, self._check_gone)
+            self.sim.after(GRACE, self._check_gone)
 
     def _check_gone(self) -> None:
         if not self.ended:
-            self.world.fail(
+            self.sim.fail(
                 "exception",
                 self.name,
                 f"tasks of boot {self.boot} still run {GRACE} ns after its end",

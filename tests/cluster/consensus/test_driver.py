@@ -10,7 +10,7 @@ from microos._cluster.consensus.driver import RaftDriver
 from microos._cluster.consensus.group import MemberGroup
 from microos.errors import NoQuorumError
 from microos.raft.messages import Append, Message
-from microos.testing._sim.world import SECOND
+from microos.testing._sim.simulation import SECOND
 from tests.sim.disk_faults import set_disk_fault
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -81,7 +81,7 @@ def test_a_confirmed_read_fails_if_the_disk_fails_before_the_member_has_caught_u
         await cluster[leader].config.set("orders", 1)
         group = cluster[follower]._kernel.log.group
         assert isinstance(group, MemberGroup)
-        cluster.world.after(SECOND // 10, lambda: group.consensus._end(OSError("disk")))
+        cluster.sim.after(SECOND // 10, lambda: group.consensus._end(OSError("disk")))
 
         with pytest.raises(NoQuorumError):
             await cluster[follower].config.read_latest("orders", timeout=60.0)

@@ -134,7 +134,7 @@ def test_a_node_whose_seed_has_accepted_its_connection_does_not_think_it_is_alon
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        cluster.weather(latency=0.02)
+        cluster.set_fault_profile(latency=0.02)
         cluster.start(1)
         await cluster.machines[1].opened.wait()
         kernel = cluster[1]._kernel

@@ -30,7 +30,7 @@ from microos.kv._losses import LossMachine
 from microos.raft.entry import Stamp
 from microos.raft.machine import Outcome
 from microos.sync._machine import LockMachine
-from microos.testing._sim.process import Process
+from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -42,7 +42,7 @@ async def recover(cluster: Cluster, number: int) -> RecoveryReport:
     machine = cluster.machines[number]
     found: list[RecoveryReport] = []
 
-    async def run(process: Process) -> None:
+    async def run(process: SimulatedProcess) -> None:
         runtime = machine.runtime(process, lambda source, note: None)
         found.append(await recover_in_runtime(runtime, Path("data"), confirmed=True))
         await runtime.disk.close()
@@ -202,7 +202,7 @@ def test_a_crash_during_recovery_loses_nothing(monkeypatch: pytest.MonkeyPatch) 
                 with suppress(StorageError, OSError):
                     await recover_files(cluster, confirmed=True)
                 del machine._before
-                machine.platter.crash(cluster.world.random(f"crash {count} {draw}"))
+                machine.platter.crash(cluster.sim.random(f"crash {count} {draw}"))
 
                 found = await recover_files(cluster, confirmed=False)
                 assert (found.epoch in (1, 2), found.index) == (True, before.index)

@@ -128,7 +128,7 @@ def test_idle_processes_that_stop_together_exit_within_two_seconds(
         await cluster[0].kv.bucket("carts", int).put("ann", 1)
         await cluster.sleep(1.0)
         order = list(range(len(kinds)))
-        cluster.world.random("order").shuffle(order)
+        cluster.sim.random("order").shuffle(order)
         began = cluster.now
 
         await stop_together(cluster, order, stagger)

@@ -96,7 +96,9 @@ def test_the_only_voter_hands_its_vote_over_to_a_node_that_it_suspects() -> None
         await cluster.ready()
         only = cluster.leader()
         other = 1 - only
-        cluster.weather(latency=0.05)  # Leaves time to cut the link before the vote moves.
+        cluster.set_fault_profile(
+            latency=0.05
+        )  # Leaves time to cut the link before the vote moves.
         members = cluster[only]._kernel.members
         cluster.start_soon(lambda: cluster.leave(only))
         await cluster.wait_until(lambda: members.is_departing, 30.0, "its keys have moved")

@@ -25,7 +25,7 @@ from microos import blocking
 from microos._base.limits import KEY_SIZE
 from microos._base.types import Address
 from microos._security.keyring import format_key
-from microos.http._server import Server
+from microos.http._server import HttpServer
 from tests.http.console import shop as shop_program
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, free_port
 from tests.servers.programs import program
@@ -103,7 +103,7 @@ def console(
             playwright.chromium.launch(executable_path=chromium, args=arguments)
         )
         node.wait_ready()
-        server = Server(Address("127.0.0.1", 0))
+        server = HttpServer(Address("127.0.0.1", 0))
         server.start(node)
         stack.callback(server.stop)
         assert shop.stdout is not None

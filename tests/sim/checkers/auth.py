@@ -12,14 +12,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 
 
 class AuthChecker:
     """Checks the accounts of one world. Revisions are those of `AuthMachine`."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
         self._refreshed: Counter[str] = Counter()
         """How often each refresh token was exchanged."""
         self._ended: dict[str, int] = {}
@@ -27,7 +27,7 @@ class AuthChecker:
         self._accounts: dict[str, None] = {}
 
     def _fail(self, invariant: str, detail: str) -> None:
-        self._world.fail("safety", f"auth.{invariant}", detail)
+        self._sim.fail("safety", f"auth.{invariant}", detail)
 
     def created(self, account: str) -> None:
         """Note that an account exists."""
@@ -35,14 +35,14 @@ class AuthChecker:
 
     def refreshed(self, token: str) -> None:
         """Check a refresh token for which a program has got new tokens."""
-        self._world.sometimes("auth.refreshed")
+        self._sim.sometimes("auth.refreshed")
         self._refreshed[token] += 1
         if self._refreshed[token] > 2:
             self._fail("refreshed_again", f"{token} was accepted again and again")
 
     def ended(self, tokens: Collection[str], revision: int) -> None:
         """Note that the login of these access tokens has ended."""
-        self._world.sometimes("auth.ended")
+        self._sim.sometimes("auth.ended")
         for token in tokens:
             self._ended.setdefault(token, revision)
 

@@ -13,19 +13,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.workloads.store_history import SUFFICIENT_TIMEOUT, CallOperation
 
 
 class CallChecker:
     """Checks the calls of one world."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
         self.history: list[CallOperation] = []
 
     def _fail(self, invariant: str, detail: str, kind: str = "safety") -> None:
-        self._world.fail(kind, f"rpc.{invariant}", detail)
+        self._sim.fail(kind, f"rpc.{invariant}", detail)
 
     def began(self, operation: CallOperation) -> None:
         """Number a call and add it to the history."""
@@ -49,9 +49,9 @@ class CallChecker:
         Args:
             answer: The number of the call and the node in the answer, if there is one.
         """
-        operation.ended_ns = self._world.now
-        self._world.sometimes(f"call.{operation.outcome}")
-        self._world.trace("call", operation.caller, operation.outcome)
+        operation.ended_ns = self._sim.now
+        self._sim.sometimes(f"call.{operation.outcome}")
+        self._sim.trace("call", operation.caller, operation.outcome)
         if operation.outcome == "unavailable" and operation.begun:
             self._fail("no_effect", f"a handler started for {operation}")
         if answer not in (None, (operation.number, operation.callee)):
@@ -76,5 +76,5 @@ class CallChecker:
         since = running.get(operation.caller)
         if operation.ended_ns is None and not operation.cancelled and since is not None:
             begun = max(float(operation.begun_ns), since)
-            if begun + (operation.timeout * 1.2 + 0.5) * SECOND < self._world.now:
+            if begun + (operation.timeout * 1.2 + 0.5) * SECOND < self._sim.now:
                 self._fail("deadline", f"{operation} has not ended", "liveness")

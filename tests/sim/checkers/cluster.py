@@ -22,7 +22,7 @@ from microos.gossip.notes import Died
 from microos.raft.notes import BecameLeader, Committed
 from microos.settings import GossipSettings
 from microos.testing._sim.machine import NodeMachine
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 from tests.sim.checkers.membership import MembershipChecker
 from tests.sim.checkers.raft import DIGEST_EVERY
 
@@ -43,14 +43,14 @@ class ClusterChecks:
 
     def __init__(
         self,
-        world: World,
+        sim: Simulation,
         gossip: GossipSettings,
         machines: Sequence[NodeMachine],
         departed: Container[str],
     ) -> None:
-        self._world = world
+        self._sim = sim
         self._machines = machines
-        self._gossip = MembershipChecker(world, gossip.reconnect_timeout)
+        self._gossip = MembershipChecker(sim, gossip.reconnect_timeout)
         self._cluster: dict[int, str] = {}
         self._leaders: dict[tuple[str, int], tuple[int, int]] = {}
         self._digests: dict[tuple[str, int, bool], tuple[int, int]] = {}
@@ -68,7 +68,7 @@ class ClusterChecks:
             case Committed(index) if index % DIGEST_EVERY == 0:
                 self._compare(note.node)
             case Died(node) if node in self._departed:
-                self._world.fail(
+                self._sim.fail(
                     "safety", "gossip.left_is_not_dead", f"n{note.node} reports {node} dead"
                 )
 
@@ -76,7 +76,7 @@ class ClusterChecks:
         leader = (note.node, note.boot)
         other = self._leaders.setdefault((self._cluster[note.node], term), leader)
         if other != leader:
-            self._world.fail(
+            self._sim.fail(
                 "safety",
                 "raft.one_leader_per_term",
                 f"term {term} has the leaders n{other[0]} and n{note.node}",
@@ -95,7 +95,7 @@ class ClusterChecks:
         key = (self._cluster[number], applied, has_log)
         other = self._digests.setdefault(key, (number, digest))
         if other[1] != digest:
-            self._world.fail(
+            self._sim.fail(
                 "safety",
                 "raft.state_machine_safety",
                 f"n{number} and n{other[0]} differ at index {applied}",

@@ -35,7 +35,7 @@ from microos.event._record import FAILED_GROUP, PARTITIONS, decode_record, key_h
 from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches
 from microos.raft.composite import Done
 from microos.raft.entry import Entry, Kind, decode_command
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.simulation import SECOND, Simulation
 
 RESTS = 5 * SECOND
 """Longest time without a handler in a partition with open events, in the quiet tail [ns]. It covers
@@ -88,8 +88,8 @@ class EventChecker:
         groups: The machine of the checker's oracle.
     """
 
-    def __init__(self, world: World, groups: GroupMachine) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation, groups: GroupMachine) -> None:
+        self._sim = sim
         self._machine = groups
         self._positions: dict[tuple[str, str], int] = {}
         """By topic and id."""
@@ -99,7 +99,7 @@ class EventChecker:
         self._groups: dict[str, _Group] = {}
 
     def _fail(self, kind: str, invariant: str, detail: str) -> None:
-        self._world.fail(kind, f"event.{invariant}", detail)
+        self._sim.fail(kind, f"event.{invariant}", detail)
 
     # Committed entries.
 
@@ -141,11 +141,11 @@ class EventChecker:
         event = _Event(position, key_hash(record.key, position), record.topic)
         self._events[position] = event
         for group in self._groups.values():
-            group.add(event, self._world.now)
+            group.add(event, self._sim.now)
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
             failed = record.metadata[FAILED_GROUP]
             self._close(failed, int(record.id.removesuffix(f"/{failed}"), 16))
-            self._world.sometimes("event.dead_letter")
+            self._sim.sometimes("event.dead_letter")
 
     def _removed(self, last: int) -> None:
         """Forget the events that are no longer kept."""
@@ -153,14 +153,14 @@ class EventChecker:
             event = self._events.pop(position)
             for group in self._groups.values():
                 if group.open[event.key % PARTITIONS].pop(position, None) is not None:
-                    self._world.sometimes("event.expired")
+                    self._sim.sometimes("event.expired")
 
     def _joined(self, join: JoinGroup) -> None:
         if join.group not in self._groups:
             group = self._groups[join.group] = _Group(join.patterns)
             for event in self._events.values():
                 if event.position > join.position:
-                    group.add(event, self._world.now)
+                    group.add(event, self._sim.now)
             self._moved(join.group)
 
     def _moved(self, name: str) -> None:
@@ -169,7 +169,7 @@ class EventChecker:
         for number, partition in enumerate(self._machine.groups[name].partitions):
             if group.owners[number] != partition.owner:
                 group.owners[number] = partition.owner
-                group.active_ns[number] = self._world.now
+                group.active_ns[number] = self._sim.now
 
     def _reported(self, report: CommitOffsets) -> None:
         """Check that all events that the group counts as handled were handled."""
@@ -187,13 +187,13 @@ class EventChecker:
     def _close(self, group: str, position: int) -> None:
         for number, partition in enumerate(self._groups[group].open):
             if partition.pop(position, None) is not None:
-                self._groups[group].active_ns[number] = self._world.now
+                self._groups[group].active_ns[number] = self._sim.now
 
     # Publishers and handlers.
 
     def acknowledged(self, topic: str, id: str, position: int | None = None) -> None:
         """Check the answer to a publisher."""
-        self._world.sometimes("event.published")
+        self._sim.sometimes("event.published")
         found = self._positions.get((topic, id))
         if found is None or position not in (None, found):
             self._fail("safety", "acknowledged", f"{topic} {id}: expected {position}, is {found}")
@@ -216,16 +216,16 @@ class EventChecker:
                 f"{owner.name} begins {position} while {other.name} handles {running}",
             )
         group.running[key] = owner, position
-        group.active_ns[key % PARTITIONS] = self._world.now
+        group.active_ns[key % PARTITIONS] = self._sim.now
 
     def ended(self, owner: Owner, name: str, position: int, key: int, *, is_handled: bool) -> None:
         """Note that a handler has returned, or has raised or was cancelled."""
         group = self._groups[name]
         if group.running.get(key) == (owner, position):
             del group.running[key]
-        group.active_ns[key % PARTITIONS] = self._world.now
+        group.active_ns[key % PARTITIONS] = self._sim.now
         if is_handled:
-            self._world.sometimes("event.handled")
+            self._sim.sometimes("event.handled")
             group.open[key % PARTITIONS].pop(position, None)
 
     # The end.
@@ -249,7 +249,7 @@ class EventChecker:
         """
         for name, group in self._groups.items():
             for number, events in enumerate(group.open):
-                owner, rests = group.owners[number], self._world.now - group.active_ns[number]
+                owner, rests = group.owners[number], self._sim.now - group.active_ns[number]
                 if events and rests > RESTS and (owner is None or owner[0] not in outside):
                     self._fail(
                         "liveness",

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from microos._base.types import NodeId
 from microos.gossip.members import State
 from microos.gossip.notes import Died
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 from tests.sim.gossip_driver import GossipDriver
 
 
@@ -26,8 +26,8 @@ class GossipChecker:
         gossips: Return the drivers of all running members.
     """
 
-    def __init__(self, world: World, gossips: Callable[[], Sequence[GossipDriver]]) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation, gossips: Callable[[], Sequence[GossipDriver]]) -> None:
+        self._sim = sim
         self._gossips = gossips
         self._known: dict[tuple[NodeId, int, NodeId], int] = {}
         self.settled_ns: int | None = None
@@ -38,7 +38,7 @@ class GossipChecker:
         if isinstance(note, Died) and self.settled_ns is not None:
             for gossip in self._gossips():
                 running = gossip.host.id == note.node and gossip.boot == note.boot
-                if running and self._world.now >= self.settled_ns:
+                if running and self._sim.now >= self.settled_ns:
                     self._fail(
                         "accuracy", f"{name} declares {gossip.host.name} dead, which runs: {note}"
                     )
@@ -74,7 +74,7 @@ class GossipChecker:
                     self._fail("views", f"{gossip.host.name} has {member}", kind="liveness")
 
     def _fail(self, invariant: str, detail: str, *, kind: str = "safety") -> None:
-        self._world.fail(kind, f"gossip.{invariant}", detail)
+        self._sim.fail(kind, f"gossip.{invariant}", detail)
 
 
 def _record(gossip: GossipDriver) -> bytes:

@@ -36,7 +36,7 @@ from microos.ring.entry import is_tombstone, number_of, version_of
 from microos.ring.epochs import RingState
 from microos.ring.quorum import wanted
 from microos.ring.ring import Owner, Row
-from microos.testing._sim.world import MILLISECOND, SECOND, World
+from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation
 from tests.sim.checkers.linearizability import ANY, Step, first_impossible
 from tests.sim.workloads.store_history import KvOperation, place_of
 
@@ -62,9 +62,9 @@ class KvChecker:
     """
 
     def __init__(
-        self, world: World, keys: Sequence[bytes], cores: Callable[[], Mapping[Owner, StoreCore]]
+        self, sim: Simulation, keys: Sequence[bytes], cores: Callable[[], Mapping[Owner, StoreCore]]
     ) -> None:
-        self._world = world
+        self._sim = sim
         self._keys = keys
         self._store_cores = cores
         self._slots = dict.fromkeys(place_of(key)[0] for key in keys)
@@ -88,10 +88,10 @@ class KvChecker:
         """By key and version: the conditional write that replaced this version."""
         self._seen: dict[int, KvOperation] = {}
         """By value: the first operation that read it."""
-        world.after(CHECK_EVERY, self._check_reported_copies)
+        sim.after(CHECK_EVERY, self._check_reported_copies)
 
     def _fail(self, invariant: str, detail: str, kind: str = "safety") -> None:
-        self._world.fail(kind, f"kv.{invariant}", detail)
+        self._sim.fail(kind, f"kv.{invariant}", detail)
 
     # The ring and its owners.
 
@@ -99,8 +99,8 @@ class KvChecker:
         """Handle a committed change of the ring."""
         if state is not self.state:
             if state.number != self.state.number:
-                self._world.sometimes("ring.epoch")
-                self._epochs[state.number] = self._world.now
+                self._sim.sometimes("ring.epoch")
+                self._epochs[state.number] = self._sim.now
             before, self.state = self.state, state
             for slot in self._slots:
                 if before.next[slot] and state.current[slot] == before.next[slot]:
@@ -117,7 +117,7 @@ class KvChecker:
             self._fail("settled_early", f"slot {slot}: the copies of {partial} are not complete")
 
     def crashed(self, owner: Owner) -> None:
-        self._gone[owner] = self._world.now
+        self._gone[owner] = self._sim.now
         self._find_losses()
 
     def _check_reported_copies(self) -> None:
@@ -126,12 +126,12 @@ class KvChecker:
         A node may not have noticed the death of an owner yet. But it must know of all deaths
         before the start of its ring epoch.
         """
-        self._world.after(CHECK_EVERY, self._check_reported_copies)
+        self._sim.after(CHECK_EVERY, self._check_reported_copies)
         cores = self._store_cores()
         for core in cores.values():
             if core.under_replicated:
                 continue
-            self._world.sometimes("kv.all_clear")
+            self._sim.sometimes("kv.all_clear")
             epoch = core.ring.number
             for owner in core.ring.holdings:
                 other = cores.get(owner)
@@ -155,8 +155,8 @@ class KvChecker:
                         self._ends[key].clear()
                         self._newest[key].clear()
             elif self._lost_until.get(slot) == inf:
-                self._lost_until[slot] = self._world.now
-                self._world.sometimes("kv.copies_lost")
+                self._lost_until[slot] = self._sim.now
+                self._sim.sometimes("kv.copies_lost")
 
     def _is_checked(self, operation: KvOperation) -> bool:
         """Return whether the operation began after the latest data loss of its slot."""
@@ -172,10 +172,10 @@ class KvChecker:
 
     def ended(self, operation: KvOperation) -> None:
         """Check an operation that has ended."""
-        operation.ended_ns = self._world.now
+        operation.ended_ns = self._sim.now
         what = f"{operation.kind} {operation.outcome}"
-        self._world.sometimes(f"kv.{what}")
-        self._world.trace("kv", operation.client, what, operation.version.to_bytes(16, "big"))
+        self._sim.sometimes(f"kv.{what}")
+        self._sim.trace("kv", operation.client, what, operation.version.to_bytes(16, "big"))
         if operation.outcome in ("unavailable", "conflict") and operation.number in self._seen:
             reader = self._seen[operation.number]
             self._fail("no_effect", f"{operation} failed, but its value was read: {reader}")
@@ -322,7 +322,7 @@ class KvChecker:
                 if kept is None and number_of(replica.store.floor(slot)) >= operation.version:
                     # The value was deleted before its write was acknowledged, and the tombstone
                     # has been purged.
-                    return not self._may_be_gone(operation.key, operation.version, self._world.now)
+                    return not self._may_be_gone(operation.key, operation.version, self._sim.now)
                 return number_of(version_of(kept)) < operation.version
 
             def quorum_lacks(row: Row, votes: bool) -> bool:
@@ -357,7 +357,7 @@ class KvChecker:
             since = running.get(operation.client.rpartition(".")[0])
             if operation.ended_ns is None and since is not None:
                 begun = max(float(operation.begun_ns), since)
-                if begun + (operation.timeout * 1.2 + 0.5) * SECOND < self._world.now:
+                if begun + (operation.timeout * 1.2 + 0.5) * SECOND < self._sim.now:
                     self._fail("deadline", f"{operation} has not ended", "liveness")
 
     def final(self, since_ns: int, nodes: Sequence[str]) -> None:
@@ -399,7 +399,7 @@ class KvChecker:
         newest = self._newest[key][-1] if self._newest[key] else None
         if newest is None or max(found) >= newest[0]:
             return
-        if any(found) or not self._may_be_gone(key, newest[0], self._world.now):
+        if any(found) or not self._may_be_gone(key, newest[0], self._sim.now):
             self._fail(
                 "lost", f"{key!r}: the owners have versions {found}, acknowledged was {newest}"
             )

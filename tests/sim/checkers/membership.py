@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from microos._base.types import NodeId
 from microos.gossip.notes import Died, Joined, Left, Refuted, Restarted
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.simulation import SECOND, Simulation
 
 
 class MembershipChecker:
@@ -20,8 +20,8 @@ class MembershipChecker:
         lifetime: How long a dead member is remembered [s].
     """
 
-    def __init__(self, world: World, lifetime: float) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation, lifetime: float) -> None:
+        self._sim = sim
         self._lifetime = int(lifetime * SECOND)
         self._dead: dict[tuple[str, int, NodeId], int] = {}
         """(observer, its boot, dead member): the time of `Died` [ns]."""
@@ -30,14 +30,14 @@ class MembershipChecker:
         """Check a note of the process `name`."""
         match note:
             case Died(node):
-                self._dead[name, boot, node] = self._world.now
+                self._dead[name, boot, node] = self._sim.now
             case Refuted(node) | Restarted(node) | Left(node):
                 self._dead.pop((name, boot, node), None)
             case Joined(node):
                 since = self._dead.pop((name, boot, node), None)
                 # Half, because clocks drift and the update about the death may have been delayed.
-                if since is not None and self._world.now - since < self._lifetime // 2:
-                    self._world.fail(
+                if since is not None and self._sim.now - since < self._lifetime // 2:
+                    self._sim.fail(
                         "safety",
                         "gossip.forgotten",
                         f"{name} reported {node} dead, and now as a new member",

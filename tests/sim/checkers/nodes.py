@@ -34,8 +34,8 @@ from microos.settings import GossipSettings
 from microos.sync._machine import NUMBER as SYNC
 from microos.sync._machine import LockMachine
 from microos.sync._messages import LockGranted
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import World
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import Simulation
 from tests.sim.checkers.auth import AuthChecker
 from tests.sim.checkers.events import EventChecker
 from tests.sim.checkers.kv import KvChecker
@@ -63,7 +63,7 @@ class NodesChecker(LogChecker):
 
     def __init__(
         self,
-        world: World,
+        sim: Simulation,
         holdings: Callable[[], list[Holding]],
         gossip: GossipSettings,
         features: FeatureChecker,
@@ -82,11 +82,11 @@ class NodesChecker(LogChecker):
             DurableNames(),
             LossMachine(),
         )
-        super().__init__(world, Machines(EPOCH, machines))
-        self.events = EventChecker(world, groups)
-        self.auth = AuthChecker(world)
+        super().__init__(sim, Machines(EPOCH, machines))
+        self.events = EventChecker(sim, groups)
+        self.auth = AuthChecker(sim)
         self.features = features
-        self._gossip = MembershipChecker(world, gossip.reconnect_timeout)
+        self._gossip = MembershipChecker(sim, gossip.reconnect_timeout)
         self._holdings = holdings
         self.kv: KvChecker | None = None
         self._seen: dict[tuple[str, int], Index] = {}
@@ -101,11 +101,11 @@ class NodesChecker(LogChecker):
         self._grants: dict[tuple[str, int], None] = {}
 
     def _fail(self, kind: str, invariant: str, detail: str) -> None:
-        self._world.fail(kind, invariant, detail)
+        self._sim.fail(kind, invariant, detail)
 
     # During the run.
 
-    def noted(self, process: Process, node: Node, source: str, note: object) -> None:
+    def noted(self, process: SimulatedProcess, node: Node, source: str, note: object) -> None:
         if source == "node" and type(note).__name__ == "Founded":
             self._clusters[getattr(note, "cluster", "")] = None
             if len(self._clusters) > 1:
@@ -120,7 +120,7 @@ class NodesChecker(LogChecker):
         elif isinstance(note, Committed):
             self._follow(process, node, raft, note.index)
 
-    def _follow(self, process: Process, node: Node, raft: Raft, commit: Index) -> None:
+    def _follow(self, process: SimulatedProcess, node: Node, raft: Raft, commit: Index) -> None:
         key = (process.name, process.boot)
         first = max(raft.log.first_index, self._seen.get(key, 0) + 1)
         if not self.last_index:

@@ -20,7 +20,7 @@ from microos.raft.election import Role
 from microos.raft.entry import Configuration, Entry, HardState, Persist, SnapshotMark
 from microos.raft.messages import AppendAnswer, Message, Vote, VoteAnswer
 from microos.raft.notes import BecameLeader, Committed, ConfigurationChanged, Note
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 from tests.sim.host import Host
 
 DIGEST_EVERY = 16
@@ -77,8 +77,8 @@ class LogChecker:
         oracle: State machines in their initial state.
     """
 
-    def __init__(self, world: World, oracle: Machines) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation, oracle: Machines) -> None:
+        self._sim = sim
         self.oracle = oracle
         self.committed: dict[Index, Entry] = {}
         """All entries that at least one member has committed."""
@@ -89,7 +89,7 @@ class LogChecker:
         """Let the oracle apply an entry when the first member commits it."""
         if entry.index != self.last_index + 1:
             detail = f"{name} commits {entry.index}, the last was {self.last_index}"
-            self._world.fail("safety", "raft.gap", detail)
+            self._sim.fail("safety", "raft.gap", detail)
             return None
         self.committed[entry.index] = entry
         self.last_index = entry.index
@@ -99,13 +99,13 @@ class LogChecker:
         """Check that a term has one leader, which has every committed entry of earlier terms."""
         before = self._leaders.setdefault(term, name)
         if before != name:
-            self._world.fail("safety", "raft.two_leaders", f"term {term}: {before} and {name}")
+            self._sim.fail("safety", "raft.two_leaders", f"term {term}: {before} and {name}")
         last = newest_before(term, self.committed, self.last_index)
         if last in self.committed and raft.log.first_index <= last:
             wanted, found = self.committed[last].term, raft.log.term(last)
             if wanted != found:
                 detail = f"{name} leads term {term} without ({last}, {wanted}): {found}"
-                self._world.fail("safety", "raft.leader_completeness", detail)
+                self._sim.fail("safety", "raft.leader_completeness", detail)
 
 
 class RaftChecker(LogChecker):
@@ -117,9 +117,12 @@ class RaftChecker(LogChecker):
     """
 
     def __init__(
-        self, world: World, oracle: Machines, on_commit: Callable[[Entry, Done], None] | None = None
+        self,
+        sim: Simulation,
+        oracle: Machines,
+        on_commit: Callable[[Entry, Done], None] | None = None,
     ) -> None:
-        super().__init__(world, oracle)
+        super().__init__(sim, oracle)
         self._on_commit = on_commit
         self._dones: dict[Index, Done] = {}
         self._digests: dict[Index, int] = {}
@@ -132,7 +135,7 @@ class RaftChecker(LogChecker):
         """The newest configuration of each member, at its last note."""
 
     def _fail(self, invariant: str, detail: str) -> None:
-        self._world.fail("safety", f"raft.{invariant}", detail)
+        self._sim.fail("safety", f"raft.{invariant}", detail)
 
     def durable_of(self, host: Host) -> _Durable:
         return self._durable.setdefault(host.id, _Durable())

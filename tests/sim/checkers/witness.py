@@ -29,7 +29,7 @@ from microos.raft.sessions import SessionEnded, SessionOpened
 from microos.sync._machine import NUMBER as SYNC
 from microos.sync._machine import LockMachine
 from microos.sync._messages import LockFreed, LockGranted, LockLost, LockQueued
-from microos.testing._sim.world import World
+from microos.testing._sim.simulation import Simulation
 from tests.sim.checkers.linearizability import Placed, disorder
 from tests.sim.workloads.cores_config import Agent, Operation
 from tests.sim.workloads.cores_config import Kind as OperationKind
@@ -44,8 +44,8 @@ class Witness:
         agents: Return the agents of all running processes.
     """
 
-    def __init__(self, world: World, agents: Callable[[], list[Agent]]) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation, agents: Callable[[], list[Agent]]) -> None:
+        self._sim = sim
         self._agents = agents
         self._sessions: dict[int, None] = {}
         self._first: dict[tuple[int, int], tuple[Index, bytes | None]] = {}
@@ -60,7 +60,7 @@ class Witness:
         self._queues: dict[str, list[tuple[int, int]]] = {}
 
     def _fail(self, kind: str, invariant: str, detail: str) -> None:
-        self._world.fail(kind, invariant, detail)
+        self._sim.fail(kind, invariant, detail)
 
     # Committed entries, each at the instant of its commit.
 

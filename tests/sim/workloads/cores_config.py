@@ -38,7 +38,7 @@ from microos.sync._messages import (
     LockQueued,
     ReleaseLock,
 )
-from microos.testing._sim.world import SECOND, exponential
+from microos.testing._sim.simulation import SECOND, exponential
 from tests.sim.heap_coroutine import Parked
 from tests.sim.host import Host
 from tests.sim.layer import Layer
@@ -111,7 +111,7 @@ class Agent:
         self._drawn = drawn = layer.config
         self._history = layer.history
         self._stop = layer.stop_ns
-        self._world = host.world
+        self._sim = host.sim
         self._chance = host.random("clients")
         self._timeout = TIMEOUT_RATIO * drawn.raft.election_timeout_max
         self.session = NodeSession(SessionId(0), drawn.ttl, -inf, host.line.now)
@@ -150,7 +150,7 @@ class Agent:
                 await self.host.wait(int(self._drawn.ttl / KEEP_ALIVES * SECOND))
             self.host.note("client", "SessionLost")
             if self.held:
-                self._world.sometimes("client.lock_lost_under_owner")
+                self._sim.sometimes("client.lock_lost_under_owner")
             self.held.clear()
 
     def _lease(self) -> float:
@@ -172,14 +172,14 @@ class Agent:
         client = f"{self.host.name}.{self.host.boot}.{number}"
         while True:
             await self._think()
-            if session.lost or self._world.now >= self._stop:
+            if session.lost or self._sim.now >= self._stop:
                 return
             dice = self._chance.randrange(10)
             name = f"k{self._chance.randrange(self._drawn.keys)}"
             if dice < 4:
                 # Half of the time, write only if the known version is still current.
                 known = self._version(name) if self._chance.random() < 0.5 else None
-                document = encode([client, len(self._history), self._world.now])
+                document = encode([client, len(self._history), self._sim.now])
                 put = PutDocument(NAMESPACE, name, document, known, client)
                 await self._do(Kind.PUT, client, name, config.NUMBER, encode(put))
             elif dice < 5:
@@ -197,10 +197,10 @@ class Agent:
 
     async def _read(self, client: str, name: str) -> None:
         """Read the newest version, after a read index round."""
-        operation = Operation(Kind.READ, client, name, self._world.now)
+        operation = Operation(Kind.READ, client, name, self._sim.now)
         self._history.append(operation)
         if await self._is_confirmed():
-            operation.returned_ns = self._world.now
+            operation.returned_ns = self._sim.now
             operation.index = self.member.machines.applied
             operation.version = self._version(name)
 
@@ -228,7 +228,7 @@ class Agent:
             await self._do(Kind.CANCEL, client, name, sync.NUMBER, cancel)
             return
         if name in self.held:
-            self._world.fail("safety", "sync.exclusion", f"{client} has {name} twice")
+            self._sim.fail("safety", "sync.exclusion", f"{client} has {name} twice")
         self.held[name] = token
         await self._think()
         if not session.lost:
@@ -270,7 +270,7 @@ class Agent:
         if session.lost:
             return None
         sequence = session.begin()
-        operation = Operation(kind, client, name, self._world.now, session.id, sequence)
+        operation = Operation(kind, client, name, self._sim.now, session.id, sequence)
         self._history.append(operation)
         command = Command(machine, session.id, sequence, session.answered, body)
         # An abandoned release would leave the lock taken until the session ends.
@@ -278,9 +278,9 @@ class Agent:
         result = await self._commit(command, inf if is_patient else self._timeout)
         session.finish(sequence)
         if result is not None:
-            operation.returned_ns = self._world.now
+            operation.returned_ns = self._sim.now
             operation.result = result
-            self._world.trace("answer", client, name, result)
+            self._sim.trace("answer", client, name, result)
             self.host.trigger("answer")
         return result
 
@@ -355,7 +355,7 @@ class Agent:
                 self._system_command(Expire(tuple(due)))
             ):
                 self._expiring.update(dict.fromkeys(due))
-                self._world.sometimes("client.session_expired")
+                self._sim.sometimes("client.session_expired")
 
     # Time.
 

@@ -26,7 +26,7 @@ from microos.event._machine import (
 )
 from microos.event._record import EventRecord, decode_record
 from microos.raft.machine import Refused
-from microos.testing._sim.world import MILLISECOND, SECOND, exponential
+from microos.testing._sim.simulation import MILLISECOND, SECOND, exponential
 from tests.sim.checkers.events import EventChecker
 from tests.sim.layer import Layer
 from tests.sim.swarm import Events
@@ -66,7 +66,7 @@ class EventUsers:
         self.checker = checker
         self.host = agent.host
         self.tail_ns = layer.config.tail_ns
-        self.world = layer.world
+        self.sim = layer.sim
         self._shelf = shelf
         self._stop = layer.stop_ns
         self._chance = self.host.random("events")
@@ -81,9 +81,9 @@ class EventUsers:
         await self.submit(machine.NUMBER, encode(keep))
         for number in count():
             await self._wait(self.events.think_ns)
-            if self.world.now >= self._stop:
+            if self.sim.now >= self._stop:
                 return
-            order = draw_order(self._chance, is_quiet=self.world.now >= self.tail_ns)
+            order = draw_order(self._chance, is_quiet=self.sim.now >= self.tail_ns)
             key = f"k{self._chance.randrange(self.events.keys)}"
             name = f"{self.host.name}.{self.host.boot}"
             now = int(self.host.line.wall() * 1e6)
@@ -116,7 +116,7 @@ class EventUsers:
         for number in count(1):
             while self.agent.session.lost:
                 await self.host.wait(PAUSE)
-            leave_at: float = self.world.now + exponential(self._chance.getrandbits(64), STAY)
+            leave_at: float = self.sim.now + exponential(self._chance.getrandbits(64), STAY)
             if leave_at >= self.tail_ns:
                 leave_at = inf
             await GroupMember(self, self.agent.session, number, leave_at).run()
@@ -160,7 +160,7 @@ class GroupMember:
         """Handle events until the session is lost or the time to leave has come."""
         await self._submit(JoinGroup(GROUP, self._number, self._log.last, self.name, (PATTERN,)))
         while not self._session.lost:
-            is_leaving = self._users.world.now >= self._leave_at
+            is_leaving = self._users.sim.now >= self._leave_at
             self._follow(is_leaving=is_leaving)
             if is_leaving and not self._core.partitions:
                 await self._submit(LeaveGroup(GROUP, self._number))
@@ -231,8 +231,8 @@ class GroupMember:
         await self._host.wait(order.lasts_ns)
         if self._session.lost:
             return  # The handler was cancelled.
-        if order.ends_process and self._users.world.now < self._users.tail_ns:
-            self._users.world.sometimes("event.ended_process")
+        if order.ends_process and self._users.sim.now < self._users.tail_ns:
+            self._users.sim.sometimes("event.ended_process")
             self._host.cluster.restart(self._host.number)
             return
         is_handled = item.attempt > order.failures

@@ -14,7 +14,7 @@ from microos._cluster.calls.peer import DeferredResponder
 from microos.errors import MicroosError
 from microos.ring.core import StoreCore
 from microos.ring.entry import is_tombstone, number_of, shown_version_of, value_of, version_of
-from microos.testing._sim.world import SECOND
+from microos.testing._sim.simulation import SECOND
 from tests.sim.host import Host, node_id, node_name
 from tests.sim.layer import Layer
 from tests.sim.store_driver import HeapStoreDriver
@@ -63,7 +63,7 @@ class StoreWorkload(StoreUsers):
     # The store.
 
     def _next(self, client: int) -> None:
-        if self._world.now >= self._stop:
+        if self._sim.now >= self._stop:
             return
         operation = self._draw(client)
 
@@ -82,7 +82,7 @@ class StoreWorkload(StoreUsers):
 
     def _write_after(self, read: KvOperation) -> KvOperation:
         """Return the write that completes an update."""
-        write = KvOperation(0, "put", read.key, read.client, self._world.now, read.timeout)
+        write = KvOperation(0, "put", read.key, read.client, self._sim.now, read.timeout)
         write.condition, write.completes_update = self._known[read.key], True
         return write
 
@@ -145,7 +145,7 @@ class StoreWorkload(StoreUsers):
 
     def _call(self) -> None:
         """Call another node with a body that names the call."""
-        if self._world.now >= self._stop:
+        if self._sim.now >= self._stop:
             return
         callee = self._chance.choice(self._others)
         timeout = self._chance.choice((0.02, 0.1, SUFFICIENT_TIMEOUT, 2.0))
@@ -154,7 +154,7 @@ class StoreWorkload(StoreUsers):
             if self._chance.random() < 0.5
             else int(timeout * 1.5 * SECOND * self._chance.random())
         )
-        operation = CallOperation(0, self._process, node_name(callee), self._world.now, timeout)
+        operation = CallOperation(0, self._process, node_name(callee), self._sim.now, timeout)
         self._call_checker.began(operation)
         padding = bytes(LONG if self._chance.randrange(50) == 0 else 0)
         body = encode(_EchoRequest(operation.number, wait, padding))
@@ -189,4 +189,4 @@ class StoreWorkload(StoreUsers):
         return None
 
     def _later(self, delay: int, fn: Callable[[], None]) -> None:
-        self._world.after(delay, lambda: self._gate(fn))
+        self._sim.after(delay, lambda: self._gate(fn))

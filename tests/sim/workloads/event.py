@@ -11,7 +11,7 @@ from random import Random
 
 import msgspec
 
-from microos.testing._sim.world import MILLISECOND
+from microos.testing._sim.simulation import MILLISECOND
 
 TOPIC = "order.placed"
 PATTERN = "order.*"

@@ -17,8 +17,8 @@ from microos._security.keyring import Keyring
 from microos.auth._issuer import Token
 from microos.auth._tokens import challenge_of
 from microos.errors import ConflictError, MicroosError, UnauthorizedError
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import SECOND, exponential
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import SECOND, exponential
 from tests.sim.checkers.auth import AuthChecker
 from tests.sim.layer import Layer
 
@@ -45,7 +45,12 @@ class AuthUsers:
     """
 
     def __init__(
-        self, layer: Layer, node: Node, process: Process, checker: AuthChecker, tokens: list[str]
+        self,
+        layer: Layer,
+        node: Node,
+        process: SimulatedProcess,
+        checker: AuthChecker,
+        tokens: list[str],
     ) -> None:
         self._auth = node.auth
         self._node = node
@@ -64,7 +69,7 @@ class AuthUsers:
         for number in count():
             pause = exponential(self._chance.getrandbits(64), self._think) / SECOND
             await self._process.clock.sleep_until(self._process.clock.now() + pause)
-            if self._process.world.now >= self._stop:
+            if self._process.sim.now >= self._stop:
                 return
             self._check()
             with suppress(MicroosError):

@@ -17,8 +17,8 @@ from microos._base import limits
 from microos._node.node import Node
 from microos.errors import LeaseLostError, MicroosError, RejectedError, UnavailableError
 from microos.sync._lock import Lease
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import exponential
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import exponential
 from tests.sim.layer import Layer
 
 LIMITS = (1, 1, 2, limits.LOCK_OWNERS_MAX)
@@ -51,7 +51,7 @@ class Holding(msgspec.Struct):
     client: str
     name: str
     lease: Lease
-    process: Process
+    process: SimulatedProcess
     limit: int = 1
 
 
@@ -63,7 +63,7 @@ class Users:
     """
 
     def __init__(
-        self, layer: Layer, node: Node, process: Process, holdings: dict[int, Holding]
+        self, layer: Layer, node: Node, process: SimulatedProcess, holdings: dict[int, Holding]
     ) -> None:
         self._node = node
         self._process = process
@@ -71,7 +71,7 @@ class Users:
         self._history = layer.history
         self._holdings = holdings
         self._stop = layer.stop_ns
-        self._world = process.world
+        self._sim = process.sim
         self._chance: Random = process.random("users")
         self._kinds: Random = process.random("kinds of locks")
         self._timeout = TIMEOUT_RATIO * drawn.raft.election_timeout_max
@@ -88,7 +88,7 @@ class Users:
         client = f"{self._process.name}.{self._process.boot}.{number}"
         while True:
             await self._think()
-            if self._world.now >= self._stop:
+            if self._sim.now >= self._stop:
                 return
             dice = self._chance.randrange(10)
             name = f"k{self._chance.randrange(self._drawn.keys)}"
@@ -103,7 +103,7 @@ class Users:
         self._written += 1
         value = f"{client}.{self._written}"
         known = self._node.config.read(name).version if self._chance.random() < 0.5 else None
-        operation = self._begin(Operation("set", client, name, self._world.now, value))
+        operation = self._begin(Operation("set", client, name, self._sim.now, value))
 
         async def act() -> None:
             operation.version = await self._node.config.set(
@@ -113,7 +113,7 @@ class Users:
         await self._record(operation, act)
 
     async def _read(self, client: str, name: str) -> None:
-        operation = self._begin(Operation("read", client, name, self._world.now))
+        operation = self._begin(Operation("read", client, name, self._sim.now))
 
         async def act() -> None:
             state = await self._node.config.read_latest(name, timeout=self._timeout)
@@ -123,7 +123,7 @@ class Users:
         await self._record(operation, act)
 
     async def _lock(self, client: str, name: str) -> None:
-        operation = self._begin(Operation("lock", client, name, self._world.now))
+        operation = self._begin(Operation("lock", client, name, self._sim.now))
         wait = self._chance.choice((0.0, self._timeout))
 
         sync, ttl, limit = self._node.sync, self._drawn.ttl, 1
@@ -164,12 +164,12 @@ class Users:
             operation.outcome = "refused"
         except LeaseLostError:
             operation.outcome = "lost"
-            self._world.sometimes("user.lease_lost")
+            self._sim.sometimes("user.lease_lost")
         except MicroosError:
             return
-        operation.returned_ns = self._world.now
-        self._world.trace("answer", operation.client, f"{operation.kind} {operation.outcome}")
-        self._world.sometimes(f"user.{operation.kind}.{operation.outcome}")
+        operation.returned_ns = self._sim.now
+        self._sim.trace("answer", operation.client, f"{operation.kind} {operation.outcome}")
+        self._sim.sometimes(f"user.{operation.kind}.{operation.outcome}")
 
     async def _think(self) -> None:
         delay = exponential(self._chance.getrandbits(64), self._drawn.think_ns) / 1e9

@@ -15,7 +15,7 @@ from microos._base.types import RandomSource
 from microos._node.node import Node
 from microos.errors import ConflictError, MicroosError, UnavailableError
 from microos.kv._bucket import Bucket
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.checkers.linearizability import Step, first_impossible
 
 KEYS = ("a", "b", "c")
@@ -33,8 +33,8 @@ THINK = 0.4
 class DurableHistory:
     """The operations of all nodes on one durable bucket."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
         self._values = count(1)
         self._steps: dict[str, list[Step]] = {key: [] for key in KEYS}
         self._versions: dict[int, int] = {}
@@ -47,19 +47,19 @@ class DurableHistory:
         bucket, clock = node.kv.bucket("durable", int, durable=True), node._kernel.runtime.clock
         while True:
             await clock.sleep_until(clock.now() + 2 * THINK * chance.random())
-            if self._world.now >= stop_ns:
+            if self._sim.now >= stop_ns:
                 return
             try:
                 await self._act(bucket, chance.choice(KEYS), chance)
             except MicroosError:
-                self._world.sometimes("durable.failed")
+                self._sim.sometimes("durable.failed")
 
     async def read(self, bucket: Bucket[int], key: str) -> tuple[int | None, int]:
         """Return the value and the version of a key."""
-        begun = self._world.now
+        begun = self._sim.now
         item = await bucket.read(key)
         value, version = (None, 0) if item is None else (item.value, item.version)
-        self._steps[key].append(Step(begun=begun, ended=self._world.now, requires=value))
+        self._steps[key].append(Step(begun=begun, ended=self._sim.now, requires=value))
         if value is not None:
             self._saw(version, value)
         return value, version
@@ -69,7 +69,7 @@ class DurableHistory:
         found, version = await self.read(bucket, key) if kind in ("read", "swap") else (None, 0)
         if kind == "read":
             return
-        steps, value, begun = self._steps[key], next(self._values), self._world.now
+        steps, value, begun = self._steps[key], next(self._values), self._sim.now
         timeout = chance.choice((0.05, 2.0, 2.0))
         # The step stays open-ended if the process dies or the outcome is unknown.
         own = len(steps)
@@ -97,15 +97,15 @@ class DurableHistory:
         except (ConflictError, UnavailableError):
             steps[own] = Step(begun=begun, ended=begun)  # It has had no effect.
             raise
-        steps[own] = replace(steps[own], ended=self._world.now)
+        steps[own] = replace(steps[own], ended=self._sim.now)
         self.succeeded_ns = max(self.succeeded_ns, begun)
 
     def _saw(self, version: int, value: int) -> None:
         if self._versions.setdefault(version, value) != value:
-            self._world.fail("safety", "durable.version", f"two values have version {version}")
+            self._sim.fail("safety", "durable.version", f"two values have version {version}")
 
     def check(self) -> None:
         """Fail the world unless the history of every key is linearizable."""
         for key, steps in self._steps.items():
             if (step := first_impossible(steps)) is not None:
-                self._world.fail("safety", "durable.linearizable", f"key {key}: {step}")
+                self._sim.fail("safety", "durable.linearizable", f"key {key}: {step}")

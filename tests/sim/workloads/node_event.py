@@ -17,7 +17,7 @@ from microos._node.node import Node, current_node
 from microos.errors import MicroosError
 from microos.event._record import PARTITIONS, Event, key_hash
 from microos.service._service import Service
-from microos.testing._sim.world import SECOND, exponential
+from microos.testing._sim.simulation import SECOND, exponential
 from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.events import EventChecker
 from tests.sim.layer import Layer
@@ -72,7 +72,7 @@ class EventUsers:
         self._process = process
         self._checker = checker
         self._end = end
-        self._world = process.world
+        self._sim = process.sim
         self._stop = layer.stop_ns
         is_healthy = layer.is_operated or layer.config.has_one_broken_link
         self._tail = 0 if is_healthy else layer.config.tail_ns
@@ -89,11 +89,11 @@ class EventUsers:
             owner, is_handled = Owner(self._process, _session_of(current_node(), key)), False
             self._checker.begins(owner, GROUP, position, key)
             try:
-                is_slow = self._world.now < self._stop and position % SLOW_EVERY == 0
+                is_slow = self._sim.now < self._stop and position % SLOW_EVERY == 0
                 lasts_ns = order.lasts_ns + is_slow * self._slow_ns
                 await self._process.application.sleep(lasts_ns / SECOND)
-                if order.ends_process and self._world.now < self._tail:
-                    self._world.sometimes("event.ended_process")
+                if order.ends_process and self._sim.now < self._tail:
+                    self._sim.sometimes("event.ended_process")
                     self._end()
                     await trio.sleep_forever()
                 if event.attempt <= order.failures:
@@ -111,9 +111,9 @@ class EventUsers:
         for number in count():
             think_ns = exponential(self._chance.getrandbits(64), events.think_ns)
             await self._sleep(think_ns / SECOND)
-            if self._world.now >= self._stop:
+            if self._sim.now >= self._stop:
                 break
-            order = draw_order(self._chance, is_quiet=self._world.now >= self._tail)
+            order = draw_order(self._chance, is_quiet=self._sim.now >= self._tail)
             key = f"k{self._chance.randrange(events.keys)}"
             id = f"{self._process.name}.{self._process.boot}.{number}"
             await self._repeat(lambda: topic.publish(order, key=key, id=id))  # noqa: B023

@@ -39,7 +39,7 @@ from microos.service._current import current_node
 from microos.service._remote import remote
 from microos.service._service import Service
 from microos.sync._lock import Lease
-from microos.testing._sim.world import MILLISECOND, SECOND, World, exponential
+from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential
 from tests.sim.application import ApplicationProcess
 from tests.sim.layer import SERVED_AT_THE_END, Layer
 
@@ -77,8 +77,8 @@ class FeatureChecker:
         stop_ns: When the users stop.
     """
 
-    def __init__(self, world: World, stop_ns: int) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation, stop_ns: int) -> None:
+        self._sim = sim
         self._since = stop_ns - SERVED_AT_THE_END
         self._plan: list[object] = [None]
         """The value of the document by version; None if it was deleted."""
@@ -95,7 +95,7 @@ class FeatureChecker:
         """The instances by node, after all changes that each process has received."""
 
     def _fail(self, invariant: str, detail: str) -> None:
-        self._world.fail("safety", invariant, detail)
+        self._sim.fail("safety", invariant, detail)
 
     @contextmanager
     def leads(self, process: ApplicationProcess, lease: Lease) -> Iterator[None]:
@@ -137,15 +137,15 @@ class FeatureChecker:
 
     def accepted(self, instances: int) -> None:
         """Check a call of `shop.rare`. Each instance may accept one call more than its share."""
-        if self._since <= self._world.now:
+        if self._since <= self._sim.now:
             self._accepted += 1
-            seconds = (self._world.now - self._since) / SECOND
+            seconds = (self._sim.now - self._since) / SECOND
             if self._accepted > RATE * seconds + instances + 1:
                 self._fail("service.rate", f"{self._accepted} calls in {seconds} s")
 
     async def load(self, process: ApplicationProcess) -> int:
         """Return a price, as the cached function."""
-        begun = self._world.now
+        begun = self._sim.now
         if begun >= self._since:
             self._loading += 1
             if self._loading > 1:
@@ -161,11 +161,11 @@ class FeatureChecker:
         """Check the end of the quiet tail."""
         if len(self._leading) != 1:
             names = [process.name for process in self._leading]
-            self._world.fail("liveness", "sync.leader_task", f"it runs on {names}")
+            self._sim.fail("liveness", "sync.leader_task", f"it runs on {names}")
         for process, node in running:
             if self.shown[process] != self.written:
                 detail = f"{process.name} saw {self.shown[process]}, not {self.written}"
-                self._world.fail("liveness", "kv.watch", detail)
+                self._sim.fail("liveness", "kv.watch", detail)
             instances = {i.node: i for i in node.discovery.instances("sim")}
             if self.instances[process] != instances:
                 detail = f"{process.name} has {instances}, and followed {self.instances[process]}"
@@ -185,7 +185,7 @@ class FeatureUsers:
 
     def __init__(self, layer: Layer, process: ApplicationProcess, checker: FeatureChecker) -> None:
         self._process = process
-        self._world = process.world
+        self._sim = process.sim
         self._checker = checker
         self._nodes = layer.config.nodes
         self._stop = layer.stop_ns
@@ -234,21 +234,21 @@ class FeatureUsers:
         """Request the cached value at the same moments as all other nodes, in the quiet tail."""
         clock = self._process.clock
         for moment in range(self._stop - SERVED_AT_THE_END, self._stop, SECOND // 2):
-            if moment > self._world.now:
-                await clock.sleep_until(clock.now() + (moment - self._world.now) / SECOND)
+            if moment > self._sim.now:
+                await clock.sleep_until(clock.now() + (moment - self._sim.now) / SECOND)
                 with suppress(MicroosError):
                     await node.call(PRICE, timeout=TIMEOUT)
 
     async def _lead(self, node: Node, lease: Lease) -> None:
         news, keys = node.kv.bucket("news", int), cycle(KEYS)
         while await self._thinks():
-            if self._slow_ns and self._world.now < self._tail and self._chance.random() < 0.5:
+            if self._slow_ns and self._sim.now < self._tail and self._chance.random() < 0.5:
                 await self._process.application.sleep(self._slow_ns / SECOND)
             lease.check()
             key = next(keys)
             with suppress(MicroosError):
                 for _ in range(2):  # The second write may arrive while a watch reads the first.
-                    value = self._world.now
+                    value = self._sim.now
                     await news.put(key, value, timeout=TIMEOUT)
                     self._checker.written[key] = value
             with suppress(MicroosError):
@@ -262,7 +262,7 @@ class FeatureUsers:
         config, dice = node.config, self._chance.random()
         known = config.history(PLAN)
         if dice < 0.4 or not known:
-            await config.set(PLAN, self._world.now, timeout=TIMEOUT)
+            await config.set(PLAN, self._sim.now, timeout=TIMEOUT)
         elif dice < 0.6:
             await config.delete(PLAN, timeout=TIMEOUT)
         else:
@@ -297,4 +297,4 @@ class FeatureUsers:
         """Pause; return whether the users still run."""
         pause = exponential(self._chance.getrandbits(64), THINK) / SECOND
         await self._process.clock.sleep_until(self._process.clock.now() + pause)
-        return self._world.now < self._stop
+        return self._sim.now < self._stop

@@ -24,8 +24,8 @@ import trio
 from microos._cluster.consensus.observer import STALE_AFTER
 from microos._node.node import Node
 from microos.errors import MicroosError
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import SECOND, World
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import SECOND, Simulation
 
 KEYS = [f"k{number}" for number in range(6)]
 TTL = 3.0
@@ -41,8 +41,8 @@ DRIFT = 1.05
 class LinkChecker:
     """The operations of all nodes."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
         self.begun: Counter[str] = Counter()
         """The number of `incr` calls, by key."""
         self._counted: set[tuple[str, int]] = set()
@@ -53,19 +53,19 @@ class LinkChecker:
         """Check the result of an `incr`."""
         if value > self.begun[key] or (key, value) in self._counted:
             detail = f"{key} became {value} after {self.begun[key]} calls"
-            self._world.fail("safety", "link.incr_once", detail)
+            self._sim.fail("safety", "link.incr_once", detail)
         self._counted.add((key, value))
 
     def changed(self, version: int) -> None:
         """Record an acknowledged config change."""
-        self._changes.append((self._world.now, version))
+        self._changes.append((self._sim.now, version))
 
     def read(self, name: str, version: int) -> None:
         """Check a version that a node has read without a warning that it is stale."""
-        limit = self._world.now - STALE_AFTER * DRIFT * SECOND
+        limit = self._sim.now - STALE_AFTER * DRIFT * SECOND
         due = max((changed for at, changed in self._changes if at < limit), default=0)
         if version < due:
-            self._world.fail("liveness", "link.stale", f"{name} has version {version}, not {due}")
+            self._sim.fail("liveness", "link.stale", f"{name} has version {version}, not {due}")
 
 
 class LinkUsers:
@@ -76,7 +76,11 @@ class LinkUsers:
     """
 
     def __init__(
-        self, node: Node, process: Process, checker: LinkChecker, is_over: Callable[[], bool]
+        self,
+        node: Node,
+        process: SimulatedProcess,
+        checker: LinkChecker,
+        is_over: Callable[[], bool],
     ) -> None:
         self._node = node
         self._process = process
@@ -97,7 +101,7 @@ class LinkUsers:
         while await self._continues():
             try:
                 async with self._node.sync.lock(name, ttl=TTL) as lease:
-                    self._process.world.sometimes("link.lease")
+                    self._process.sim.sometimes("link.lease")
                     while await self._continues():
                         pass
             except MicroosError as error:
@@ -117,7 +121,7 @@ class LinkUsers:
             with self._required("link.commit"):
                 self._checker.changed(
                     await self._node.config.set(
-                        "link", self._process.world.now, timeout=COMMIT_TIMEOUT
+                        "link", self._process.sim.now, timeout=COMMIT_TIMEOUT
                     )
                 )
 
@@ -141,4 +145,4 @@ class LinkUsers:
 
     def _fail(self, invariant: str, error: MicroosError) -> None:
         if not (self._is_over() or self._process.gate.dead):
-            self._process.world.fail("liveness", invariant, f"{self._process.name}: {error!r}")
+            self._process.sim.fail("liveness", invariant, f"{self._process.name}: {error!r}")

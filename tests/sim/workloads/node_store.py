@@ -23,8 +23,8 @@ from microos.kv._bucket import Bucket, Level
 from microos.router._policy import Retry
 from microos.service._remote import remote
 from microos.service._service import Service
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import MILLISECOND, SECOND
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import MILLISECOND, SECOND
 from tests.sim.checkers.calls import CallChecker
 from tests.sim.layer import Layer
 from tests.sim.swarm import Store
@@ -50,7 +50,7 @@ class Refused(Exception):
     """Raised by `shop.refuse`."""
 
 
-def service_of(process: Process, number: int, judge: CallChecker) -> Service:
+def service_of(process: SimulatedProcess, number: int, judge: CallChecker) -> Service:
     """Return the service of one process.
 
     Args:
@@ -85,7 +85,7 @@ def service_of(process: Process, number: int, judge: CallChecker) -> Service:
 class StoreWorkload(StoreUsers):
     """The simulated users of one node."""
 
-    def __init__(self, layer: Layer, store: Store, node: Node, process: Process) -> None:
+    def __init__(self, layer: Layer, store: Store, node: Node, process: SimulatedProcess) -> None:
         super().__init__(layer, store, f"{process.name}.{process.boot}", process.random("visitors"))
         self._node = node
         self._clock = process.clock
@@ -104,7 +104,7 @@ class StoreWorkload(StoreUsers):
     async def _client(self, number: int) -> None:
         for turn in count(1):
             await self._think(self._store.think_ns)
-            if self._world.now >= self._stop:
+            if self._sim.now >= self._stop:
                 return
             if turn % 20 == 0:
                 await self._scan()
@@ -180,24 +180,24 @@ class StoreWorkload(StoreUsers):
             async for key, value in self._bucket.scan(b""):
                 keys.append(key)
                 if self._kv.history[value].key != key:
-                    self._world.fail("safety", "kv.provenance", f"a scan found {value} at {key!r}")
+                    self._sim.fail("safety", "kv.provenance", f"a scan found {value} at {key!r}")
         except MicroosError:
-            self._world.sometimes("kv.scan failed")
+            self._sim.sometimes("kv.scan failed")
         if keys != sorted({*keys}):
-            self._world.fail("safety", "kv.scan", f"a scan yielded {keys}")
+            self._sim.fail("safety", "kv.scan", f"a scan yielded {keys}")
 
     # Calls.
 
     async def _caller(self) -> None:
         while True:
             await self._think(self._store.call_ns)
-            if self._world.now >= self._stop:
+            if self._sim.now >= self._stop:
                 return
             await self._call()
 
     async def _call(self) -> None:
         timeout = self._chance.choice((0.1, SUFFICIENT_TIMEOUT, 2.0))
-        operation = CallOperation(0, self._process, "", self._world.now, timeout)
+        operation = CallOperation(0, self._process, "", self._sim.now, timeout)
         self._call_checker.began(operation)
         number, answer = operation.number, None
         try:
@@ -216,7 +216,7 @@ class StoreWorkload(StoreUsers):
         except RemoteError as error:
             operation.outcome = "refused"
             if f"call {number}" not in str(error):
-                self._world.fail("safety", "rpc.answer", f"{operation} was answered with {error}")
+                self._sim.fail("safety", "rpc.answer", f"{operation} was answered with {error}")
         except MicroosError as error:
             operation.outcome = outcome_of(error)
             operation.error = f"{type(error).__name__}: {error}"

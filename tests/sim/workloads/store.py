@@ -12,7 +12,7 @@ from __future__ import annotations
 from random import Random
 
 from microos.errors import MicroosError
-from microos.testing._sim.world import exponential
+from microos.testing._sim.simulation import exponential
 from tests.sim.layer import Layer
 from tests.sim.swarm import Store
 from tests.sim.workloads.store_history import SUFFICIENT_TIMEOUT, KvOperation
@@ -28,7 +28,7 @@ class StoreUsers:
 
     def __init__(self, layer: Layer, store: Store, process: str, chance: Random) -> None:
         assert layer.kv is not None
-        self._world = layer.world
+        self._sim = layer.sim
         self._kv = layer.kv
         self._call_checker = layer.call_checker
         self._stop = layer.stop_ns
@@ -43,9 +43,7 @@ class StoreUsers:
         kind = self._chance.choice(b"ppppaaaao")
         key = b"%c%d" % (kind, self._chance.randrange(self._store.keys))
         timeout = self._chance.choice((SUFFICIENT_TIMEOUT, 2.0))
-        operation = KvOperation(
-            0, "get", key, f"{self._process}.{client}", self._world.now, timeout
-        )
+        operation = KvOperation(0, "get", key, f"{self._process}.{client}", self._sim.now, timeout)
         dice = self._chance.randrange(10)
         if kind == ord("a"):
             known = self._known.get(key, 0)

@@ -31,8 +31,8 @@ from microos._node.node import Node
 from microos.errors import MicroosError
 from microos.service._remote import remote
 from microos.service._service import Service
-from microos.testing._sim.process import Process
-from microos.testing._sim.world import MILLISECOND, SECOND, World, exponential
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential
 
 THINK = 100 * MILLISECOND
 """Mean pause of a client between two operations [ns]."""
@@ -48,8 +48,8 @@ ECHO = remote("flow.echo", yields=int)
 class StreamChecker:
     """Checks the streams and messages of one world."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
         self.published: list[int] = []
         """Time of each message [ns]."""
         self._received: Counter[tuple[int, str]] = Counter()
@@ -58,23 +58,23 @@ class StreamChecker:
         """From this time on, everything must succeed."""
 
     def fail(self, invariant: str, detail: str, kind: str = "safety") -> None:
-        self._world.fail(kind, invariant, detail)
+        self._sim.fail(kind, invariant, detail)
 
     def publish(self) -> int:
         """Return the number of a new message."""
-        self.published.append(self._world.now)
+        self.published.append(self._sim.now)
         return len(self.published) - 1
 
     def received(self, number: int, subscriber: str) -> None:
         """Note that a subscriber has got a message."""
         self._received[number, subscriber] += 1
-        self._world.sometimes("message.received")
+        self._sim.sometimes("message.received")
         if self._received[number, subscriber] > 1:
             self.fail("message.once", f"{subscriber} got message {number} twice")
 
     def stream_failed(self, what: str, begun_ns: int, error: MicroosError) -> None:
         """Check a stream that has ended with an error."""
-        self._world.sometimes("stream.failed")
+        self._sim.sometimes("stream.failed")
         if self.since_ns and begun_ns >= self.since_ns:
             self.fail("stream.service", f"{what}: {type(error).__name__}: {error}", "liveness")
 
@@ -128,11 +128,11 @@ class InOrder:
 class StreamWorkload:
     """The service and the simulated users of one node."""
 
-    def __init__(self, checker: StreamChecker, process: Process, stop_ns: int) -> None:
+    def __init__(self, checker: StreamChecker, process: SimulatedProcess, stop_ns: int) -> None:
         self._checker = checker
         self._process = process
         self._clock = process.clock
-        self._world = process.world
+        self._sim = process.sim
         self._stop = stop_ns
         self._chance: Random = process.random("streams")
         self.service = self._new_service()
@@ -175,15 +175,15 @@ class StreamWorkload:
     async def _client(self, node: Node) -> None:
         while True:
             await self._sleep(exponential(self._chance.getrandbits(64), THINK) / SECOND)
-            if self._world.now >= self._stop:
+            if self._sim.now >= self._stop:
                 return
             if self._chance.random() < 0.4:
                 await node.publish("news.world", self._checker.publish())
                 continue
-            begun, act = self._world.now, self._chance.choice((self._count, self._send, self._echo))
+            begun, act = self._sim.now, self._chance.choice((self._count, self._send, self._echo))
             try:
                 await act(node)
-                self._world.sometimes("stream.ok")
+                self._sim.sometimes("stream.ok")
             except MicroosError as error:
                 self._checker.stream_failed(act.__name__, begun, error)
 
@@ -201,7 +201,7 @@ class StreamWorkload:
                 assert len(padding) == size
                 found += 1
                 if found == read_max:
-                    self._world.sometimes("stream.left_early")
+                    self._sim.sometimes("stream.left_early")
                     return
                 if found % 500 == 0:
                     await self._sleep(wait)

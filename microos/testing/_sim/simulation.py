@@ -40,7 +40,7 @@ TABLE_BITS = 12
 TABLE_ONE = 1 << 24
 
 
-class Failure(msgspec.Struct, frozen=True):
+class SimulationFailure(msgspec.Struct, frozen=True):
     """The first violation found in a world."""
 
     kind: str
@@ -61,7 +61,7 @@ KINDS = {
 """The exit code of each kind of failure."""
 
 
-class Timer:
+class SimulationTimer:
     """A scheduled event. `cancel` may be called at any time, even after the event has run."""
 
     __slots__ = ("fn",)
@@ -78,7 +78,7 @@ class Timer:
             fn()
 
 
-class World:
+class Simulation:
     """The virtual time, events, random numbers and result of one simulated run.
 
     Args:
@@ -90,12 +90,12 @@ class World:
         self.seed = seed
         self.now = 0
         """Virtual time [ns]."""
-        self.failure: Failure | None = None
-        self.on_failure: Callable[[Failure], None] | None = None
+        self.failure: SimulationFailure | None = None
+        self.on_failure: Callable[[SimulationFailure], None] | None = None
         self.counts: dict[str, int] = {}
         """How often each event passed to `sometimes` occurred."""
         self.executed = 0
-        self._heap: list[tuple[int, int, int, Timer]] = []
+        self._heap: list[tuple[int, int, int, SimulationTimer]] = []
         self._sequence = count()
         self._hash = xxhash.xxh3_128()
         self._events_per_second = events_per_second
@@ -103,15 +103,15 @@ class World:
 
     # Time.
 
-    def at(self, time: int, fn: Callable[[], object], rank: int = ORDINARY) -> Timer:
+    def at(self, time: int, fn: Callable[[], object], rank: int = ORDINARY) -> SimulationTimer:
         """Call `fn` at `time` [ns], or now if that is past. Equal times run in calling order."""
-        timer = Timer(fn)
+        timer = SimulationTimer(fn)
         heapq.heappush(self._heap, (max(time, self.now), rank, next(self._sequence), timer))
         return timer
 
     def after(self, delay: int, fn: Callable[[], object]) -> None:
         """Call `fn` after `delay` [ns]."""
-        timer = Timer(fn)
+        timer = SimulationTimer(fn)
         heapq.heappush(self._heap, (self.now + delay, ORDINARY, next(self._sequence), timer))
 
     def next(self) -> int | None:
@@ -191,7 +191,7 @@ class World:
         """Fail the world: it stops after the current event. Later failures are ignored."""
         assert kind in KINDS
         if self.failure is None:
-            self.failure = Failure(kind, invariant, detail, self.now)
+            self.failure = SimulationFailure(kind, invariant, detail, self.now)
             self.trace("failure", kind, invariant)
             if self.on_failure is not None:
                 self.on_failure(self.failure)

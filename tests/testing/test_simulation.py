@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.testing._sim.clock import Line
-from microos.testing._sim.world import (
+from microos.testing._sim.clock import MachineClock
+from microos.testing._sim.simulation import (
     EXPONENTIAL,
     FAULT,
     MILLISECOND,
     SECOND,
-    World,
+    Simulation,
     exponential,
     instant,
 )
@@ -24,54 +24,54 @@ BITS = st.integers(0, 2**64 - 1)
 
 
 def test_faults_run_first_in_their_instant_and_other_events_in_order() -> None:
-    world, seen = World(1), []
+    sim, seen = Simulation(1), []
     for name in ("a", "b"):
-        world.at(5, lambda name=name: seen.append(name))  # type: ignore[misc]
-    world.at(5, lambda: seen.append("fault"), FAULT)
+        sim.at(5, lambda name=name: seen.append(name))  # type: ignore[misc]
+    sim.at(5, lambda: seen.append("fault"), FAULT)
 
-    world.run(10)
+    sim.run(10)
 
     assert seen == ["fault", "a", "b"]
-    assert world.now == 10
+    assert sim.now == 10
 
 
 def test_cancelled_event_does_not_run() -> None:
-    world, seen = World(1), []
-    timer = world.at(5, lambda: seen.append(1))
+    sim, seen = Simulation(1), []
+    timer = sim.at(5, lambda: seen.append(1))
 
     timer.cancel()
-    world.run(10)
+    sim.run(10)
 
-    assert (seen, world.next()) == ([], None)
+    assert (seen, sim.next()) == ([], None)
 
 
-def test_too_many_events_per_second_fail_the_world() -> None:
-    world = World(1, events_per_second=100)
+def test_too_many_events_per_second_fail_the_run() -> None:
+    sim = Simulation(1, events_per_second=100)
 
     def again() -> None:
-        world.after(MILLISECOND, again)
+        sim.after(MILLISECOND, again)
 
     again()
     again()  # Two chains, so 2000 events per second.
-    world.run(SECOND)
+    sim.run(SECOND)
 
-    assert world.failure is not None
-    assert world.failure.kind == "storm"
+    assert sim.failure is not None
+    assert sim.failure.kind == "storm"
 
 
 def test_first_failure_is_kept_and_ends_the_run() -> None:
-    world = World(1)
-    world.at(3, lambda: world.fail("safety", "first", ""))
-    world.at(4, lambda: world.fail("liveness", "second", ""))
+    sim = Simulation(1)
+    sim.at(3, lambda: sim.fail("safety", "first", ""))
+    sim.at(4, lambda: sim.fail("liveness", "second", ""))
 
-    world.run(10)
+    sim.run(10)
 
-    assert world.failure is not None
-    assert (world.failure.invariant, world.now) == ("first", 3)
+    assert sim.failure is not None
+    assert (sim.failure.invariant, sim.now) == ("first", 3)
 
 
 def test_trace_hash_depends_on_time_and_content() -> None:
-    a, b, c = World(1), World(1), World(1)
+    a, b, c = Simulation(1), Simulation(1), Simulation(1)
     a.trace("sent", "n1", "n2", b"x")
     b.trace("sent", "n1", "n2", b"y")
     c.advance(1)
@@ -107,7 +107,7 @@ def test_instant_returns_the_first_nanosecond_of_a_deadline(at: float) -> None:
 def test_drifting_clock_fires_in_the_first_nanosecond_of_a_deadline(
     ppm: int, offset: int, at: float
 ) -> None:
-    line = Line(World(1), offset=offset, ppm=ppm)
+    line = MachineClock(Simulation(1), offset=offset, ppm=ppm)
 
     t = line.when(at)
 

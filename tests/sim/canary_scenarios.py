@@ -24,17 +24,17 @@ from microos.raft.entry import Change, Entry
 from microos.ring.placement import table
 from microos.ring.ring import Row
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
-from microos.testing._sim.network import Weather
-from microos.testing._sim.world import MILLISECOND, SECOND
+from microos.testing._sim.network import FaultProfile
+from microos.testing._sim.simulation import MILLISECOND, SECOND
 from tests.acceptance import test_kv_operations, test_routes
 from tests.discovery import test_self_preservation
 from tests.sim import swarm as swarms
-from tests.sim.cores import CoresWorld
+from tests.sim.cores import CoresSimulation
 from tests.sim.disk_faults import corrupt
 from tests.sim.host import node_id
 from tests.sim.layer import Layer
-from tests.sim.nodes import NodesWorld
-from tests.sim.streams import StreamsWorld
+from tests.sim.nodes import NodesSimulation
+from tests.sim.streams import StreamsSimulation
 from tests.sim.swarm import FOLLOWED, LEADER, Config, Events, Fault, Store
 from tests.sim.workloads.store_history import place_of
 from tests.storage.history import IDENTITY, ME, SEGMENT, entry, persist
@@ -60,20 +60,20 @@ def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[
 
 
 def _cores(config: Config, plan: list[Fault]) -> Outcome:
-    world = CoresWorld(config, plan)
-    world.run()
-    return _outcome(config.seed, world)
+    sim = CoresSimulation(config, plan)
+    sim.run()
+    return _outcome(config.seed, sim)
 
 
 def _nodes(config: Config, plan: list[Fault]) -> Outcome:
-    world = NodesWorld(config, plan)
-    world.run()
-    return _outcome(config.seed, world)
+    sim = NodesSimulation(config, plan)
+    sim.run()
+    return _outcome(config.seed, sim)
 
 
-def _outcome(number: int, world: Layer) -> Outcome:
-    failure = world.world.failure
-    trace = world.world.trace_hash()
+def _outcome(number: int, sim: Layer) -> Outcome:
+    failure = sim.sim.failure
+    trace = sim.sim.trace_hash()
     if failure is None:
         return Outcome(number, trace=trace)
     return Outcome(number, f"{failure.kind} {failure.invariant}", failure.detail, trace)
@@ -145,9 +145,9 @@ def broken_link(number: int) -> Outcome:
 
 def streams(number: int) -> Outcome:
     """Run the randomly drawn world of a seed in layer `streams`."""
-    world = StreamsWorld(*draw(number, 3, 16, "streams"))
-    world.run()
-    return _outcome(number, world)
+    sim = StreamsSimulation(*draw(number, 3, 16, "streams"))
+    sim.run()
+    return _outcome(number, sim)
 
 
 def quarrel(number: int) -> Outcome:
@@ -160,7 +160,9 @@ def quarrel(number: int) -> Outcome:
     timeout = 0.2
     config = msgspec.structs.replace(
         config,
-        weather=Weather(latency_mean_ns=chance.choice((1, 10)) * MILLISECOND, bias=False),
+        fault_profile=FaultProfile(
+            latency_mean_ns=chance.choice((1, 10)) * MILLISECOND, bias=False
+        ),
         raft=replace(
             config.raft,
             election_timeout_max=timeout,
@@ -243,7 +245,7 @@ def _calm(config: Config, *, timeout: float) -> Config:
     )
     return msgspec.structs.replace(
         config,
-        weather=Weather(rare=False, bias=False),
+        fault_profile=FaultProfile(rare=False, bias=False),
         raft=raft,
         sync_ns=MILLISECOND,
         sync_rare=False,
@@ -253,7 +255,7 @@ def _calm(config: Config, *, timeout: float) -> Config:
     )
 
 
-class _Figure8(CoresWorld):
+class _Figure8(CoresSimulation):
     """Reproduces figure 8 of the Raft paper with three members, by cutting links at the right time.
 
         A  ... k(t)          is leader of term t, and isolated with an entry that only it has
@@ -275,23 +277,23 @@ class _Figure8(CoresWorld):
 
     def direct(self) -> None:
         """Check the members, and go to the next step when its condition holds."""
-        if self.world.now >= self.config.tail_ns:
+        if self.sim.now >= self.config.tail_ns:
             return
-        self.world.after(self.TICK, self.direct)
+        self.sim.after(self.TICK, self.direct)
         cores = [member.raft for member in self._members if member is not None]
         if len(cores) < 3 or None in cores:
             return
-        if self.act and self.world.now > self.acted_ns + 4 * SECOND:
+        if self.act and self.sim.now > self.acted_ns + 4 * SECOND:
             self._next(0)  # The members behaved differently. Start over.
             self.network._cuts.clear()
         getattr(self, f"_act{self.act}")(cores)
 
     def _next(self, act: int) -> None:
-        self.act, self.acted_ns = act, self.world.now
+        self.act, self.acted_ns = act, self.sim.now
 
     def _act0(self, cores: list[Raft]) -> None:
         leader = self.leader()
-        if leader is not None and self.world.now > 2 * SECOND and cores[leader].own_term_committed:
+        if leader is not None and self.sim.now > 2 * SECOND and cores[leader].own_term_committed:
             self.a = leader
             for other in _others(leader):
                 self._cut(leader, other)
@@ -324,8 +326,8 @@ class _Figure8(CoresWorld):
             self._next(4)
 
     def _act4(self, cores: list[Raft]) -> None:
-        if self.world.now > self.acted_ns + SECOND // 4:
-            self.world.sometimes("figure 8")
+        if self.sim.now > self.acted_ns + SECOND // 4:
+            self.sim.sometimes("figure 8")
             self._cut(self.b, self.a)
             self.network.mend(f"n{self.b}", f"n{self.c}")
             self.network.mend(f"n{self.c}", f"n{self.b}")
@@ -349,37 +351,37 @@ def figure_8(number: int) -> Outcome:
     config, _ = draw(number, 3, 30, "cores")
     config = msgspec.structs.replace(
         _calm(config, timeout=0.5),
-        weather=Weather(latency_min_ns=5 * MILLISECOND, rare=False, bias=False),
+        fault_profile=FaultProfile(latency_min_ns=5 * MILLISECOND, rare=False, bias=False),
         clients=4,
         think_ns=20 * MILLISECOND,
         ttl=4.0,
     )
     raft = replace(config.raft, append_entries_max=1, inflight_max=1)
-    world = _Figure8(msgspec.structs.replace(config, raft=raft), [])
-    world.world.at(0, world.direct)
-    world.run()
-    assert world.world.failure or world.world.counts.get("figure 8"), "the scenario did not occur"
-    return _outcome(number, world)
+    sim = _Figure8(msgspec.structs.replace(config, raft=raft), [])
+    sim.sim.at(0, sim.direct)
+    sim.run()
+    assert sim.sim.failure or sim.sim.counts.get("figure 8"), "the scenario did not occur"
+    return _outcome(number, sim)
 
 
-class _Usurped(NodesWorld):
+class _Usurped(NodesSimulation):
     """Transfers leadership away from a lock owner and isolates it before it learns of that."""
 
     def direct(self) -> None:
-        if self.world.now >= self.config.tail_ns:
+        if self.sim.now >= self.config.tail_ns:
             return
         old = self.leader()
         holds = old is not None and any(
             h.process is self.machines[old].process for h in self._holdings.values()
         )
         if old is None or not holds:
-            self.world.after(20 * MILLISECOND, self.direct)
+            self.sim.after(20 * MILLISECOND, self.direct)
             return
-        self.transfer(_others(old)[self.world.now % 2])
+        self.transfer(_others(old)[self.sim.now % 2])
         duration = int(4 * self.config.raft.election_timeout_max * SECOND)
         what: dict[str, int | list[int]] = {"node": old, "for_ns": duration}
-        self.plan([Fault(self.world.now + MILLISECOND // 10, "isolate", what)])
-        self.world.after(duration + SECOND, self.direct)
+        self.plan([Fault(self.sim.now + MILLISECOND // 10, "isolate", what)])
+        self.sim.after(duration + SECOND, self.direct)
 
 
 def usurped(number: int) -> Outcome:
@@ -389,10 +391,10 @@ def usurped(number: int) -> Outcome:
     config = msgspec.structs.replace(
         _calm(config, timeout=timeout), clients=3, locks=1, ttl=2 * timeout, think_ns=2 * SECOND
     )
-    world = _Usurped(config, [])
-    world.world.at(3 * SECOND, world.direct)
-    world.run()
-    return _outcome(number, world)
+    sim = _Usurped(config, [])
+    sim.sim.at(3 * SECOND, sim.direct)
+    sim.run()
+    return _outcome(number, sim)
 
 
 def slumber(number: int) -> Outcome:
@@ -418,7 +420,7 @@ def deserted(number: int) -> Outcome:
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
         _calm(config, timeout=0.2),
-        weather=Weather(loss_ppm=300_000, rare=False, bias=False),
+        fault_profile=FaultProfile(loss_ppm=300_000, rare=False, bias=False),
         clients=2,
         keys=1,
         think_ns=20 * MILLISECOND,
@@ -492,7 +494,9 @@ def _moving(number: int, chance: random.Random) -> tuple[Config, list[Fault]]:
     config = _calm(config, timeout=0.2)
     config = msgspec.structs.replace(
         config,
-        weather=Weather(latency_mean_ns=chance.choice((1, 5, 20)) * MILLISECOND, bias=True),
+        fault_profile=FaultProfile(
+            latency_mean_ns=chance.choice((1, 5, 20)) * MILLISECOND, bias=True
+        ),
         clients=1,
         think_ns=SECOND,
         ttl=4.0,
@@ -550,15 +554,15 @@ def purged(number: int) -> Outcome:
     return _cores(config, plan)
 
 
-class _Belated(CoresWorld):
+class _Belated(CoresSimulation):
     """Delays all messages of one link after another for seconds, in one direction."""
 
     def direct(self) -> None:
-        chance = self.world.random(f"belated/{self.world.now}")
-        if self.world.now < self.config.tail_ns:
+        chance = self.sim.random(f"belated/{self.sim.now}")
+        if self.sim.now < self.config.tail_ns:
             sender, receiver = chance.sample([machine.name for machine in self.machines], 2)
-            self.network.clog(sender, receiver, self.world.now + chance.randrange(1, 4) * SECOND)
-            self.world.after(SECOND // 2, self.direct)
+            self.network.clog(sender, receiver, self.sim.now + chance.randrange(1, 4) * SECOND)
+            self.sim.after(SECOND // 2, self.direct)
 
 
 def belated(number: int) -> Outcome:
@@ -567,10 +571,10 @@ def belated(number: int) -> Outcome:
     assert config.store is not None
     # Many keys: a late write does harm only if the key was not written again after the delete.
     config.store.keys, config.store.think_ns = 80, 15 * MILLISECOND
-    world = _Belated(config, [])
-    world.world.at(2 * SECOND, world.direct)
-    world.run()
-    return _outcome(number, world)
+    sim = _Belated(config, [])
+    sim.sim.at(2 * SECOND, sim.direct)
+    sim.run()
+    return _outcome(number, sim)
 
 
 def _forgetful(number: int, chance: random.Random) -> Config:
@@ -584,7 +588,7 @@ def _forgetful(number: int, chance: random.Random) -> Config:
     return config
 
 
-class _Staged(CoresWorld):
+class _Staged(CoresSimulation):
     """A scenario in steps about the owners of a key. `_act0`, `_act1`, … are the steps."""
 
     TICK = 5 * MILLISECOND
@@ -592,11 +596,11 @@ class _Staged(CoresWorld):
 
     def direct(self) -> None:
         """Run the current step, which goes to the next one when its condition holds."""
-        if self.world.now >= self.config.tail_ns - 3 * SECOND:
+        if self.sim.now >= self.config.tail_ns - 3 * SECOND:
             return
-        self.world.after(self.TICK, self.direct)
+        self.sim.after(self.TICK, self.direct)
         leader = self.leader()
-        if leader is not None and self.world.now > 2 * SECOND:
+        if leader is not None and self.sim.now > 2 * SECOND:
             getattr(self, f"_act{self.act}")(leader)
 
     def _is_whole(self, leader: int) -> bool:
@@ -648,17 +652,17 @@ class _Emptied(_Staged):
     def _committed(self, entry: Entry, done: Done) -> None:
         super()._committed(entry, done)
         if self.act == 3 and not self._ring.state.next[self.slot]:
-            self.world.sometimes("staged")
+            self.sim.sometimes("staged")
             what: dict[str, int | list[int]] = {"side": [*self.gone], "for_ns": SECOND}
-            self.plan([Fault(self.world.now, "partition", what)])
-            self.until_ns, self.act = self.world.now + 3 * SECOND // 2, 4
+            self.plan([Fault(self.sim.now, "partition", what)])
+            self.until_ns, self.act = self.sim.now + 3 * SECOND // 2, 4
 
     def _act3(self, leader: int) -> None:
         """Do nothing: `_committed` sees when the slot settles."""
 
     def _act4(self, leader: int) -> None:
         """Add both as voters again, then start over."""
-        if self.world.now > self.until_ns:
+        if self.sim.now > self.until_ns:
             back = tuple(node_id(n) for n in self.gone if n not in self._inside(leader))
             if back:
                 self._propose(leader, Change(add_voters=back))
@@ -689,8 +693,8 @@ class _Bridged(_Staged):
             "side": sorted(self.part[:2]),
             "for_ns": 4 * SECOND,
         }
-        self.plan([Fault(self.world.now, "bridge", what)])
-        self.until_ns, self.act = self.world.now + SECOND // 2, 1
+        self.plan([Fault(self.sim.now, "bridge", what)])
+        self.until_ns, self.act = self.sim.now + SECOND // 2, 1
 
     def _cast(self) -> tuple[int, int, int, int, int]:
         """Return the nodes a, b, c, d and e for one of the keys in use."""
@@ -708,16 +712,16 @@ class _Bridged(_Staged):
         raise AssertionError("no key has suitable owners")
 
     def _act1(self, leader: int) -> None:
-        if self.world.now > self.until_ns:
+        if self.sim.now > self.until_ns:
             if self.part[0] in self._inside(leader):
                 self._propose(leader, Change(remove=(node_id(self.part[0]),)))
             else:
-                self.world.sometimes("staged")
-                self.until_ns, self.act = self.world.now + 5 * SECOND, 2
+                self.sim.sometimes("staged")
+                self.until_ns, self.act = self.sim.now + 5 * SECOND, 2
 
     def _act2(self, leader: int) -> None:
         """Add it as a voter again, then start over."""
-        if self.world.now > self.until_ns:
+        if self.sim.now > self.until_ns:
             if self.part[0] not in self._inside(leader):
                 self._propose(leader, Change(add_voters=(node_id(self.part[0]),)))
             else:
@@ -733,11 +737,11 @@ def _staged(number: int, scenario: type[_Staged], chance: random.Random) -> Outc
     assert config.store is not None
     config.store.wrong_ppm = 0
     config.store.kv = replace(config.store.kv, compare_interval=60.0)
-    world = scenario(config, [])
-    world.world.at(0, world.direct)
-    world.run()
-    assert world.world.failure or world.world.counts.get("staged"), "the scenario did not occur"
-    return _outcome(number, world)
+    sim = scenario(config, [])
+    sim.sim.at(0, sim.direct)
+    sim.run()
+    assert sim.sim.failure or sim.sim.counts.get("staged"), "the scenario did not occur"
+    return _outcome(number, sim)
 
 
 def emptied(number: int) -> Outcome:
@@ -775,7 +779,7 @@ def raced(number: int) -> Outcome:
     config, _ = _moving(number, random.Random(f"raced/{number}"))
     assert config.store is not None
     config.store.clients, config.store.think_ns, config.store.wrong_ppm = 5, 10 * MILLISECOND, 0
-    config.weather.latency_mean_ns = 20 * MILLISECOND
+    config.fault_profile.latency_mean_ns = 20 * MILLISECOND
     return _cores(config, [])
 
 

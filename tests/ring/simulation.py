@@ -34,7 +34,7 @@ from microos.ring.quorum import wanted
 from microos.ring.ring import Owner, seed_of, slot_of, slot_set
 from microos.ring.store import name_of
 from microos.settings import KvSettings, RingSettings
-from microos.testing._sim.world import SECOND
+from microos.testing._sim.simulation import SECOND
 from tests.sim.checkers.kv import steps_of
 from tests.sim.checkers.linearizability import first_impossible
 from tests.sim.workloads.store_history import KvOperation
@@ -78,8 +78,8 @@ class Operation(msgspec.Struct):
 class Node:
     """One machine. Each boot has a new core."""
 
-    def __init__(self, world: World, number: int) -> None:
-        self.world = world
+    def __init__(self, sim: Simulation, number: int) -> None:
+        self.sim = sim
         self.id = NodeId(f"{number + 1:032x}")
         self.boots = 0
         self.core: StoreCore | None = None
@@ -93,10 +93,10 @@ class Node:
         return Owner(self.id, BootId(self.boots))
 
     def now(self) -> float:
-        return self.world.now + self.offset
+        return self.sim.now + self.offset
 
 
-class World:
+class Simulation:
     """The nodes, the log, the network and the time."""
 
     def __init__(
@@ -487,7 +487,7 @@ def judge(history: list[Operation], losses: Losses | None = None) -> list[str]:
 
     Args:
         history: Operations with unique values.
-        losses: As in `World.losses`: operations before a loss do not restrict those after it.
+        losses: As in `Simulation.losses`: operations before a loss do not restrict those after it.
     """
     wrong: list[str] = []
     for key in sorted({o.key for o in history}):

@@ -10,7 +10,7 @@ import pytest
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import State
 from microos.settings import Settings
-from microos.testing._sim.process import Process
+from microos.testing._sim.process import SimulatedProcess
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -25,7 +25,7 @@ SETTINGS = Settings.local(
 )
 
 
-class World:
+class Simulation:
     """Takes one random step after the other."""
 
     def __init__(self, cluster: Cluster, chance: Random) -> None:
@@ -43,12 +43,12 @@ class World:
         """Start a machine, and start it again if it is not admitted."""
         machine = self._cluster.machines[number]
 
-        async def live(process: Process) -> None:
+        async def live(process: SimulatedProcess) -> None:
             try:
                 await machine.live(process)
             except UnavailableError:
                 machine.platter.kill()
-                self._cluster.world.after(10**9, lambda: self.restart(number))
+                self._cluster.sim.after(10**9, lambda: self.restart(number))
 
         assert self._cluster._nursery is not None
         self._cluster._nursery.start_soon(machine.begin(self._cluster.hub).run, live)
@@ -79,7 +79,7 @@ class World:
             case "crash" if cluster.machines[number].running:
                 cluster.crash(number, silent=chance.random() < 0.5)
                 delay = int(chance.uniform(0.1, 5.0) * 10**9)
-                cluster.world.after(delay, lambda: self.restart(number))
+                cluster.sim.after(delay, lambda: self.restart(number))
             case "cut":
                 cluster.partition([number], [n for n in range(MACHINES) if n != number])
                 await cluster.sleep(chance.uniform(0.1, 3.0))
@@ -90,12 +90,12 @@ class World:
 @pytest.mark.system
 def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
-        world = World(cluster, Random(seed))
-        cluster.weather(loss=0.01)
+        sim = Simulation(cluster, Random(seed))
+        cluster.set_fault_profile(loss=0.01)
         while cluster.now < SECONDS:
             with suppress(MicroosError):
-                await world.step()
-        cluster.weather()
+                await sim.step()
+        cluster.set_fault_profile()
         await cluster.sleep(10.0)  # Until the last machine has started again.
 
         def excluded() -> set[int]:
@@ -107,18 +107,18 @@ def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None
             """Whether the members see each other, and no other machine."""
             with suppress(AssertionError):
                 out = excluded()
-                names = {f"n{number}" for number in world.present - out}
+                names = {f"n{number}" for number in sim.present - out}
                 return all(
-                    world.is_ready(number)
+                    sim.is_ready(number)
                     and names
                     == {m.name for m in cluster[number].members() if m.state <= State.SUSPECT}
                     and names >= set(link_names(cluster, number))
-                    for number in world.present - out
+                    for number in sim.present - out
                 )
             return False
 
         await cluster.wait_until(is_whole, 60.0, "the members were together")
-        staying = sorted(world.present - excluded())
+        staying = sorted(sim.present - excluded())
         await cluster[staying[-1]].config.set("limits", 1)
 
     run_cluster(scenario, MACHINES, seed=seed, first=0, settings=SETTINGS)

@@ -14,7 +14,7 @@ from microos._cluster.consensus.driver import RaftDriver
 from microos.raft.entry import Persist, Persisted
 from tests.sim import seed_runner
 from tests.sim.__main__ import main
-from tests.sim.cores import CoresWorld
+from tests.sim.cores import CoresSimulation
 from tests.sim.report import load, run, run_seed
 from tests.sim.seed_runner import size_of
 from tests.sim.swarm import draw, has_fault
@@ -32,7 +32,7 @@ def _in_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.prop
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1000])
-def test_cores_pass_the_world_of_seed(seed: int) -> None:
+def test_cores_pass_the_run_of_seed(seed: int) -> None:
     verdict = run_seed(seed, size_of(seed), SECONDS, "cores")
 
     assert verdict.failure is None, verdict
@@ -43,7 +43,7 @@ def test_cores_pass_the_world_of_seed(seed: int) -> None:
 @pytest.mark.prop
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "nodes"), [(1000, 3), (1001, 4)])
-def test_nodes_pass_the_world_of_seed(seed: int, nodes: int) -> None:
+def test_nodes_pass_the_run_of_seed(seed: int, nodes: int) -> None:
     """The fourth node is a client, here and in the next test."""
     verdict = run_seed(seed, nodes, SECONDS, "node")
 
@@ -94,7 +94,7 @@ def test_a_rollout_gated_only_by_readiness_loses_nothing(seed: int) -> None:
 @pytest.mark.sim
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "nodes"), [(1000, 3)])
-def test_streams_and_messages_pass_the_world_of_seed(seed: int, nodes: int) -> None:
+def test_streams_and_messages_pass_the_run_of_seed(seed: int, nodes: int) -> None:
     verdict = run_seed(seed, nodes, SECONDS, "streams")
 
     assert verdict.failure is None, verdict
@@ -104,7 +104,7 @@ def test_streams_and_messages_pass_the_world_of_seed(seed: int, nodes: int) -> N
 @pytest.mark.sim
 @pytest.mark.slow
 @pytest.mark.parametrize(("layer", "seconds"), [("cores", SECONDS)])
-def test_world_replays_in_another_process_with_another_hash_seed(layer: str, seconds: int) -> None:
+def test_run_replays_in_another_process_with_another_hash_seed(layer: str, seconds: int) -> None:
     here = run_seed(5, 3, seconds, layer).trace_hash
     command = [sys.executable, "-m", "tests.sim", "--seed", "5", "--nodes", "3", "--trace-hash"]
     command += ["--seconds", str(seconds), "--layer", layer]
@@ -122,21 +122,21 @@ def test_world_replays_in_another_process_with_another_hash_seed(layer: str, sec
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_plan_of_all_applied_faults_replays_a_world_with_triggers() -> None:
+def test_plan_of_all_applied_faults_replays_a_run_with_triggers() -> None:
     """Run a world with triggered crashes, then replay all its faults as a plan."""
     for seed in range(100):
         config, plan = draw(seed, 3, SECONDS, "cores")
         if config.triggers_ppm:
             break
     config.triggers_ppm = 30_000
-    first = CoresWorld(msgspec.convert(msgspec.to_builtins(config), type(config)), plan)
+    first = CoresSimulation(msgspec.convert(msgspec.to_builtins(config), type(config)), plan)
     first.run()
 
     config.triggers_ppm = 0
     again = run(config, first.faults)
 
     assert len(first.faults) > len(plan)
-    assert again.trace_hash == first.world.trace_hash()
+    assert again.trace_hash == first.sim.trace_hash()
 
 
 def break_durability(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,7 +152,7 @@ def break_durability(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_failed_world_writes_a_plan_file_that_fails_equally(
+def test_failed_run_writes_a_plan_file_that_fails_equally(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     break_durability(monkeypatch)
