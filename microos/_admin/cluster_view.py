@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from microos._admin.registry import Caller
     from microos._node.node import Node
     from microos.discovery._discovery import Instance
-    from microos.gossip.members import Member
+    from microos.gossip.members import GossipMember
     from microos.metrics._traffic import CallSeries, CallStatistics, Report, Reports
 
 Period = Literal[300, 900, 3600, 21600, 86400]
@@ -166,7 +166,7 @@ class ClusterView:
         """The time of the reports, in Unix milliseconds."""
         return milliseconds(self.traffic.reports.time)
 
-    def since(self, member: Member) -> int:
+    def since(self, member: GossipMember) -> int:
         """Return when a member entered its current state, in Unix milliseconds."""
         return self.now - milliseconds(self.traffic.reports.clock - member.since)
 
@@ -176,11 +176,13 @@ class ClusterView:
         return worst([health_of(self.services[service]), severity(failing) if failing else "ok"])
 
 
-def current_members(node: Node) -> list[Member]:
+def current_members(node: Node) -> list[GossipMember]:
     """Return the members that haven't left, sorted by name."""
-    from microos.gossip.members import State, listed_members
+    from microos.gossip.members import MemberState, listed_members
 
-    members = (each for each in listed_members(node.members()) if each.state is not State.LEFT)
+    members = (
+        each for each in listed_members(node.members()) if each.state is not MemberState.LEFT
+    )
     return sorted(members, key=lambda member: member.name)
 
 

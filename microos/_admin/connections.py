@@ -29,7 +29,7 @@ class ControlConnections:
         self._clients = 0
         self._refused = 0
 
-    async def serve(self, stream: network.Stream) -> None:
+    async def serve(self, stream: network.ByteStream) -> None:
         """Serve one connection until either side closes it. Its preface has been read.
 
         Raises:

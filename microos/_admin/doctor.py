@@ -24,7 +24,7 @@ from microos._telemetry.log_record import LogRecord
 from microos.errors import MicroosError
 from microos.event._events import GroupInfo
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
-from microos.gossip.members import State, listed_members
+from microos.gossip.members import MemberState, listed_members
 from microos.kv._durable import DurableUsage
 from microos.kv._losses import DataLoss
 from microos.log._recent import Line
@@ -155,7 +155,7 @@ async def look(node: Node, clock: Clock, timeout: float) -> Picture:
             durable = await node.kv.durable_usage(timeout=timeout)
     nodes = []
     for member in listed_members(node.members()):
-        if member.state is not State.LEFT:
+        if member.state is not MemberState.LEFT:
             usage = usages.get(member.name)
             # The node has read its clock between these two times.
             ahead = usage.time - min(max(usage.time, began), ended) if usage and usage.time else 0.0

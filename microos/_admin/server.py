@@ -76,7 +76,7 @@ class ControlConnection:
     """The node's end of one control connection, whose preface has been read."""
 
     def __init__(
-        self, stream: network.Stream, node: Node, clock: Clock, access: Authorizer
+        self, stream: network.ByteStream, node: Node, clock: Clock, access: Authorizer
     ) -> None:
         self._stream = stream
         self._node = node

@@ -13,7 +13,7 @@ import threading
 
 from microos._base import limits
 from microos._net.certificates import CONTROL
-from microos._net.tls import Tls
+from microos._net.tls import TlsContext
 from microos._security.keyring import Keyring, parse_keys
 from microos.errors import RemoteProtocolError
 
@@ -32,7 +32,7 @@ class SealedSocket:
 
     def __init__(self, plain: socket.socket, *, cluster: str, secret: str) -> None:
         keyring = Keyring(parse_keys(secret), cluster)
-        tls = Tls(keyring, label=cluster, name="", node=CONTROL, entropy=os.urandom)
+        tls = TlsContext(keyring, label=cluster, name="", node=CONTROL, entropy=os.urandom)
         self._plain = plain
         self._session = tls.dial()
         self._guard = threading.Lock()

@@ -48,7 +48,7 @@ from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
 from microos._net.notes import LinkLost
-from microos.gossip.members import State, listed_members
+from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
 from microos.raft.notes import BecameLeader
 from microos.raft.sessions import CLUSTER_VERSION
@@ -167,10 +167,10 @@ class Kernel:
             learners=tuple(names.get(node, node) for node in log.configuration.learners),
             cluster_version=log.level,
             version_held_by=log.older_than(CLUSTER_VERSION),
-            members_alive=states[State.ALIVE],
-            members_suspect=states[State.SUSPECT],
-            members_dead=states[State.DEAD],
-            members_left=states[State.LEFT],
+            members_alive=states[MemberState.ALIVE],
+            members_suspect=states[MemberState.SUSPECT],
+            members_dead=states[MemberState.DEAD],
+            members_left=states[MemberState.LEFT],
             sessions=len(group.machines.sessions()) if group is not None else 0,
             health_score=self.members.gossip.core.score,
             storage=self.readiness.storage,

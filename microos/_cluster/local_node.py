@@ -11,7 +11,7 @@ from microos._cluster.admission.credentials import MemberCredentials, obtain_cre
 from microos._cluster.consensus.files import NodeFiles, OpenLog
 from microos._cluster.port import bind
 from microos._cluster.runtime import Runtime
-from microos._net.network import Listener, Udp
+from microos._net.network import StreamListener, UdpSocket
 from microos._security.keyring import Keyring, parse_keys
 from microos.gossip.members import MemberFile
 from microos.settings import Settings
@@ -37,8 +37,8 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     """The keys of the shared secret, if there is one."""
     credentials: MemberCredentials | None
     """This node's own keys, if the cluster uses join tokens."""
-    listeners: Sequence[Listener]
-    udp: Udp
+    listeners: Sequence[StreamListener]
+    udp: UdpSocket
 
     @property
     def cluster_id(self) -> bytes:
@@ -60,7 +60,7 @@ async def open_local_node(
     runtime: Runtime,
     settings: Settings,
     service: str = "",
-    listen_locally: Callable[[Address], Listener | None] = lambda address: None,
+    listen_locally: Callable[[Address], StreamListener | None] = lambda address: None,
 ) -> LocalNode:
     """Load a node's files and open its sockets, which `Kernel.close` releases.
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import errno
 
 from microos._base.types import Address
-from microos._net.network import Listener, Network, Udp
+from microos._net.network import Network, StreamListener, UdpSocket
 from microos.errors import UnavailableError
 
 TRIES = 16
 """Attempts to find a port that is free for both UDP and TCP."""
 
 
-async def bind(network: Network, wanted: Address) -> tuple[Listener, Udp]:
+async def bind(network: Network, wanted: Address) -> tuple[StreamListener, UdpSocket]:
     """Open one port for TCP and UDP; port 0 chooses any free one.
 
     Raises:

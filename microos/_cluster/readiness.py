@@ -22,7 +22,7 @@ from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.notes import AwaitingData, DiskFull, DiskWritable, NodeNotReady
 from microos._cluster.telemetry import NodeTelemetry
 from microos.errors import NoQuorumError
-from microos.gossip.reconnect import NO_ANSWER
+from microos.gossip.reconnect import NO_RESPONSE
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the readiness conditions that haven't been met yet."""
@@ -78,7 +78,7 @@ class NodeReadiness:
         """Whether there is no other member at any seed."""
         missing = self._members.gossip.core.seeds_missing()
         # A seed that has accepted the connection is about to send its member table.
-        is_pending = any(each == NO_ANSWER or each.outcome == "ok" for each in missing.values())
+        is_pending = any(each == NO_RESPONSE or each.outcome == "ok" for each in missing.values())
         return bool(missing) and len(self._members.all()) == 1 and not is_pending
 
     async def wait_ready(self, timeout: float = inf) -> None:

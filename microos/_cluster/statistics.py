@@ -10,11 +10,11 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import NodeId
-from microos._net.outbox import Outbox
-from microos.gossip.members import Member
-from microos.raft.autopilot import MemberView
+from microos._net.outbox import FrameQueue
+from microos.gossip.members import GossipMember
+from microos.raft.autopilot import MemberHealth
 from microos.raft.entry import Configuration
-from microos.raft.quorum import tolerated
+from microos.raft.quorum import failure_tolerance
 
 
 class QueueStatistics(msgspec.Struct, frozen=True):
@@ -74,7 +74,7 @@ class NodeStatistics(msgspec.Struct, frozen=True):
 
 
 def link_queues(
-    outboxes: Mapping[NodeId, Outbox], members: Sequence[Member]
+    outboxes: Mapping[NodeId, FrameQueue], members: Sequence[GossipMember]
 ) -> Iterator[QueueStatistics]:
     """Yield the queue of each link, under the name of the node at its other end."""
     names = names_of(members)
@@ -83,7 +83,7 @@ def link_queues(
         yield QueueStatistics(name, len(outbox), bound, "refuse", outbox.drops)
 
 
-def voters_may_fail(configuration: Configuration, group: Mapping[NodeId, MemberView]) -> int:
+def voters_may_fail(configuration: Configuration, group: Mapping[NodeId, MemberHealth]) -> int:
     """Return how many more voters may fail before the group loses its quorum.
 
     Args:
@@ -92,8 +92,8 @@ def voters_may_fail(configuration: Configuration, group: Mapping[NodeId, MemberV
     if not configuration.voters:
         return 0
     able = {node for node, view in group.items() if view.state == "alive" and view.writable}
-    return max(0, tolerated(configuration, able))
+    return max(0, failure_tolerance(configuration, able))
 
 
-def names_of(members: Sequence[Member]) -> dict[NodeId, str]:
+def names_of(members: Sequence[GossipMember]) -> dict[NodeId, str]:
     return {member.node: member.name for member in members}

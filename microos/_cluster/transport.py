@@ -21,14 +21,21 @@ from microos._cluster.notes import OtherClusterRejected
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
 from microos._net.handshake import Hello
-from microos._net.links import Links
-from microos._net.notes import DialFailed, Foreign, LinkLost, LinkNote, LinkUp, SameIdentity
-from microos._net.tls_stream import Sealer
+from microos._net.links import LinkManager
+from microos._net.notes import (
+    DialFailed,
+    DuplicateNodeId,
+    ForeignTraffic,
+    LinkLost,
+    LinkNote,
+    LinkUp,
+)
+from microos._net.tls_stream import TlsSessionFactory
 from microos._net.wire import Channel
 from microos.errors import StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.members import CLIENT, OBSERVER, LocalMember
-from microos.gossip.notes import Died, Joined, Refuted, Restarted
+from microos.gossip.notes import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 
 COPY_EXIT_DELAY = 0.2
 """Seconds that a duplicate process keeps running, so that the original receives its `Hello`."""
@@ -71,12 +78,12 @@ class NodeTransport:
             name_of=lambda node_id: self.gossip.name_of(node_id),
         )
         self.calls.open(local.node_id, local.service)
-        self.links: Links = self._create_links()
+        self.links: LinkManager = self._create_links()
         self.gossip: GossipDriver = self._create_gossip()
 
-    def _create_links(self) -> Links:
+    def _create_links(self) -> LinkManager:
         local = self._local
-        return Links(
+        return LinkManager(
             self._hello,
             label=label_hash(local.settings.cluster),
             clock=self._clock,
@@ -91,14 +98,14 @@ class NodeTransport:
             sealer=self._create_tls(),
         )
 
-    def _create_tls(self) -> Sealer | None:
+    def _create_tls(self) -> TlsSessionFactory | None:
         if self._keyring is None:
             return None
         # Imported here because OpenSSL is slow to load, and many nodes have no secret.
-        from microos._net.tls import Tls
+        from microos._net.tls import TlsContext
 
         local = self._local
-        return Tls(
+        return TlsContext(
             self._keyring,
             label=local.settings.cluster,
             name=local.service or local.name,
@@ -198,18 +205,18 @@ class NodeTransport:
                 self.calls.link_lost(note.node, note.boot)
             case DialFailed():
                 self.calls.dial_failed(note.node, note.outcome)
-            case SameIdentity() if note.is_older and not self._is_copy:
+            case DuplicateNodeId() if note.is_older and not self._is_copy:
                 self._is_copy = True
                 self._tasks.spawn(lambda: self._exit_as_copy(note.address))
-            case Foreign():
+            case ForeignTraffic():
                 self._counters["links.foreign"] += 1
         self._telemetry.note("links", note)
 
     def _gossip_note(self, note: object) -> None:
         match note:
-            case Died():
+            case MemberDied():
                 self.calls.died(note.node)
-            case Joined() | Restarted() | Refuted():
+            case MemberJoined() | MemberRestarted() | MemberRefuted():
                 self.links.reset_backoff(note.node)
         self._telemetry.note("gossip", note)
 

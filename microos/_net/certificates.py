@@ -54,7 +54,7 @@ CONTROL = ""
 
 SERIAL_BITS = 64
 
-SEALED = "microos:"
+ENCRYPTED_PREFIX = "microos:"
 """Scheme of the URI that contains a sealed name."""
 
 _BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
@@ -98,12 +98,12 @@ def service_of(names: Sequence[tuple[str, str]]) -> str:
     return unquote(parts[4]) if parts[3] == "svc" else ""
 
 
-def sealed_uri(uri: str, keyring: Keyring, nonce: bytes) -> str:
+def encrypt_uri(uri: str, keyring: Keyring, nonce: bytes) -> str:
     """Return a certificate name that only holders of a cluster key can read."""
-    return SEALED + urlsafe_b64encode(keyring.encrypt_value(uri.encode(), nonce)).decode()
+    return ENCRYPTED_PREFIX + urlsafe_b64encode(keyring.encrypt_value(uri.encode(), nonce)).decode()
 
 
-def opened_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequence[tuple[str, str]]:
+def decrypt_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequence[tuple[str, str]]:
     """Return the names of a certificate in clear, for `node_of`.
 
     Raises:
@@ -111,7 +111,12 @@ def opened_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequence
     """
     try:
         return [
-            (kind, keyring.decrypt_value(urlsafe_b64decode(name.removeprefix(SEALED))).decode())
+            (
+                kind,
+                keyring.decrypt_value(
+                    urlsafe_b64decode(name.removeprefix(ENCRYPTED_PREFIX))
+                ).decode(),
+            )
             for kind, name in names
         ]
     except (DecryptionError, ValueError) as error:
@@ -121,7 +126,7 @@ def opened_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequence
         ) from error
 
 
-def authority(seed: bytes, id: int) -> x509.Certificate:
+def ca_certificate(seed: bytes, id: int) -> x509.Certificate:
     """Return the certificate of the authority of key `id`. It has the same bytes on every node."""
     key = Ed25519PrivateKey.from_private_bytes(seed)
     public = key.public_key()
@@ -135,12 +140,14 @@ def authority(seed: bytes, id: int) -> x509.Certificate:
     )
 
 
-def leaf(seed: bytes, id: int, uri: str, *, secret: bytes, serial: int) -> tuple[bytes, bytes]:
+def leaf_certificate(
+    seed: bytes, id: int, uri: str, *, secret: bytes, serial: int
+) -> tuple[bytes, bytes]:
     """Return (certificate, private key) as PEM, signed by the authority of key `id`.
 
     Args:
         seed: The seed of the authority.
-        uri: The result of `sealed_uri`.
+        uri: The result of `encrypt_uri`.
         secret: 32 random bytes, used as the private key.
         serial: 64 random bits, unique per certificate.
     """
@@ -165,7 +172,7 @@ def leaf(seed: bytes, id: int, uri: str, *, secret: bytes, serial: int) -> tuple
     return certificate.public_bytes(Encoding.PEM), private
 
 
-def key_of(certificate: bytes) -> bytes:
+def public_key_of(certificate: bytes) -> bytes:
     """Return the public key in a verified certificate (DER).
 
     Raises:
@@ -195,7 +202,7 @@ class MemberKey:
         self._opening = X25519PrivateKey.from_private_bytes(opening)
         self._signing = Ed25519PrivateKey.from_private_bytes(secret)
         self.public = self._signing.public_key().public_bytes_raw() + self._opening_public()
-        """64 bytes: the key in its certificates, and the key that `sealed_for` uses."""
+        """64 bytes: the key in its certificates, and the key that `encrypt_for` uses."""
 
     def _opening_public(self) -> bytes:
         return self._opening.public_key().public_bytes_raw()
@@ -205,7 +212,7 @@ class MemberKey:
         return self._signing.sign(data)
 
     def open(self, sealed: bytes) -> bytes:
-        """Return the data that `sealed_for` has sealed for this member.
+        """Return the data that `encrypt_for` has sealed for this member.
 
         Raises:
             SealError: It was sealed for another one.
@@ -230,7 +237,7 @@ def is_signed(member: bytes, data: bytes, signature: bytes) -> bool:
     return True
 
 
-def sealed_for(member: bytes, data: bytes, secret: bytes) -> bytes:
+def encrypt_for(member: bytes, data: bytes, secret: bytes) -> bytes:
     """Return data that only one member can open: an X25519 key and the ciphertext, 48 bytes longer.
 
     Args:

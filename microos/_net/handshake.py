@@ -14,7 +14,7 @@ node. Dialling only to check an address therefore never disturbs a link in use.
 `Bye` is the last frame of its sender, and the receiver then closes the connection. The sender keeps
 reading until that happens, so that a reset destroys no data in flight.
 
-`Admit` replaces Hello on a connection of a machine that does not have the keys of the cluster
+`AdmissionRequest` replaces Hello on a connection of a machine that does not have the keys of the cluster
 (`_cluster/admission/admission.py`).
 
 Messages of channel `LINK`, MessagePack arrays `[kind, …]`:
@@ -41,8 +41,8 @@ from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
-from microos._net.network import Stream
-from microos._net.tls_stream import Session, seal
+from microos._net.network import ByteStream
+from microos._net.tls_stream import TlsSession, start_tls
 from microos._net.wire import Channel, FrameReader
 from microos.errors import RemoteProtocolError
 
@@ -77,11 +77,11 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """How long the process has run [s]. Of two processes with one id, the younger one ends."""
 
 
-class Use(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class UseLink(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The dialler uses this connection as the link."""
 
 
-class Registered(msgspec.Struct, frozen=True, array_like=True):
+class RegisteredMember(msgspec.Struct, frozen=True, array_like=True):
     """A member, as the cluster has registered it."""
 
     node: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=32)]
@@ -100,15 +100,15 @@ class Registered(msgspec.Struct, frozen=True, array_like=True):
     """When it was excluded [s since 1970]; 0: it is a member."""
 
 
-class Admit(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class AdmissionRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Asks for the keys of the cluster: for a new member, or for one that was away."""
 
-    member: Registered
+    member: RegisteredMember
     token: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     """The secret of a join token. Empty: it is a member."""
 
 
-class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class AdmissionResponse(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The keys and the members of the cluster."""
 
     secrets: Annotated[tuple[_Key, ...], msgspec.Meta(min_length=1, max_length=limits.KEYS_MAX)]
@@ -118,17 +118,17 @@ class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """It seals all traffic. `number` increases when it is replaced."""
     changes: int
     """How often the members had changed."""
-    members: tuple[Registered, ...]
+    members: tuple[RegisteredMember, ...]
 
 
-class Probe(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Asks for a sign of life. Any frame answers it, and an `Ack` does so at the latest."""
+class LinkProbe(msgspec.Struct, frozen=True, array_like=True, tag=9):
+    """Asks for a sign of life. Any frame answers it, and an `LinkAck` does so at the latest."""
 
     number: int
 
 
-class Ack(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Answers a `Probe`."""
+class LinkAck(msgspec.Struct, frozen=True, array_like=True, tag=10):
+    """Answers a `LinkProbe`."""
 
     number: int
 
@@ -142,7 +142,7 @@ class Bye(msgspec.Struct, frozen=True, array_like=True, tag=12):
     reason: _Reason
 
 
-LinkMessage = Hello | Use | Admit | Admitted | Probe | Ack | Bye
+LinkMessage = Hello | UseLink | AdmissionRequest | AdmissionResponse | LinkProbe | LinkAck | Bye
 
 decode_link_message: Decoder[LinkMessage] = Decoder(LinkMessage)
 
@@ -152,15 +152,15 @@ def link_frame(message: LinkMessage) -> bytes:
     return wire.pack_frame(Channel.LINK, encode(message))
 
 
-def is_sound(address: Address) -> bool:
+def is_valid_hello(address: Address) -> bool:
     """Return whether a received address is valid."""
     return 0 < len(address.host) <= HOST_TEXT and 0 < address.port <= 65535
 
 
-class Connection:
+class HandshakeConnection:
     """A new stream, read message by message until the handshake is done."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: ByteStream) -> None:
         self.stream = stream
         self.certified_node: str | None = None
         """The node id in the peer's certificate, "" for the command line, None on a plain
@@ -186,14 +186,14 @@ class Connection:
             head += data
         return head
 
-    async def seal(self, session: Session, clock: Clock, received: bytes = b"") -> None:
+    async def seal(self, session: TlsSession, clock: Clock, received: bytes = b"") -> None:
         """Start TLS on the stream. `received` holds the bytes already read from it.
 
         Raises:
             SealError: The peer does not use TLS, or does not belong to this cluster.
             trio.BrokenResourceError: The connection ended first.
         """
-        sealed = await seal(self.stream, session, clock, received)
+        sealed = await start_tls(self.stream, session, clock, received)
         self.stream = sealed
         self.certified_node, self.certified_service = sealed.node, sealed.service
         self.certified_key = sealed.key
@@ -240,7 +240,7 @@ class Connection:
         await self.stream.aclose()
 
 
-async def introduce(connection: Connection, label: int, me: Hello) -> Hello | Bye:
+async def introduce(connection: HandshakeConnection, label: int, me: Hello) -> Hello | Bye:
     """Exchange Hellos on a connection that we dialled; return the peer's Hello, or its Bye.
 
     Raises:

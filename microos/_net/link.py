@@ -28,15 +28,15 @@ from microos._base.clock import Clock
 from microos._base.types import BootId
 from microos._net.handshake import (
     CHUNK,
-    Ack,
     Bye,
-    Connection,
+    HandshakeConnection,
     Hello,
-    Probe,
+    LinkAck,
+    LinkProbe,
     decode_link_message,
     link_frame,
 )
-from microos._net.outbox import Outbox
+from microos._net.outbox import FrameQueue
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 
@@ -68,7 +68,7 @@ CONTROL_FRAMES_MAX = 16
 not read."""
 
 
-class Link:
+class PeerLink:
     """A connection to one process.
 
     Args:
@@ -81,13 +81,13 @@ class Link:
 
     def __init__(
         self,
-        connection: Connection,
+        connection: HandshakeConnection,
         hello: Hello,
         *,
         inbound: bool,
         our_boot: BootId,
         clock: Clock,
-        on_silent: Callable[[Link], None],
+        on_silent: Callable[[PeerLink], None],
     ) -> None:
         self.connection = connection
         self.stream = connection.stream
@@ -96,7 +96,7 @@ class Link:
         self.address = hello.address
         self.inbound = inbound
         self.dialler = hello.boot if inbound else our_boot
-        self.outbox: Outbox | None = None
+        self.outbox: FrameQueue | None = None
         """The peer's outbox while this connection is the link in use."""
         self.received_bye = False
         self.sent_bye = False
@@ -213,9 +213,9 @@ class Link:
     def _receive(self, body: bytes) -> bool:
         """Process a link message; return whether it was Bye."""
         match decode_link_message(body):
-            case Probe(number):
-                self.send_control(link_frame(Ack(number)))
-            case Ack():
+            case LinkProbe(number):
+                self.send_control(link_frame(LinkAck(number)))
+            case LinkAck():
                 pass  # Any received data counts as the answer.
             case Bye():
                 self.received_bye = True
@@ -359,7 +359,7 @@ class Link:
         if self._probe_deadline is None:
             self._handshakes = 0
         self._probes += 1
-        self.send_control(link_frame(Probe(self._probes)))
+        self.send_control(link_frame(LinkProbe(self._probes)))
         self._probe_deadline = self._clock.now() + wait
         self._set_timer(self._probe_deadline)
 

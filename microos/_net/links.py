@@ -30,36 +30,36 @@ from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos._net import wire
 from microos._net.handshake import (
     Bye,
-    Connection,
+    HandshakeConnection,
     Hello,
     LinkMessage,
-    Use,
+    UseLink,
     introduce,
-    is_sound,
+    is_valid_hello,
     link_frame,
     unpack_first_bytes,
 )
-from microos._net.link import Link
-from microos._net.network import LOCAL, Listener, Network, Stream
+from microos._net.link import PeerLink
+from microos._net.network import LOCAL, ByteStream, Network, StreamListener
 from microos._net.notes import (
     DialFailed,
     DialResult,
+    DuplicateNodeId,
     FilesExhausted,
-    Foreign,
+    ForeignTraffic,
     LinkLost,
     LinkNote,
     LinkUp,
-    SameIdentity,
 )
-from microos._net.outbox import Outbox
+from microos._net.outbox import FrameQueue
 from microos._net.peer import Peer
-from microos._net.tls_stream import Sealer, TlsError
+from microos._net.tls_stream import TlsError, TlsSessionFactory
 from microos._net.wire import Channel, WrongClusterError
 from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
 HANDSHAKE_TIMEOUT = 2.0
-"""From accepting a connection to its `Use` [s]."""
+"""From accepting a connection to its `UseLink` [s]."""
 
 DIAL_TIMEOUT = 1.0
 """For a dial started by `send` [s]."""
@@ -74,7 +74,7 @@ PART_TIMEOUT = 1.0
 HTTP_TIMEOUT = 0.1
 """The same for an HTTP client, which waits for this side to close [s]."""
 
-ACCEPT_PAUSE = 0.1
+ACCEPT_BACKOFF = 0.1
 """Pause after a failed accept [s]."""
 
 FOREIGN_INTERVAL = 60.0
@@ -86,7 +86,7 @@ forged. So without a limit, a flood of them would fill the log."""
 
 
 @dataclass(eq=False, repr=False)
-class Links:
+class LinkManager:
     """All links of one node.
 
     Args:
@@ -118,19 +118,19 @@ class Links:
     on_calls: Callable[[NodeId, BootId, list[bytes]], None]
     on_note: Callable[[LinkNote], None]
     on_error: Callable[[str, Exception], None]
-    on_control: Callable[[Stream], Awaitable[None]] | None = None
+    on_control: Callable[[ByteStream], Awaitable[None]] | None = None
     admit: Callable[[Hello, bytes], str]
-    on_admission: Callable[[Connection], Awaitable[LinkMessage]] | None = None
-    sealer: Sealer | None = None
+    on_admission: Callable[[HandshakeConnection], Awaitable[LinkMessage]] | None = None
+    sealer: TlsSessionFactory | None = None
 
     def __post_init__(self) -> None:
 
         self._nursery: trio.Nursery | None = None
         self._peers: dict[NodeId, Peer] = {}
-        self._open: dict[Connection, None] = {}
-        self._handshakes: dict[Connection, None] = {}
+        self._open: dict[HandshakeConnection, None] = {}
+        self._handshakes: dict[HandshakeConnection, None] = {}
         """The accepted connections whose handshake is not done, the oldest first."""
-        self._live: dict[Link, None] = {}
+        self._live: dict[PeerLink, None] = {}
         self._dialling = 0
         self._leaving = False
         self._ended = trio.Event()
@@ -280,14 +280,14 @@ class Links:
         peer = self._peers.get(node)
         return peer is not None and peer.link is not None
 
-    def outboxes(self) -> dict[NodeId, Outbox]:
+    def outboxes(self) -> dict[NodeId, FrameQueue]:
         """Return the outbox of each node that has a link, by node id."""
         peers = sorted(self._peers.items())
         return {node: peer.outbox for node, peer in peers if peer.link is not None}
 
     # Accepting.
 
-    async def run(self, *listeners: Listener) -> None:
+    async def run(self, *listeners: StreamListener) -> None:
         """Accept connections and serve all links until cancelled; then reset every link.
 
         If a listener is closed, existing links continue.
@@ -308,7 +308,7 @@ class Links:
             for connection in list(self._open):
                 self._drop(connection)
 
-    async def _accept(self, listener: Listener, nursery: trio.Nursery) -> None:
+    async def _accept(self, listener: StreamListener, nursery: trio.Nursery) -> None:
         while True:
             try:
                 stream = await listener.accept()
@@ -322,7 +322,7 @@ class Links:
                         continue
                 else:
                     self._fault(error)
-                await self.clock.sleep_until(self.clock.now() + ACCEPT_PAUSE)
+                await self.clock.sleep_until(self.clock.now() + ACCEPT_BACKOFF)
                 continue
             if self._leaving or self._is_full():
                 self.counters["links.refused"] += 1
@@ -331,7 +331,7 @@ class Links:
             self.counters["links.accepted"] += 1
             if len(self._handshakes) >= limits.HANDSHAKES_MAX:
                 self._drop_handshake()
-            connection = Connection(stream)
+            connection = HandshakeConnection(stream)
             self._open[connection] = self._handshakes[connection] = None
             nursery.start_soon(self._handle_accepted, connection)
 
@@ -342,7 +342,7 @@ class Links:
         self.counters["links.crowded"] += 1
         self._drop(next(c for c in self._handshakes if c.stream.peer.host == crowd))
 
-    async def _handle_accepted(self, connection: Connection) -> None:
+    async def _handle_accepted(self, connection: HandshakeConnection) -> None:
         """Serve one accepted connection. An exception ends only this connection."""
         try:
             await self._serve_accepted(connection)
@@ -353,7 +353,7 @@ class Links:
         finally:
             self._drop(connection)
 
-    async def _serve_accepted(self, connection: Connection) -> None:
+    async def _serve_accepted(self, connection: HandshakeConnection) -> None:
         """Do the handshake, then serve the connection as a link or a control connection."""
         flags, link, refused = 0, None, False
         reply, wait = b"", PART_TIMEOUT
@@ -387,7 +387,7 @@ class Links:
                 what = _describe(head)
                 self._foreign(source, what)
                 if what == "http":
-                    reply, wait = wire.HTTP_ANSWER, HTTP_TIMEOUT
+                    reply, wait = wire.HTTP_RESPONSE, HTTP_TIMEOUT
         if scope.cancelled_caught:
             self._foreign(source, "silent")
         elif link is not None:
@@ -399,7 +399,7 @@ class Links:
             self._handshakes.pop(connection, None)
             await self._control(connection.stream)
 
-    def _require_seal(self, connection: Connection, flags: int) -> None:
+    def _require_seal(self, connection: HandshakeConnection, flags: int) -> None:
         """Refuse plain connections if there is a secret, except commands of the node's own user.
 
         Raises:
@@ -414,7 +414,7 @@ class Links:
             # Any member can make the certificate of a command line, and would act for this node.
             raise DecryptionError("expected commands only on the Unix socket", reason="plain")
 
-    async def _answer_hello(self, connection: Connection) -> tuple[Link | None, bytes]:
+    async def _answer_hello(self, connection: HandshakeConnection) -> tuple[PeerLink | None, bytes]:
         """Answer a dialler's Hello.
 
         Returns:
@@ -431,13 +431,13 @@ class Links:
         answer = await connection.message()
         if isinstance(answer, Bye):
             return None, b""  # The dialler only probed the address.
-        if not isinstance(answer, Use):
+        if not isinstance(answer, UseLink):
             raise RemoteProtocolError(f"expected Use or Bye, found {type(answer).__name__}")
         if objection or self._leaving:
             return None, link_frame(Bye(objection or "leave"))
         return self._link(connection, hello, inbound=True), b""
 
-    async def _control(self, stream: Stream) -> None:
+    async def _control(self, stream: ByteStream) -> None:
         if self.on_control is None:
             self.counters["links.refused"] += 1
             return
@@ -473,7 +473,7 @@ class Links:
     async def _connect(self, address: Address, node: NodeId | None) -> DialResult:
         """Dial and do the handshake. The connection becomes the link if there is none."""
         try:
-            connection = Connection(await self.network.dial(address))
+            connection = HandshakeConnection(await self.network.dial(address))
         except ConnectionRefusedError:
             return DialResult("refused")
         except ConnectionResetError:
@@ -517,7 +517,9 @@ class Links:
             if not is_kept:
                 self._drop(connection)
 
-    def _decide(self, connection: Connection, hello: Hello, node: NodeId | None) -> DialResult:
+    def _decide(
+        self, connection: HandshakeConnection, hello: Hello, node: NodeId | None
+    ) -> DialResult:
         """Turn a connection that we dialled into the link, or close it with Bye."""
         outcome, bye_reason = "ok", ""
         objection = self._objection(hello, connection)
@@ -538,11 +540,11 @@ class Links:
             self._nursery.start_soon(self._close_dialled, connection, reply)
         else:
             link = self._link(connection, hello, inbound=False)
-            link.send_control(link_frame(Use()))
+            link.send_control(link_frame(UseLink()))
             self._nursery.start_soon(self._serve, link)
         return DialResult(outcome, hello.node, hello.boot)
 
-    async def _close_dialled(self, connection: Connection, reply: bytes) -> None:
+    async def _close_dialled(self, connection: HandshakeConnection, reply: bytes) -> None:
         try:
             await self._send_and_close(connection, reply, PART_TIMEOUT)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -552,7 +554,7 @@ class Links:
 
     # Inbound and outbound connections.
 
-    def _objection(self, hello: Hello, connection: Connection) -> str:
+    def _objection(self, hello: Hello, connection: HandshakeConnection) -> str:
         """Return the reason to refuse a Hello, or "" to accept it."""
         me = self.me()
         if hello.label != me.label:
@@ -568,8 +570,8 @@ class Links:
             objection = "self"
             if hello.boot != me.boot:
                 # The other process measured its age earlier. So at most one finds the other older.
-                self.on_note(SameIdentity(hello.address, is_older=hello.age > me.age))
-        elif not is_sound(hello.address):
+                self.on_note(DuplicateNodeId(hello.address, is_older=hello.age > me.age))
+        elif not is_valid_hello(hello.address):
             objection = "address"
         else:
             objection = self.admit(hello, connection.certified_key)
@@ -577,16 +579,18 @@ class Links:
             self.counters["links.rejected"] += 1
         return objection
 
-    async def _send_and_close(self, connection: Connection, reply: bytes, wait: float) -> None:
+    async def _send_and_close(
+        self, connection: HandshakeConnection, reply: bytes, wait: float
+    ) -> None:
         """Send the last data on a connection that is not a link, and close it."""
         with self.clock.timeout_at(self.clock.now() + wait):
             await connection.send_and_close(reply)
         await connection.stream.aclose()
 
-    def _link(self, connection: Connection, hello: Hello, *, inbound: bool) -> Link:
+    def _link(self, connection: HandshakeConnection, hello: Hello, *, inbound: bool) -> PeerLink:
         """Make the connection a link. The caller must then run `_serve`."""
         our_boot = self.me().boot
-        link = Link(
+        link = PeerLink(
             connection,
             hello,
             inbound=inbound,
@@ -605,13 +609,13 @@ class Links:
             self.on_note(LinkUp(link.node, link.boot, link.address, inbound, hello.service))
         return link
 
-    def _cross_check(self, link: Link) -> None:
+    def _cross_check(self, link: PeerLink) -> None:
         """Dial the peer of a silent link, to tell a broken connection from a busy process."""
         if self._nursery is not None:
             address = self.address_of(link.node) or link.address
             self._nursery.start_soon(self.dial, address, link.node, DIAL_TIMEOUT)
 
-    async def _serve(self, link: Link) -> None:
+    async def _serve(self, link: PeerLink) -> None:
         """Read and write a link until it ends."""
         if self._nursery is not None:  # None if `run` was cancelled before this task began.
             self._nursery.start_soon(self._write, link)
@@ -635,7 +639,7 @@ class Links:
         if in_order:
             await link.stream.aclose()
 
-    async def _write(self, link: Link) -> None:
+    async def _write(self, link: PeerLink) -> None:
         """Write a link until it ends."""
         try:
             await link.write()
@@ -643,7 +647,7 @@ class Links:
             self._fault(error)
             link.cut()  # Otherwise the reader would keep alive a link that sends nothing.
 
-    def _frame(self, link: Link, channel: Channel, body: bytes) -> None:
+    def _frame(self, link: PeerLink, channel: Channel, body: bytes) -> None:
         """Deliver one frame.
 
         Raises:
@@ -656,7 +660,7 @@ class Links:
             peer.reset_backoff()
         self.on_frame(channel, link.node, link.boot, body)
 
-    def _calls(self, link: Link, bodies: list[bytes]) -> None:
+    def _calls(self, link: PeerLink, bodies: list[bytes]) -> None:
         """Deliver frames of calls.
 
         Raises:
@@ -667,11 +671,11 @@ class Links:
             peer.reset_backoff()
         self.on_calls(link.node, link.boot, bodies)
 
-    def _malformed(self, link: Link) -> None:
+    def _malformed(self, link: PeerLink) -> None:
         self._foreign(link.stream.peer, "malformed")
         self._link_ended(link)
 
-    def _link_ended(self, link: Link) -> None:
+    def _link_ended(self, link: PeerLink) -> None:
         """Remove an ended link from its peer."""
         peer = self._peers.get(link.node)
         if peer is None or not peer.remove_link(link):
@@ -704,7 +708,7 @@ class Links:
         if not peer.has_failed:
             self._peers.pop(peer.node, None)
 
-    def _drop(self, connection: Connection) -> None:
+    def _drop(self, connection: HandshakeConnection) -> None:
         """Remove a connection; reset it unless it was closed. Idempotent."""
         self._open.pop(connection, None)
         self._handshakes.pop(connection, None)
@@ -727,7 +731,7 @@ class Links:
         if source.host in self._sources or len(self._sources) >= SOURCES_MAX:
             return
         self._sources[source.host] = now + FOREIGN_INTERVAL
-        self.on_note(Foreign(source, what))
+        self.on_note(ForeignTraffic(source, what))
 
     def _note_exhausted(self) -> None:
         """Count a connection that was refused because files would lack descriptors."""

@@ -17,7 +17,7 @@ LOCAL = Address("local", 0)
 """The peer of a connection through a Unix socket (`_net/local.py`)."""
 
 
-class Udp(Protocol):
+class UdpSocket(Protocol):
     """A bound datagram socket."""
 
     address: Address
@@ -35,7 +35,7 @@ class Udp(Protocol):
     def close(self) -> None: ...
 
 
-class Stream(Protocol):
+class ByteStream(Protocol):
     """A connection. At most one task reads it, and at most one task writes it."""
 
     peer: Address
@@ -79,26 +79,26 @@ class Stream(Protocol):
         """Reset the connection and discard unsent data. Idempotent; never blocks."""
 
 
-class Listener(Protocol):
+class StreamListener(Protocol):
     """A listening socket."""
 
     address: Address
 
-    async def accept(self) -> Stream: ...
+    async def accept(self) -> ByteStream: ...
     def close(self) -> None: ...
 
 
 class Network(Protocol):
     """Creates sockets."""
 
-    async def udp(self, address: Address) -> Udp:
+    async def udp(self, address: Address) -> UdpSocket:
         """Bind a datagram socket; port 0 selects a free port.
 
         Raises:
             OSError: The address cannot be bound, for example EADDRINUSE.
         """
 
-    async def dial(self, to: Address) -> Stream:
+    async def dial(self, to: Address) -> ByteStream:
         """Connect. This may wait forever, so the caller sets a timeout.
 
         Raises:
@@ -106,7 +106,7 @@ class Network(Protocol):
             OSError: The connection failed for another reason.
         """
 
-    async def listen(self, address: Address) -> Listener:
+    async def listen(self, address: Address) -> StreamListener:
         """Listen; port 0 selects a free port.
 
         Raises:

@@ -35,7 +35,7 @@ class DialFailed(msgspec.Struct, frozen=True):
     """See `DialResult.outcome`."""
 
 
-class SameIdentity(msgspec.Struct, frozen=True):
+class DuplicateNodeId(msgspec.Struct, frozen=True):
     """Another live process uses this node's id."""
 
     _logged_as = ("error", "same_identity")
@@ -45,7 +45,7 @@ class SameIdentity(msgspec.Struct, frozen=True):
     """Whether it has run for longer than this one."""
 
 
-class Foreign(msgspec.Struct, frozen=True):
+class ForeignTraffic(msgspec.Struct, frozen=True):
     """Received data is not the microos protocol, or belongs to another cluster."""
 
     _logged_as = ("warning", "foreign")
@@ -62,7 +62,7 @@ class FilesExhausted(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "files_exhausted")
 
 
-LinkNote = LinkUp | LinkLost | DialFailed | SameIdentity | Foreign | FilesExhausted
+LinkNote = LinkUp | LinkLost | DialFailed | DuplicateNodeId | ForeignTraffic | FilesExhausted
 
 
 class DialResult(msgspec.Struct, frozen=True):

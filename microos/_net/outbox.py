@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from microos._base import limits
 
 
-class Outbox:
+class FrameQueue:
     """Encoded frames that wait to be sent to one node."""
 
     def __init__(self) -> None:

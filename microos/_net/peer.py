@@ -18,8 +18,8 @@ from __future__ import annotations
 
 from microos._base.backoff import Backoff
 from microos._base.types import Address, NodeId, RandomSource
-from microos._net.link import Link
-from microos._net.outbox import Outbox
+from microos._net.link import PeerLink
+from microos._net.outbox import FrameQueue
 
 DIAL_BACKOFF = Backoff(0.05, 5.0, jitter=(0.8, 1.2))
 
@@ -29,9 +29,9 @@ class Peer:
 
     def __init__(self, node: NodeId) -> None:
         self.node = node
-        self.outbox = Outbox()
-        self.link: Link | None = None
-        self.spare: Link | None = None
+        self.outbox = FrameQueue()
+        self.link: PeerLink | None = None
+        self.spare: PeerLink | None = None
         self.is_dialling = False
         self._failures = 0
         self._failed_at: Address | None = None
@@ -48,7 +48,7 @@ class Peer:
 
     # Choosing the link.
 
-    def add_link(self, link: Link) -> Link | None:
+    def add_link(self, link: PeerLink) -> PeerLink | None:
         """Add a new connection according to the table above.
 
         Returns:
@@ -80,7 +80,7 @@ class Peer:
             old.probe_now(has_spare=True)
         return None
 
-    def remove_link(self, link: Link) -> bool:
+    def remove_link(self, link: PeerLink) -> bool:
         """Remove an ended connection; return whether the node has no link left because of it."""
         if self.spare is link:
             self.spare = None
@@ -101,7 +101,7 @@ class Peer:
                 link.close(reason, discard=True)
         self.link = self.spare = None
 
-    def _use(self, link: Link) -> None:
+    def _use(self, link: PeerLink) -> None:
         if self.link is not None:
             self.link.outbox = None
         self.link = link

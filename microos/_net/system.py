@@ -37,10 +37,10 @@ RECEIVE_BUFFER = 4 * limits.MIB
 """Kernel buffer for datagrams. It holds what arrives while the event loop is busy."""
 
 BACKLOG = 128
-FULL_PAUSE = 0.1
+EXHAUSTED_BACKOFF = 0.1
 """Pause before the next accept when no buffers are left [s]."""
 
-_FULL = (errno.ENOBUFS, errno.ENOMEM)
+_EXHAUSTED = (errno.ENOBUFS, errno.ENOMEM)
 _RAISED = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, errno.ENFILE)
 """The errors that `accept` raises: the listener is invalid, or too many files are open."""
 
@@ -203,7 +203,7 @@ class SystemListener:
                 if error.errno in _RAISED:
                     raise
                 # On Linux, accept also returns pending errors of the new connection; see accept(2).
-                await trio.sleep(FULL_PAUSE if error.errno in _FULL else 0.0)
+                await trio.sleep(EXHAUSTED_BACKOFF if error.errno in _EXHAUSTED else 0.0)
                 continue
             if sock.family == socket.AF_UNIX:
                 if not _is_own_user(sock):

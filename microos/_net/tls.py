@@ -26,12 +26,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from microos._net.certificates import (
     SERIAL_BITS,
-    authority,
-    key_of,
-    leaf,
+    ca_certificate,
+    decrypt_names,
+    encrypt_uri,
+    leaf_certificate,
     node_of,
-    opened_names,
-    sealed_uri,
+    public_key_of,
     service_of,
     uri_of,
 )
@@ -44,11 +44,11 @@ ALPN = "microos/1"
 NO_CHECK_TIME = 0x200000
 """X509_V_FLAG_NO_CHECK_TIME. The standard library does not export it."""
 
-RECORD = 16384
+RECORD_SIZE = 16384
 """Most bytes in a TLS record (RFC 8446, §5.1)."""
 
 
-class Tls:
+class TlsContext:
     """Creates the TLS sessions of one node.
 
     Args:
@@ -81,15 +81,15 @@ class Tls:
         self._contexts: dict[bool, ssl.SSLContext] = {}
         self._current_contexts()
 
-    def dial(self) -> Session:
+    def dial(self) -> OpenSslSession:
         """Return a session for the side that dials."""
         context = self._current_contexts()[False]
-        return Session(context, self._keyring, server=False, label=self._label)
+        return OpenSslSession(context, self._keyring, server=False, label=self._label)
 
-    def accept(self) -> Session:
+    def accept(self) -> OpenSslSession:
         """Return a session for the side that accepts."""
         context = self._current_contexts()[True]
-        return Session(context, self._keyring, server=True, label=self._label)
+        return OpenSslSession(context, self._keyring, server=True, label=self._label)
 
     def _current_contexts(self) -> dict[bool, ssl.SSLContext]:
         if self._version != self._keyring.version:
@@ -101,11 +101,13 @@ class Tls:
         seeds = self._keyring.authorities()
         serial = int.from_bytes(self._entropy(SERIAL_BITS // 8), "big")
         sealing = self._keyring.sealing
-        uri = sealed_uri(self._uri, self._keyring, self._entropy(12))
+        uri = encrypt_uri(self._uri, self._keyring, self._entropy(12))
         secret = self._private or self._entropy(32)
-        certificate, private = leaf(seeds[sealing], sealing, uri, secret=secret, serial=serial)
+        certificate, private = leaf_certificate(
+            seeds[sealing], sealing, uri, secret=secret, serial=serial
+        )
         trusted = b"".join(
-            authority(seed, id).public_bytes(Encoding.DER) for id, seed in seeds.items()
+            ca_certificate(seed, id).public_bytes(Encoding.DER) for id, seed in seeds.items()
         )
         with _pem_file(certificate + private) as path:
             return {server: _context(server, path, trusted) for server in (False, True)}
@@ -146,7 +148,7 @@ def _pem_file(data: bytes) -> Iterator[str]:
             yield named.name
 
 
-class Session:
+class OpenSslSession:
     """One side of a TLS connection: first the handshake, then data in both directions.
 
     Input from the peer can only raise the documented exceptions.
@@ -186,7 +188,7 @@ class Session:
         try:
             self._ssl.do_handshake()
             self.peer, self.service = _verified_peer(self._ssl, self._keyring, self._label)
-            self.key = key_of(self._ssl.getpeercert(binary_form=True) or b"")
+            self.key = public_key_of(self._ssl.getpeercert(binary_form=True) or b"")
         except ssl.SSLWantReadError:
             return False
         except (ssl.SSLError, ValueError) as error:
@@ -205,13 +207,13 @@ class Session:
             return None
         except (ssl.SSLError, ValueError) as error:
             raise RemoteProtocolError(f"expected bytes within TLS, found {error}") from error
-        if len(data) < RECORD:
+        if len(data) < RECORD_SIZE:
             return data
         # OpenSSL returns one record at a time. After a full one, there are usually more.
         parts, size = [data], len(data)
-        while len(data) == RECORD and size + RECORD <= size_max:
+        while len(data) == RECORD_SIZE and size + RECORD_SIZE <= size_max:
             try:
-                data = self._ssl.read(RECORD)
+                data = self._ssl.read(RECORD_SIZE)
             except (ssl.SSLError, ValueError):
                 break  # The next call gets the same error.
             parts.append(data)
@@ -255,7 +257,7 @@ def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[s
             reason="unauthenticated",
         )
     certificate = peer.getpeercert() or {}
-    names = opened_names(certificate.get("subjectAltName", ()), keyring)  # type: ignore[arg-type]
+    names = decrypt_names(certificate.get("subjectAltName", ()), keyring)  # type: ignore[arg-type]
     return node_of(names, label), service_of(names)
 
 

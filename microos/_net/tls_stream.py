@@ -1,9 +1,9 @@
-"""A stream wrapped in TLS. It works over real and simulated streams and is itself a `Stream`.
+"""A stream wrapped in TLS. It works over real and simulated streams and is itself a `ByteStream`.
 
     seal(stream, session) ─▶ handshake ─▶ SealedStream
 
-A `Session` (`tls.py`) does the cryptography without I/O, and this module moves its bytes. One task
-may read while another writes, as with every `Stream`. That is safe because reading in TLS 1.3 never
+A `TlsSession` (`tls.py`) does the cryptography without I/O, and this module moves its bytes. One task
+may read while another writes, as with every `ByteStream`. That is safe because reading in TLS 1.3 never
 requires a write. After a cancelled `send_all` the stream is unusable, like any other stream.
 """
 
@@ -15,7 +15,7 @@ import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
-from microos._net.network import Buffer, Stream
+from microos._net.network import Buffer, ByteStream
 from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
@@ -30,7 +30,7 @@ class TlsError(trio.BrokenResourceError):
     """The TLS data is invalid, or the peer rejected our certificate."""
 
 
-class Session(Protocol):
+class TlsSession(Protocol):
     """One side of a TLS connection without I/O; see `tls.Session`."""
 
     peer: str
@@ -45,16 +45,16 @@ class Session(Protocol):
     def end(self) -> None: ...
 
 
-class Sealer(Protocol):
+class TlsSessionFactory(Protocol):
     """Creates TLS sessions; see `tls.Tls`."""
 
-    def dial(self) -> Session: ...
-    def accept(self) -> Session: ...
+    def dial(self) -> TlsSession: ...
+    def accept(self) -> TlsSession: ...
 
 
-async def seal(
-    stream: Stream, session: Session, clock: Clock, received: bytes = b""
-) -> SealedStream:
+async def start_tls(
+    stream: ByteStream, session: TlsSession, clock: Clock, received: bytes = b""
+) -> TlsStream:
     """Do the TLS handshake; return the encrypted stream. The caller sets a timeout.
 
     Args:
@@ -79,20 +79,20 @@ async def seal(
             pass  # The peer has closed the connection. The `DecryptionError` says more.
         raise
     await _flush(stream, session)
-    return SealedStream(stream, session, clock)
+    return TlsStream(stream, session, clock)
 
 
-async def _flush(stream: Stream, session: Session) -> None:
+async def _flush(stream: ByteStream, session: TlsSession) -> None:
     """Send the pending output of the session."""
     data = session.data_to_send()
     if data:
         await stream.send_all(data)
 
 
-class SealedStream:
+class TlsStream:
     """A connection encrypted with TLS."""
 
-    def __init__(self, stream: Stream, session: Session, clock: Clock) -> None:
+    def __init__(self, stream: ByteStream, session: TlsSession, clock: Clock) -> None:
         self.peer = stream.peer
         self.node = session.peer
         """The node id in the peer's certificate; "" for a command line."""

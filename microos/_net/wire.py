@@ -54,7 +54,7 @@ PREFACE_SIZE = 8
 TLS = b"\x16\x03"
 """The first bytes of a TLS handshake."""
 
-FLAG_SEALED = 1
+FLAG_ENCRYPTED = 1
 FLAG_CONTACT = 8
 FLAG_CONTROL = 2
 FLAG_ADMISSION = 4
@@ -71,7 +71,7 @@ assert _PREFACE.size == PREFACE_SIZE
 assert _FRAME.size == limits.FRAME_HEADER
 
 HTTP_METHODS = (b"GET ", b"HEAD", b"POST", b"PUT ", b"OPTI", b"DELE", b"PATC", b"PRI ", b"CONN")
-HTTP_ANSWER = (
+HTTP_RESPONSE = (
     b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"
     b"this port uses the microos protocol, not HTTP\n"
 )
@@ -133,7 +133,7 @@ def pack_datagram(
 ) -> bytes:
     """Return one encoded packet: sealed if there is a keyring, otherwise plain with a CRC."""
     if keyring is not None:
-        flags = FLAG_SEALED | (FLAG_CONTACT if is_contact else 0)
+        flags = FLAG_ENCRYPTED | (FLAG_CONTACT if is_contact else 0)
         head = _HEAD.pack(MAGIC, VERSION, flags, label, keyring.sealing, sender, counter)
         return head + keyring.seal(sender, counter, head, payload)
     body = _HEAD.pack(MAGIC, VERSION, 0, label, 0, sender, counter) + payload
@@ -153,7 +153,7 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
     _, version, flags, found, key, sender, counter = _HEAD.unpack_from(data)
     if version != VERSION:
         raise RemoteProtocolError(f"expected protocol version {VERSION}, found {version}")
-    sealed = bool(flags & FLAG_SEALED)
+    sealed = bool(flags & FLAG_ENCRYPTED)
     if not sealed and _CRC.unpack_from(data, len(data) - 4)[0] != crc32(memoryview(data)[:-4]):
         raise RemoteProtocolError("expected an intact datagram, found a wrong checksum")
     if found != label:

@@ -37,7 +37,7 @@ from microos.event import _group_machine as group_machine
 from microos.event import _machine as machine
 from microos.event._log import EventLog
 from microos.kv import _durable_machine as durable_machine
-from microos.raft.composite import Machines
+from microos.raft.composite import CompositeMachine
 from microos.raft.entry import SnapshotMark
 
 MACHINES = (config.NUMBER, accounts.NUMBER)
@@ -100,8 +100,8 @@ async def backup(
         numbers += BUCKET_MACHINES
     epoch, mark, state = await node.epochs.copy_state(numbers, stale=stale, timeout=timeout)
     if not has_log and not buckets.names:
-        empty = Machines(epoch, (durable_machine.DurableMachine(), buckets))
-        state += empty.freeze_only(BUCKET_MACHINES)
+        empty = CompositeMachine(epoch, (durable_machine.DurableMachine(), buckets))
+        state += empty.snapshot_only(BUCKET_MACHINES)
     elif not has_log and stale:  # The last resort after all nodes with a log were lost.
         node.telemetry.note("node", BackupIncomplete(tuple(sorted(buckets.names))))
     elif not has_log:

@@ -41,7 +41,7 @@ from microos.errors import NoQuorumError, RejectedError
 from microos.event._events import Events
 from microos.event._log import EventLog
 from microos.event._transient import MessageBus, MessageReader
-from microos.gossip.members import Member
+from microos.gossip.members import GossipMember
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
 from microos.kv._kv import Kv
@@ -440,7 +440,7 @@ class Node(Handle):
         return self._kernel.keyring is not None
 
     @any_thread
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[GossipMember, ...]:
         """Return all known members including this node, sorted by id. No I/O."""
         return self._kernel.members.all()
 

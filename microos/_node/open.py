@@ -35,7 +35,7 @@ from microos._cluster.notes import NoLocalSocket
 from microos._cluster.runtime import Runtime, system
 from microos._cluster.workers.sharing import DirectorySharing
 from microos._cluster.workers.siblings import Siblings
-from microos._net.network import Listener
+from microos._net.network import StreamListener
 from microos._net.system import LocalListener
 from microos._node.node import MakeAdapter, Node, in_own_loop
 from microos._portal.node_thread import check_system
@@ -371,7 +371,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
 
     settings = settings._with_token()
 
-    def listen_locally(address: Address) -> Listener | None:
+    def listen_locally(address: Address) -> StreamListener | None:
         if not has_socket or settings.client:
             return None
         try:

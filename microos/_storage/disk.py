@@ -4,7 +4,7 @@
 simulates a disk that can lose, tear or corrupt data, or fill up. The code above this interface is
 the same in both cases, so the simulator tests the real recovery code.
 
-Written bytes are durable after `write(..., sync=True)` or `File.sync()` has returned. A created,
+Written bytes are durable after `write(..., sync=True)` or `DiskFile.sync()` has returned. A created,
 renamed or removed file name is durable after `Disk.sync()` has returned. A crash before that may
 keep any part of the changes.
 
@@ -21,7 +21,7 @@ from typing import Protocol
 Buffer = bytes | bytearray | memoryview
 
 
-class File(Protocol):
+class DiskFile(Protocol):
     """An open file."""
 
     async def read(self, offset: int, size: int) -> bytes:
@@ -54,7 +54,7 @@ class Disk(Protocol):
     """Whether the last process that used the directory has certainly ended. It is unknown after a
     restart of the machine: that process may run on another one, with a copy of the directory."""
 
-    async def open(self, name: str, *, create: bool = False) -> File:
+    async def open(self, name: str, *, create: bool = False) -> DiskFile:
         """Open a file for reading and writing.
 
         Raises:

@@ -32,7 +32,7 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import crc32
 from microos._base.types import NodeId
-from microos._storage.disk import Disk, File
+from microos._storage.disk import Disk, DiskFile
 from microos.errors import RemoteProtocolError, StorageError
 
 MAGIC = b"MICROFIL"
@@ -49,13 +49,13 @@ _CRC = struct.Struct("<I")
 HEAD_SIZE = _HEAD.size + _CRC.size
 
 
-class DamagedError(StorageError):
+class CorruptionError(StorageError):
     """Data on the disk differs from what was written. Nothing was truncated or repaired."""
 
     reason = "damaged"
 
 
-class Identity(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class DirectoryIdentity(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The node and cluster that own a data directory."""
 
     format: int = FORMAT
@@ -68,11 +68,11 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The cluster label from the settings."""
 
 
-_decode_identity: Decoder[Identity] = Decoder(Identity)
+_decode_identity: Decoder[DirectoryIdentity] = Decoder(DirectoryIdentity)
 _decode_number: Decoder[int] = Decoder(int)
 
 
-async def load_identity(disk: Disk) -> Identity | None:
+async def load_identity(disk: Disk) -> DirectoryIdentity | None:
     """Return the identity saved in the directory, or None in a new directory.
 
     Raises:
@@ -84,7 +84,7 @@ async def load_identity(disk: Disk) -> Identity | None:
     try:
         identity = _decode_identity(data)
     except RemoteProtocolError as error:
-        raise DamagedError(
+        raise CorruptionError(
             f"the file {IDENTITY} contains no valid identity: {error}; restore the file, or use an "
             "empty data directory to start as a new node",
             file=IDENTITY,
@@ -98,7 +98,7 @@ async def load_identity(disk: Disk) -> Identity | None:
     return identity
 
 
-async def save_identity(disk: Disk, identity: Identity) -> None:
+async def save_identity(disk: Disk, identity: DirectoryIdentity) -> None:
     """Save the identity. This ends a quarantine.
 
     Raises:
@@ -106,7 +106,7 @@ async def save_identity(disk: Disk, identity: Identity) -> None:
     """
     assert len(identity.node) == 32
     await write_small(disk, IDENTITY, encode(identity))
-    with storage_faults(QUARANTINE):
+    with wrap_os_errors(QUARANTINE):
         if QUARANTINE in await disk.names():
             await disk.remove(QUARANTINE)
             await disk.sync()
@@ -118,7 +118,7 @@ async def read_small(disk: Disk, name: str) -> bytes | None:
     Raises:
         StorageError: `damaged`, `failed`.
     """
-    with storage_faults(name):
+    with wrap_os_errors(name):
         try:
             data = await read_file(disk, name, HEAD_SIZE + SMALL_MAX + 1)
         except FileNotFoundError:
@@ -129,7 +129,7 @@ async def read_small(disk: Disk, name: str) -> bytes | None:
         or data[: _HEAD.size] != _HEAD.pack(MAGIC, len(content))
         or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(_checksum(content))
     ):
-        raise DamagedError(
+        raise CorruptionError(
             f"the file {name} ({len(data)} bytes) is damaged: its checksum is wrong; restore the "
             "file, or use an empty data directory to start as a new node",
             file=name,
@@ -163,7 +163,7 @@ async def write_small(disk: Disk, name: str, content: bytes) -> None:
     """
     assert len(content) <= SMALL_MAX
     data = _HEAD.pack(MAGIC, len(content)) + _CRC.pack(_checksum(content)) + content
-    with storage_faults(name):
+    with wrap_os_errors(name):
         await replace_file(disk, name, [data])
 
 
@@ -181,7 +181,7 @@ async def replace_file(disk: Disk, name: str, parts: Iterable[bytes]) -> None:
 
 async def write_temporary(
     disk: Disk, name: str, parts: Iterable[bytes], allocated: int = 0
-) -> File:
+) -> DiskFile:
     """Write and sync a temporary file for `name`; return it open.
 
     Args:
@@ -222,7 +222,7 @@ async def quarantine(disk: Disk) -> int:
     """
     number = await _quarantine_number(disk)
     await write_small(disk, QUARANTINE, encode(number))
-    with storage_faults(QUARANTINE):
+    with wrap_os_errors(QUARANTINE):
         for name in await disk.names():
             if name.startswith(("wal-", "snap-")):
                 await disk.rename(name, f"{QUARANTINE}-{number}-{name}")
@@ -232,23 +232,23 @@ async def quarantine(disk: Disk) -> int:
 
 async def is_quarantined(disk: Disk) -> bool:
     """Return whether a quarantine has started and no new identity has been saved yet."""
-    with storage_faults(QUARANTINE):
+    with wrap_os_errors(QUARANTINE):
         return QUARANTINE in await disk.names()
 
 
 async def _quarantine_number(disk: Disk) -> int:
-    with suppress(DamagedError, RemoteProtocolError):
+    with suppress(CorruptionError, RemoteProtocolError):
         saved = await read_small(disk, QUARANTINE)
         if saved is not None:
             return _decode_number(saved)
-    with storage_faults(QUARANTINE):
+    with wrap_os_errors(QUARANTINE):
         names = await disk.names()
     taken = [name.split("-")[1] for name in names if name.startswith(f"{QUARANTINE}-")]
     return 1 + max((int(n) for n in taken if n.isascii() and n.isdigit()), default=0)
 
 
 @contextmanager
-def storage_faults(what: str) -> Iterator[None]:
+def wrap_os_errors(what: str) -> Iterator[None]:
     """Convert each `OSError` raised in the block to a `StorageError`: `full` or `failed`."""
     try:
         yield

@@ -38,26 +38,26 @@ from microos.errors import StorageError
 SECTOR = 512
 
 
-class _Write(msgspec.Struct, frozen=True):
+class _WriteOp(msgspec.Struct, frozen=True):
     offset: int
     data: bytes
 
 
-class _Resize(msgspec.Struct, frozen=True):
+class _ResizeOp(msgspec.Struct, frozen=True):
     size: int
 
 
-class _Create(msgspec.Struct, frozen=True):
+class _CreateOp(msgspec.Struct, frozen=True):
     name: str
     inode: _Inode
 
 
-class _Rename(msgspec.Struct, frozen=True):
+class _RenameOp(msgspec.Struct, frozen=True):
     old: str
     new: str
 
 
-class _Remove(msgspec.Struct, frozen=True):
+class _RemoveOp(msgspec.Struct, frozen=True):
     name: str
 
 
@@ -78,7 +78,7 @@ class MemoryDisk:
         """Limit for the total size of all files [bytes]."""
         self._names: dict[str, _Inode] = {}
         self._durable: dict[str, _Inode] = {}
-        self._unsynced: list[_Create | _Rename | _Remove] = []
+        self._unsynced: list[_CreateOp | _RenameOp | _RemoveOp] = []
         self._owner: MemoryHandle | None = None
         self._was_killed = False
         """Whether the last process has ended while the machine went on."""
@@ -158,14 +158,14 @@ class MemoryHandle:
                 raise FileNotFoundError(errno.ENOENT, "no such file", name)
             self._require_space(name)
             inode = platter._names[name] = _Inode()
-            platter._unsynced.append(_Create(name, inode))
+            platter._unsynced.append(_CreateOp(name, inode))
         return MemoryFile(self, name, inode)
 
     async def rename(self, old: str, new: str) -> None:
-        self._change(await self._begin_operation("rename", old), old, _Rename(old, new))
+        self._change(await self._begin_operation("rename", old), old, _RenameOp(old, new))
 
     async def remove(self, name: str) -> None:
-        self._change(await self._begin_operation("remove", name), name, _Remove(name))
+        self._change(await self._begin_operation("remove", name), name, _RemoveOp(name))
 
     async def names(self) -> Sequence[str]:
         return sorted((await self._begin_operation("names", ""))._names)
@@ -184,7 +184,7 @@ class MemoryHandle:
             self._platter._owner = None
 
     @staticmethod
-    def _change(platter: MemoryDisk, name: str, change: _Rename | _Remove) -> None:
+    def _change(platter: MemoryDisk, name: str, change: _RenameOp | _RemoveOp) -> None:
         if name not in platter._names:
             raise FileNotFoundError(errno.ENOENT, "no such file", name)
         _apply_to_names(platter._names, change)
@@ -224,7 +224,7 @@ class MemoryFile:
 
     async def write(self, data: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
         await self._begin_operation("write")
-        written = _Write(offset, b"".join(data))
+        written = _WriteOp(offset, b"".join(data))
         more = offset + len(written.data) - len(self._inode.seen)
         if more > 0:
             self._handle._require_space(self._name, more)
@@ -249,7 +249,7 @@ class MemoryFile:
         more = size - len(self._inode.seen)
         if more > 0 and allocate:
             self._handle._require_space(self._name, more)
-        self._inode.apply(_Resize(size))
+        self._inode.apply(_ResizeOp(size))
 
     async def close(self) -> None:
         self._closed = True
@@ -260,7 +260,7 @@ class MemoryFile:
         await self._handle._begin_operation(operation, self._name)
 
 
-class _Content:
+class _SparseBytes:
     """The bytes of a file. Zeros at its end take no memory."""
 
     __slots__ = ("_data", "_size")
@@ -276,10 +276,10 @@ class _Content:
         return self.read(0, self._size)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Content) and bytes(self) == bytes(other)
+        return isinstance(other, _SparseBytes) and bytes(self) == bytes(other)
 
-    def copy(self) -> _Content:
-        copy = _Content()
+    def copy(self) -> _SparseBytes:
+        copy = _SparseBytes()
         copy._data, copy._size = bytearray(self._data), self._size
         return copy
 
@@ -287,14 +287,14 @@ class _Content:
         end = min(offset + size, self._size)
         return bytes(self._data[offset:end]).ljust(end - offset, b"\0")
 
-    def apply(self, change: _Write | _Resize) -> None:
+    def apply(self, change: _WriteOp | _ResizeOp) -> None:
         match change:
-            case _Write(offset=offset, data=written):
+            case _WriteOp(offset=offset, data=written):
                 if offset > len(self._data):
                     self._data.extend(bytes(offset - len(self._data)))
                 self._data[offset : offset + len(written)] = written
                 self._size = max(self._size, offset + len(written))
-            case _Resize(size=size):
+            case _ResizeOp(size=size):
                 del self._data[size:]
                 self._size = size
 
@@ -305,13 +305,13 @@ class _Inode:
     __slots__ = ("durable", "seen", "sync_failed", "unsynced")
 
     def __init__(self, data: bytes = b"") -> None:
-        self.durable = _Content(data)
-        self.seen = _Content(data)
-        self.unsynced: list[_Write | _Resize] = []
-        self.sync_failed: list[_Write | _Resize] = []
+        self.durable = _SparseBytes(data)
+        self.seen = _SparseBytes(data)
+        self.unsynced: list[_WriteOp | _ResizeOp] = []
+        self.sync_failed: list[_WriteOp | _ResizeOp] = []
         """Changes whose sync failed. They are visible, and a crash may keep or lose them."""
 
-    def apply(self, change: _Write | _Resize) -> None:
+    def apply(self, change: _WriteOp | _ResizeOp) -> None:
         self.seen.apply(change)
         self.unsynced.append(change)
 
@@ -336,39 +336,41 @@ class _Inode:
         self.seen = self.durable.copy()
 
 
-def _apply_to_names(names: dict[str, _Inode], change: _Create | _Rename | _Remove) -> None:
+def _apply_to_names(names: dict[str, _Inode], change: _CreateOp | _RenameOp | _RemoveOp) -> None:
     match change:
-        case _Create(name=name, inode=inode):
+        case _CreateOp(name=name, inode=inode):
             names[name] = inode
-        case _Rename(old=old, new=new):
+        case _RenameOp(old=old, new=new):
             # The creation of `old` may itself have been lost.
             if old in names:
                 names[new] = names.pop(old)
-        case _Remove(name=name):
+        case _RemoveOp(name=name):
             names.pop(name, None)
 
 
-def _after_power_loss(change: _Write | _Resize, random: RandomSource) -> list[_Write | _Resize]:
+def _after_power_loss(
+    change: _WriteOp | _ResizeOp, random: RandomSource
+) -> list[_WriteOp | _ResizeOp]:
     """Return the parts of an unsynced change that remain after power loss."""
     outcome = random.randrange(5)
     match change:
-        case _Resize():
+        case _ResizeOp():
             return [change] if outcome % 2 else []
-        case _Write(offset=offset, data=data):
+        case _WriteOp(offset=offset, data=data):
             if outcome == 0:
                 return []
             if outcome == 1:
                 return [change]
             if outcome == 2:
-                return [_Write(offset, data[: random.randrange(len(data) + 1)])]
+                return [_WriteOp(offset, data[: random.randrange(len(data) + 1)])]
             sectors = _sectors(offset, data)
-            kept: list[_Write | _Resize] = [s for s in sectors if random.random() < 0.5]
+            kept: list[_WriteOp | _ResizeOp] = [s for s in sectors if random.random() < 0.5]
             # The file may have grown although the data was lost.
-            return [_Write(offset + len(data), b""), *kept] if outcome == 4 else kept
+            return [_WriteOp(offset + len(data), b""), *kept] if outcome == 4 else kept
 
 
-def _sectors(offset: int, data: bytes) -> list[_Write]:
+def _sectors(offset: int, data: bytes) -> list[_WriteOp]:
     """Split a write at the sector boundaries of the file."""
     first = SECTOR - offset % SECTOR
     cuts = [0, *range(first, len(data), SECTOR), len(data)]
-    return [_Write(offset + start, data[start:end]) for start, end in pairwise(cuts)]
+    return [_WriteOp(offset + start, data[start:end]) for start, end in pairwise(cuts)]

@@ -48,7 +48,7 @@ from enum import IntEnum
 import msgspec
 
 from microos._base.hashing import crc32
-from microos._storage.files import Identity
+from microos._storage.files import DirectoryIdentity
 
 MAGIC = b"MICROWAL"
 VERSION = 1
@@ -76,7 +76,7 @@ class RecordKind(IntEnum):
     SEAL = 4
 
 
-class Record(msgspec.Struct, frozen=True, gc=False):
+class WalRecord(msgspec.Struct, frozen=True, gc=False):
     """One record without its position."""
 
     kind: int
@@ -84,7 +84,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     reset: bool = False
 
 
-class Seal(msgspec.Struct, frozen=True, array_like=True):
+class SegmentSeal(msgspec.Struct, frozen=True, array_like=True):
     """The last record of a full segment. The next header contains its CRC and so links both."""
 
     sequence: int
@@ -94,16 +94,16 @@ class Seal(msgspec.Struct, frozen=True, array_like=True):
     contents."""
 
 
-class Batch(msgspec.Struct, frozen=True):
+class WalBatch(msgspec.Struct, frozen=True):
     """The records that became durable with one sync."""
 
     number: int
     start: int
     end: int
-    records: tuple[Record, ...]
+    records: tuple[WalRecord, ...]
 
 
-class Header(msgspec.Struct, frozen=True):
+class SegmentHeader(msgspec.Struct, frozen=True):
     """The owner of a segment and its position in the log."""
 
     epoch: int
@@ -115,10 +115,10 @@ class Header(msgspec.Struct, frozen=True):
     salt: int
 
 
-class Contents(msgspec.Struct, frozen=True):
+class SegmentContents(msgspec.Struct, frozen=True):
     """The contents of one segment."""
 
-    batches: tuple[Batch, ...]
+    batches: tuple[WalBatch, ...]
     end: int
     """Offset after the last valid batch."""
     used: int
@@ -127,7 +127,7 @@ class Contents(msgspec.Struct, frozen=True):
     """Offset of damage that power loss cannot explain. None if the segment is intact or torn."""
 
 
-def encode_header(identity: Identity, sequence: int, previous: int) -> bytes:
+def encode_header(identity: DirectoryIdentity, sequence: int, previous: int) -> bytes:
     """Return the first 64 bytes of a segment."""
     assert sequence > 0
     head = _HEADER.pack(
@@ -143,14 +143,14 @@ def encode_header(identity: Identity, sequence: int, previous: int) -> bytes:
     return head + _CRC.pack(crc32(head))
 
 
-def decode_header(data: bytes) -> Header | None:
+def decode_header(data: bytes) -> SegmentHeader | None:
     """Return the header of a segment, or None if it is invalid."""
     if len(data) < HEADER_SIZE or data[60:64] != _CRC.pack(crc32(data[:60])):
         return None
     magic, version, size, epoch, cluster, node, sequence, previous = _HEADER.unpack_from(data)
     if (magic, version, size) != (MAGIC, VERSION, HEADER_SIZE):
         return None
-    return Header(epoch, cluster, node.hex(), sequence, previous, salt_of(data))
+    return SegmentHeader(epoch, cluster, node.hex(), sequence, previous, salt_of(data))
 
 
 def salt_of(header: bytes) -> int:
@@ -158,7 +158,7 @@ def salt_of(header: bytes) -> int:
     return int(_CRC.unpack_from(header, 60)[0])
 
 
-def encode_batch(records: Sequence[Record], number: int, salt: int) -> bytes:
+def encode_batch(records: Sequence[WalRecord], number: int, salt: int) -> bytes:
     """Return one encoded batch, to be written and synced in one operation.
 
     Args:
@@ -179,29 +179,29 @@ def check_of(batch: bytes) -> int:
     return int(_HEAD.unpack_from(batch)[1])
 
 
-def read_segment(data: bytes, salt: int) -> Contents:
+def read_segment(data: bytes, salt: int) -> SegmentContents:
     """Return all valid batches of a segment, and whether the rest is empty, torn or damaged.
 
     Cost:
         O(bytes used). After an invalid record, every 8-byte offset behind it is examined.
     """
-    batches: list[Batch] = []
-    records: list[Record] = []
+    batches: list[WalBatch] = []
+    records: list[WalRecord] = []
     offset = end = HEADER_SIZE
     while (found := _record(data, offset, salt)) is not None and found[1] == len(batches) + 1:
         record, number, last = found
         records.append(record)
         offset += _size(len(record.payload))
         if last:
-            batches.append(Batch(number, end, offset, tuple(records)))
+            batches.append(WalBatch(number, end, offset, tuple(records)))
             records.clear()
             end = offset
     used = max(end, len(data.rstrip(b"\0")))
     torn = used <= offset or _is_torn(data, offset, used, len(batches) + 1, salt)
-    return Contents(tuple(batches), end, used, None if torn else offset)
+    return SegmentContents(tuple(batches), end, used, None if torn else offset)
 
 
-def _encode(record: Record, flags: int, number: int, salt: int) -> tuple[bytes, bytes, bytes]:
+def _encode(record: WalRecord, flags: int, number: int, salt: int) -> tuple[bytes, bytes, bytes]:
     length = len(record.payload)
     check = _head_check(length, record.kind, flags, number, salt)
     crc = _crc(length, record.kind, flags, check, number, record.payload, salt)
@@ -209,7 +209,7 @@ def _encode(record: Record, flags: int, number: int, salt: int) -> tuple[bytes, 
     return head, record.payload, bytes(_size(length) - HEAD_SIZE - length - 1) + END
 
 
-def _record(data: bytes, offset: int, salt: int) -> tuple[Record, int, bool] | None:
+def _record(data: bytes, offset: int, salt: int) -> tuple[WalRecord, int, bool] | None:
     """Return (record, batch number, is last of its batch), or None if there is no valid record."""
     length = _length(data, offset, salt)
     if length is None or offset + HEAD_SIZE + length > len(data):
@@ -218,7 +218,7 @@ def _record(data: bytes, offset: int, salt: int) -> tuple[Record, int, bool] | N
     payload = data[offset + HEAD_SIZE : offset + HEAD_SIZE + length]
     if crc != _crc(length, kind, flags, check, number, payload, salt):
         return None
-    return Record(kind, payload, bool(flags & RESET)), number, bool(flags & LAST)
+    return WalRecord(kind, payload, bool(flags & RESET)), number, bool(flags & LAST)
 
 
 def _length(data: bytes, offset: int, salt: int) -> int | None:

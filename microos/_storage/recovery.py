@@ -14,33 +14,33 @@ import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index, NodeId
-from microos._storage.files import DamagedError, Identity
+from microos._storage.files import CorruptionError, DirectoryIdentity
 from microos._storage.records import (
     HEADER_SIZE,
-    Batch,
-    Contents,
-    Header,
-    Record,
     RecordKind,
-    Seal,
+    SegmentContents,
+    SegmentHeader,
+    SegmentSeal,
+    WalBatch,
+    WalRecord,
     check_of,
     decode_header,
     encode_batch,
     read_segment,
 )
 from microos.errors import RemoteProtocolError, StorageError
-from microos.raft.entry import Entry, HardState, Persist, SnapshotMark
+from microos.raft.entry import HardState, PersistBatch, RaftEntry, SnapshotMark
 
 PREFIX = "wal-"
 SUFFIX = ".wal"
 
 _decode_hard_state: Decoder[HardState] = Decoder(HardState)
-_decode_entries: Decoder[list[Entry]] = Decoder(list[Entry])
+_decode_entries: Decoder[list[RaftEntry]] = Decoder(list[RaftEntry])
 _decode_mark: Decoder[SnapshotMark] = Decoder(SnapshotMark)
-_decode_seal: Decoder[Seal] = Decoder(Seal)
+_decode_seal: Decoder[SegmentSeal] = Decoder(SegmentSeal)
 
 
-class Tail(msgspec.Struct, frozen=True):
+class WalTail(msgspec.Struct, frozen=True):
     """The position at which the log continues."""
 
     sequence: int
@@ -57,17 +57,17 @@ class Tail(msgspec.Struct, frozen=True):
     """CRC of the seal if the segment is closed and the next one does not exist yet."""
 
 
-class Recovered(msgspec.Struct, frozen=True):
+class RecoveredLog(msgspec.Struct, frozen=True):
     """The state recovered from the log."""
 
     hard_state: HardState
-    entries: tuple[Entry, ...]
+    entries: tuple[RaftEntry, ...]
     """Contiguous; the first index is at most `mark.index + 1`."""
     mark: SnapshotMark | None
     """The snapshot that precedes `entries`."""
     highest: dict[int, Index]
     """The highest valid entry of each segment by sequence, ascending; 0 if it has none."""
-    tail: Tail | None
+    tail: WalTail | None
     """None if there is no log yet."""
 
 
@@ -76,18 +76,18 @@ def segment_name(sequence: int) -> str:
     return f"{PREFIX}{sequence:016x}{SUFFIX}"
 
 
-def records_of(batches: Sequence[Persist]) -> list[Record]:
+def records_of(batches: Sequence[PersistBatch]) -> list[WalRecord]:
     """Return the records for new log contents: received snapshots and entries."""
-    records: list[Record] = []
+    records: list[WalRecord] = []
     for batch in batches:
         if batch.snapshot is not None:
-            records.append(Record(RecordKind.MARK, encode(batch.snapshot), reset=True))
+            records.append(WalRecord(RecordKind.MARK, encode(batch.snapshot), reset=True))
         if batch.entries:
-            records.append(Record(RecordKind.ENTRIES, encode(batch.entries)))
+            records.append(WalRecord(RecordKind.ENTRIES, encode(batch.entries)))
     return records
 
 
-def hard_state_of(batches: Sequence[Persist], known: HardState) -> HardState:
+def hard_state_of(batches: Sequence[PersistBatch], known: HardState) -> HardState:
     """Return the hard state after `batches`; it never goes back behind `known`."""
     for batch in batches:
         if batch.hard_state is not None:
@@ -95,8 +95,8 @@ def hard_state_of(batches: Sequence[Persist], known: HardState) -> HardState:
     return known
 
 
-def hard_state_record(hard_state: HardState) -> Record:
-    return Record(RecordKind.HARD_STATE, encode(hard_state))
+def hard_state_record(hard_state: HardState) -> WalRecord:
+    return WalRecord(RecordKind.HARD_STATE, encode(hard_state))
 
 
 def newer(known: HardState, found: HardState) -> HardState:
@@ -113,7 +113,7 @@ def newer(known: HardState, found: HardState) -> HardState:
     return HardState(known.term, known.vote, commit)
 
 
-def recover(segments: Mapping[str, bytes], identity: Identity) -> Recovered:
+def recover(segments: Mapping[str, bytes], identity: DirectoryIdentity) -> RecoveredLog:
     """Return the state recovered from the segments.
 
     Args:
@@ -128,13 +128,13 @@ def recover(segments: Mapping[str, bytes], identity: Identity) -> Recovered:
         About 1 µs per record, plus decoding.
     """
     state = _LogState()
-    tail: Tail | None = None
+    tail: WalTail | None = None
     for name, header, contents, seal in _read(segments, identity):
         state.begin(header.sequence)
         for batch in contents.batches:
             state.apply(batch, name)
         last = contents.batches[-1]
-        tail = Tail(
+        tail = WalTail(
             sequence=header.sequence,
             salt=header.salt,
             size=len(segments[name]),
@@ -148,8 +148,8 @@ def recover(segments: Mapping[str, bytes], identity: Identity) -> Recovered:
 
 
 def _read(
-    segments: Mapping[str, bytes], identity: Identity
-) -> Iterator[tuple[str, Header, Contents, int | None]]:
+    segments: Mapping[str, bytes], identity: DirectoryIdentity
+) -> Iterator[tuple[str, SegmentHeader, SegmentContents, int | None]]:
     """Yield the segments in order, each with the CRC of its seal, if any.
 
     Each has at least one batch.
@@ -160,24 +160,26 @@ def _read(
     for name in names:
         header = decode_header(segments[name])
         if header is None or segment_name(header.sequence) != name:
-            raise _damaged(name, 0, "the header of a segment")
+            raise _corruption_error(name, 0, "the header of a segment")
         _check_owner(header, identity, name)
         if previous is not None and header.sequence != previous + 1:
-            raise _damaged(segment_name(previous + 1), 0, "a segment")
+            raise _corruption_error(segment_name(previous + 1), 0, "a segment")
         if previous is not None and header.previous != seal:
-            raise _damaged(name, 56, "the check of the seal before it")
+            raise _corruption_error(name, 56, "the check of the seal before it")
         contents = read_segment(segments[name], header.salt)
         if contents.damaged is not None or not contents.batches:
             # The first batch is durable before the segment gets its name.
-            raise _damaged(name, contents.damaged or HEADER_SIZE, "a record as it was written")
+            raise _corruption_error(
+                name, contents.damaged or HEADER_SIZE, "a record as it was written"
+            )
         seal = _seal_crc(header, contents)
         if name != names[-1] and (seal is None or contents.used > contents.end):
-            raise _damaged(name, contents.end, "the seal of a full segment")
+            raise _corruption_error(name, contents.end, "the seal of a full segment")
         yield name, header, contents, seal
         previous = header.sequence
 
 
-def _check_owner(header: Header, identity: Identity, name: str) -> None:
+def _check_owner(header: SegmentHeader, identity: DirectoryIdentity, name: str) -> None:
     wanted = (identity.node, identity.cluster.ljust(16, b"\0"), identity.epoch)
     if (header.node, header.cluster, header.epoch) != wanted:
         raise StorageError(
@@ -189,7 +191,7 @@ def _check_owner(header: Header, identity: Identity, name: str) -> None:
         )
 
 
-def _seal_crc(header: Header, contents: Contents) -> int | None:
+def _seal_crc(header: SegmentHeader, contents: SegmentContents) -> int | None:
     """Return the CRC of the seal at the end of the segment, or None if the segment is open."""
     last = contents.batches[-1]
     if last.records[-1].kind != RecordKind.SEAL:
@@ -202,7 +204,7 @@ class _LogState:
 
     def __init__(self) -> None:
         self._hard_state = HardState()
-        self._entries: list[Entry] = []
+        self._entries: list[RaftEntry] = []
         self._mark: SnapshotMark | None = None
         self._highest: dict[int, Index] = {}
         self._sequence = 0
@@ -211,14 +213,14 @@ class _LogState:
         self._sequence = sequence
         self._highest[sequence] = Index(0)
 
-    def apply(self, batch: Batch, name: str) -> None:
+    def apply(self, batch: WalBatch, name: str) -> None:
         for record in batch.records:
             try:
                 self._record(record, name, batch.start)
             except RemoteProtocolError as error:
-                raise _damaged(name, batch.start, "a record that can be read") from error
+                raise _corruption_error(name, batch.start, "a record that can be read") from error
 
-    def _record(self, record: Record, name: str, offset: int) -> None:
+    def _record(self, record: WalRecord, name: str, offset: int) -> None:
         match record.kind:
             case RecordKind.HARD_STATE:
                 self._hard_state = newer(self._hard_state, _decode_hard_state(record.payload))
@@ -228,11 +230,11 @@ class _LogState:
                 self._snapshot(_decode_mark(record.payload), record.reset)
             case RecordKind.SEAL:
                 if _decode_seal(record.payload).sequence != self._sequence + 1:
-                    raise _damaged(name, offset, "the seal of this segment")
+                    raise _corruption_error(name, offset, "the seal of this segment")
             case _:
-                raise _damaged(name, offset, "a record of a kind known to this version")
+                raise _corruption_error(name, offset, "a record of a kind known to this version")
 
-    def _append(self, entries: list[Entry], name: str, offset: int) -> None:
+    def _append(self, entries: list[RaftEntry], name: str, offset: int) -> None:
         """Append entries, replacing the log from their first index on.
 
         If the log is empty, they may start at any index: a later snapshot mark may cover the
@@ -240,11 +242,11 @@ class _LogState:
         """
         first = entries[0].index if entries else 0
         if [e.index for e in entries] != list(range(first, first + len(entries))) or first < 1:
-            raise _damaged(name, offset, "entries without a gap")
+            raise _corruption_error(name, offset, "entries without a gap")
         if self._entries:
             keep = first - self._entries[0].index
             if keep > len(self._entries):
-                raise _damaged(name, offset, f"the entry {self._entries[-1].index + 1}")
+                raise _corruption_error(name, offset, f"the entry {self._entries[-1].index + 1}")
             del self._entries[max(keep, 0) :]
         self._entries += entries
         highest = max(self._highest[self._sequence], self._entries[-1].index)
@@ -268,26 +270,26 @@ class _LogState:
         position = mark.index - self._entries[0].index
         return position < len(self._entries) and self._entries[position].term == mark.term
 
-    def finish(self, tail: Tail | None) -> Recovered:
+    def finish(self, tail: WalTail | None) -> RecoveredLog:
         """Validate the result and return it."""
         mark, entries, hard_state = self._mark, self._entries, self._hard_state
         covered = mark.index if mark is not None else 0
         first = min(self._highest, default=1)
         if (entries and entries[0].index > covered + 1) or (first > 1 and mark is None):
-            raise _damaged(segment_name(max(first - 1, 1)), 0, f"the entry {covered + 1}")
+            raise _corruption_error(segment_name(max(first - 1, 1)), 0, f"the entry {covered + 1}")
         if entries and entries[-1].index < covered:
             entries = []
         last = entries[-1].index if entries else covered
         term = entries[-1].term if entries else mark.term if mark is not None else 0
         if term > hard_state.term:
-            raise _damaged(segment_name(first), 0, f"the hard state of term {term}")
+            raise _corruption_error(segment_name(first), 0, f"the hard state of term {term}")
         commit = Index(max(covered, min(hard_state.commit, last)))
         hard_state = HardState(hard_state.term, hard_state.vote, commit)
-        return Recovered(hard_state, tuple(entries), mark, self._highest, tail)
+        return RecoveredLog(hard_state, tuple(entries), mark, self._highest, tail)
 
 
-def _damaged(name: str, offset: int, wanted: str) -> DamagedError:
-    return DamagedError(
+def _corruption_error(name: str, offset: int, wanted: str) -> CorruptionError:
+    return CorruptionError(
         f"the log is damaged: expected {wanted} in {name} at {offset}, found other bytes; "
         "nothing was removed; this member must be replaced",
         file=name,

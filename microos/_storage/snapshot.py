@@ -50,7 +50,7 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import crc32, xxh3
 from microos._storage.disk import Disk
-from microos._storage.files import DamagedError, read_file, replace_file, storage_faults
+from microos._storage.files import CorruptionError, read_file, replace_file, wrap_os_errors
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import SnapshotMark
 
@@ -97,25 +97,25 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
     end = len(data) - TRAILER_SIZE
     head = data[: _HEAD.size]
     if end < HEAD_SIZE or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(crc32(head)):
-        raise _damaged(name, 0, "an intact head")
+        raise _corruption_error(name, 0, "an intact head")
     magic, version, size, _, index, _ = _HEAD.unpack(head)
     if (magic, size) != (MAGIC, HEAD_SIZE):
-        raise _damaged(name, 0, "the head of a snapshot")
+        raise _corruption_error(name, 0, "the head of a snapshot")
     if version != VERSION:
-        raise DamagedError(
+        raise CorruptionError(
             f"{name} has format {version}, but this version of microos reads format {VERSION}; "
             "use the version that wrote it",
             reason="foreign",
         )
     payloads = _payloads(data, name)
     if not payloads:
-        raise _damaged(name, end, "the mark of a snapshot")
+        raise _corruption_error(name, end, "the mark of a snapshot")
     try:
         mark = _decode_mark(payloads[0])
     except RemoteProtocolError as error:
-        raise _damaged(name, HEAD_SIZE, "the mark of a snapshot") from error
+        raise _corruption_error(name, HEAD_SIZE, "the mark of a snapshot") from error
     if mark.index != index:
-        raise _damaged(name, HEAD_SIZE, f"the mark of index {index}")
+        raise _corruption_error(name, HEAD_SIZE, f"the mark of index {index}")
     return mark, tuple(payloads[1:])
 
 
@@ -126,7 +126,7 @@ async def write_snapshot(disk: Disk, mark: SnapshotMark, chunks: Iterable[bytes]
         StorageError: `full`, `failed`. The log is unchanged, and the partial file was removed.
     """
     name = snapshot_name(mark)
-    with storage_faults(name):
+    with wrap_os_errors(name):
         await replace_file(disk, name, _joined(_pieces(mark, chunks)))
     return name
 
@@ -138,11 +138,11 @@ async def read_snapshot_bytes(disk: Disk, mark: SnapshotMark) -> bytes:
         StorageError: `damaged`: the file does not exist. `failed`.
     """
     name = snapshot_name(mark)
-    with storage_faults(name):
+    with wrap_os_errors(name):
         try:
             return await read_file(disk, name)
         except FileNotFoundError as error:
-            raise DamagedError(
+            raise CorruptionError(
                 f"expected the snapshot {name} that the log refers to, found none", file=name
             ) from error
 
@@ -156,7 +156,7 @@ async def read_snapshot(disk: Disk, mark: SnapshotMark) -> tuple[bytes, ...]:
     name = snapshot_name(mark)
     found, chunks = decode_snapshot(await read_snapshot_bytes(disk, mark), name)
     if found != mark:
-        raise _damaged(name, HEAD_SIZE, "the mark that the log has")
+        raise _corruption_error(name, HEAD_SIZE, "the mark that the log has")
     return chunks
 
 
@@ -179,7 +179,7 @@ async def drop_others(disk: Disk, mark: SnapshotMark | None) -> None:
 
 
 async def _drop(disk: Disk, unwanted: Callable[[str], bool]) -> None:
-    with storage_faults("an obsolete snapshot"):
+    with wrap_os_errors("an obsolete snapshot"):
         names = [n for n in await disk.names() if n.startswith("snap-") and unwanted(n)]
         for name in names:
             await disk.remove(name)
@@ -222,23 +222,23 @@ def _payloads(data: bytes, name: str) -> list[bytes]:
     end = len(data) - TRAILER_SIZE
     trailer = data[end:-4]
     if data[-4:] != _CRC.pack(crc32(trailer)):
-        raise _damaged(name, end, "an intact trailer")
+        raise _corruption_error(name, end, "an intact trailer")
     size, whole, magic, count = _TRAILER.unpack(trailer)
     if magic != DONE or size != len(data):
-        raise _damaged(name, end, f"a file of {size} bytes")
+        raise _corruption_error(name, end, f"a file of {size} bytes")
     found: list[bytes] = []
     offset = HEAD_SIZE
     while offset < end:
         payload = _payload(data, offset, end, len(found))
         if payload is None:
-            raise _damaged(name, offset, "an intact chunk")
+            raise _corruption_error(name, offset, "an intact chunk")
         found.append(payload)
         offset += _CHUNK.size + len(payload) + -len(payload) % 8
     if offset != end or len(found) != count:
-        raise _damaged(name, end, f"{count} chunks up to the trailer")
+        raise _corruption_error(name, end, f"{count} chunks up to the trailer")
     # The chunks are intact, but not necessarily their padding.
     if whole != xxhash.xxh3_64_intdigest(memoryview(data)[:end]):
-        raise _damaged(name, end, "the checksum of these chunks")
+        raise _corruption_error(name, end, "the checksum of these chunks")
     return found
 
 
@@ -252,8 +252,8 @@ def _payload(data: bytes, offset: int, end: int, number: int) -> bytes | None:
     return payload if fits and found == number and xxh3(payload, offset) == check else None
 
 
-def _damaged(name: str, offset: int, wanted: str) -> DamagedError:
-    return DamagedError(
+def _corruption_error(name: str, offset: int, wanted: str) -> CorruptionError:
+    return CorruptionError(
         f"the snapshot is damaged: expected {wanted} in {name} at {offset}, found other bytes; "
         "the state must come from another member",
         file=name,

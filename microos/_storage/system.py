@@ -49,7 +49,9 @@ T = TypeVar("T")
 class SystemDisk:
     """A directory in the file system, locked until `close` or the end of the process."""
 
-    def __init__(self, thread: _Thread, directory: int, lock: int, predecessor_ended: bool) -> None:
+    def __init__(
+        self, thread: _DiskThread, directory: int, lock: int, predecessor_ended: bool
+    ) -> None:
         self.predecessor_ended = predecessor_ended
         self._thread = thread
         self._directory = directory
@@ -71,7 +73,7 @@ class SystemDisk:
         Raises:
             StorageError: `locked`: another process uses it. `failed`: the directory is unusable.
         """
-        thread = _Thread()
+        thread = _DiskThread()
         try:
             opened = await thread.run(partial(_open_and_lock, path))
         except BaseException:
@@ -180,11 +182,11 @@ class SystemFile:
         return await self._disk._run(work)
 
 
-class _Thread:
+class _DiskThread:
     """Runs jobs one at a time, in the order in which they were queued."""
 
     def __init__(self) -> None:
-        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._jobs: SimpleQueue[_DiskJob | None] = SimpleQueue()
         # A daemon thread, so that a hanging disk cannot keep the process from ending.
         threading.Thread(target=self._work, name="microos-disk", daemon=True).start()
 
@@ -194,8 +196,8 @@ class _Thread:
         result: T = await self.begin(work).wait()
         return result
 
-    def begin(self, work: Callable[[], Any]) -> _Job:
-        job = _Job(work)
+    def begin(self, work: Callable[[], Any]) -> _DiskJob:
+        job = _DiskJob(work)
         self._jobs.put(job)
         return job
 
@@ -208,7 +210,7 @@ class _Thread:
             job.do()
 
 
-class _Job:
+class _DiskJob:
     """A function to run on the thread, for a task that waits for its result."""
 
     def __init__(self, work: Callable[[], Any]) -> None:

@@ -33,22 +33,22 @@ import trio
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index
-from microos._storage.disk import Disk, File
+from microos._storage.disk import Disk, DiskFile
 from microos._storage.files import (
     TEMPORARY_SUFFIX,
-    DamagedError,
-    Identity,
+    CorruptionError,
+    DirectoryIdentity,
     is_quarantined,
     read_file,
     storage_error,
-    storage_faults,
+    wrap_os_errors,
     write_temporary,
 )
 from microos._storage.records import (
     HEADER_SIZE,
-    Record,
     RecordKind,
-    Seal,
+    SegmentSeal,
+    WalRecord,
     check_of,
     decode_header,
     encode_batch,
@@ -58,8 +58,8 @@ from microos._storage.records import (
 from microos._storage.recovery import (
     PREFIX,
     SUFFIX,
-    Recovered,
-    Tail,
+    RecoveredLog,
+    WalTail,
     hard_state_of,
     hard_state_record,
     newer,
@@ -69,7 +69,7 @@ from microos._storage.recovery import (
 )
 from microos._storage.snapshot import drop_others
 from microos.errors import StorageError
-from microos.raft.entry import HardState, Persist, SnapshotMark
+from microos.raft.entry import HardState, PersistBatch, SnapshotMark
 
 BROKEN = ".broken"
 BROKEN_KEPT = 3
@@ -80,13 +80,13 @@ SEAL_SIZE = 32
 ENTRY_OVERHEAD = 48
 
 
-async def set_aside_older(disk: Disk, identity: Identity) -> None:
+async def set_aside_older(disk: Disk, identity: DirectoryIdentity) -> None:
     """Rename the log and the snapshots of an earlier cluster epoch to `epoch-<n>-…`.
 
     If interrupted, the next call continues: the last segment keeps its name until all others are
     durable.
     """
-    with storage_faults("the log of an earlier epoch"):
+    with wrap_os_errors("the log of an earlier epoch"):
         names = sorted(n for n in await disk.names() if not n.endswith(TEMPORARY_SUFFIX))
         logs = [name for name in names if name.startswith(PREFIX)]
         if not logs:
@@ -101,10 +101,10 @@ async def set_aside_older(disk: Disk, identity: Identity) -> None:
             await disk.sync()
 
 
-class Wal:
+class WriteAheadLog:
     """The open log of one member. Several tasks may call its methods."""
 
-    def __init__(self, disk: Disk, identity: Identity, segment_bytes: int) -> None:
+    def __init__(self, disk: Disk, identity: DirectoryIdentity, segment_bytes: int) -> None:
         """Use `open` instead."""
         assert segment_bytes >= 16 * SEAL_SIZE
         self._disk = disk
@@ -113,7 +113,7 @@ class Wal:
         self._reserve = min(RESERVE, segment_bytes // 8)
         self._lock = trio.Lock()
         self._failed = ""
-        self._file: File | None = None
+        self._file: DiskFile | None = None
 
         self._hard_state = HardState()
         self._written = HardState()
@@ -134,8 +134,8 @@ class Wal:
 
     @staticmethod
     async def open(
-        disk: Disk, identity: Identity, *, segment_bytes: int = limits.SEGMENT_BYTES
-    ) -> tuple[Wal, Recovered]:
+        disk: Disk, identity: DirectoryIdentity, *, segment_bytes: int = limits.SEGMENT_BYTES
+    ) -> tuple[WriteAheadLog, RecoveredLog]:
         """Recover the log in the directory, or create one; return it with the recovered state.
 
         A torn end is copied to a separate file and removed. Snapshots that the log does not refer
@@ -149,11 +149,11 @@ class Wal:
             StorageError: `foreign`, `full`, `failed`.
         """
         if await is_quarantined(disk):
-            raise DamagedError(
+            raise CorruptionError(
                 "the log was quarantined but no new identity was saved; repeat the quarantine"
             )
-        wal = Wal(disk, identity, segment_bytes)
-        with storage_faults("the log"):
+        wal = WriteAheadLog(disk, identity, segment_bytes)
+        with wrap_os_errors("the log"):
             logs = [n for n in await disk.names() if n.startswith(PREFIX) and n.endswith(SUFFIX)]
             segments = {name: await read_file(disk, name) for name in logs}
             recovered = recover(segments, identity)
@@ -165,7 +165,7 @@ class Wal:
         wal.check()
         return wal, recovered
 
-    async def write(self, batches: Sequence[Persist]) -> None:
+    async def write(self, batches: Sequence[PersistBatch]) -> None:
         """Write the output of a Raft core, in order; durable on return if the core requires it.
 
         Batches are joined into one write and one sync for up to `limits.WAL_BATCH_MAX` bytes.
@@ -195,7 +195,7 @@ class Wal:
         async with self._lock:
             with self._final_errors():
                 if self._mark is None or mark.index > self._mark.index:
-                    await self._append([Record(RecordKind.MARK, encode(mark))], small=True)
+                    await self._append([WalRecord(RecordKind.MARK, encode(mark))], small=True)
                     self._mark = mark
                 for sequence in self._covered(mark):
                     # Delete one by one, oldest first, so that a crash cannot leave a gap.
@@ -222,7 +222,7 @@ class Wal:
 
     # Writing.
 
-    async def _write(self, group: Sequence[Persist]) -> None:
+    async def _write(self, group: Sequence[PersistBatch]) -> None:
         records = records_of(group)
         previous = self._hard_state
         current = hard_state_of(group, previous)
@@ -248,7 +248,7 @@ class Wal:
                 last = max(self._highest[self._sequence], batch.entries[-1].index)
                 self._highest[self._sequence] = last
 
-    async def _append(self, records: Sequence[Record], *, small: bool) -> None:
+    async def _append(self, records: Sequence[WalRecord], *, small: bool) -> None:
         """Write one batch and sync it. Only `small` batches may use the reserve."""
         hard_state = self._hard_state
         if hard_state != self._written:
@@ -269,8 +269,8 @@ class Wal:
 
     async def _roll(self, room: int) -> None:
         """Continue in a new segment with space for a batch of `room` bytes."""
-        seal = encode(Seal(self._sequence + 1, self._last_crc))
-        data = encode_batch([Record(RecordKind.SEAL, seal)], self._number, self._salt)
+        seal = encode(SegmentSeal(self._sequence + 1, self._last_crc))
+        data = encode_batch([WalRecord(RecordKind.SEAL, seal)], self._number, self._salt)
         assert len(data) <= SEAL_SIZE
         old, offset = self._file, self._offset
         assert old is not None
@@ -285,7 +285,7 @@ class Wal:
         header = encode_header(self._identity, sequence, previous)
         opening = [hard_state_record(self._written)]
         if self._mark is not None:
-            opening.append(Record(RecordKind.MARK, encode(self._mark)))
+            opening.append(WalRecord(RecordKind.MARK, encode(self._mark)))
         batch = encode_batch(opening, 1, salt_of(header))
         end = len(header) + len(batch)
         size = max(self._segment_bytes, end + room + self._reserve + SEAL_SIZE)
@@ -338,12 +338,14 @@ class Wal:
 
     # Opening.
 
-    async def _start(self, recovered: Recovered, segments: Mapping[str, bytes]) -> None:
+    async def _start(self, recovered: RecoveredLog, segments: Mapping[str, bytes]) -> None:
         """Repair the end of the log, make the recovered data durable, and prepare for writing."""
         names = await self._disk.names()
         tail = recovered.tail
         if tail is None and any(name.startswith("snap-") for name in names):
-            raise DamagedError("the data directory has snapshots but no log; the log was deleted")
+            raise CorruptionError(
+                "the data directory has snapshots but no log; the log was deleted"
+            )
         for name in names:
             if name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX):
                 await self._disk.remove(name)
@@ -366,7 +368,7 @@ class Wal:
             await self._use_segment(new)
         await drop_others(self._disk, self._mark)
 
-    async def _repair_tail(self, tail: Tail, data: bytes) -> File:
+    async def _repair_tail(self, tail: WalTail, data: bytes) -> DiskFile:
         """Remove a torn end and write the last valid batch again; return the open segment.
 
         A torn end is not zeroed in place, because power loss during the write could leave bytes
@@ -415,16 +417,16 @@ class _PreparedSegment(msgspec.Struct, frozen=True):
     """A complete segment that still has its temporary name."""
 
     sequence: int
-    file: File
+    file: DiskFile
     salt: int
     last: int
     end: int
     size: int
 
 
-def _groups(batches: Sequence[Persist]) -> Iterator[list[Persist]]:
+def _groups(batches: Sequence[PersistBatch]) -> Iterator[list[PersistBatch]]:
     """Yield the batches of one write: as many as fit, at least one."""
-    group: list[Persist] = []
+    group: list[PersistBatch] = []
     size = 0
     for batch in batches:
         added = sum(len(entry.data) + ENTRY_OVERHEAD for entry in batch.entries)

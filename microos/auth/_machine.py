@@ -54,7 +54,7 @@ from microos.errors import (
     RejectedError,
     UnauthorizedError,
 )
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 
 NUMBER = 6
@@ -127,7 +127,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         self.login_audit = AuditTrail(limits.ACCOUNT_CHANGES, state.login_audit)
 
     def execute(
-        self, command: AuthCommand, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: AuthCommand, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> AuthResult:
         """Apply one command. Cost: O(1), apart from rare ones that are O(accounts or logins)."""
         self._forget(stamp.time)

@@ -39,7 +39,7 @@ from microos.config._messages import (
     StoredDocument,
 )
 from microos.errors import ConflictError, LimitError, RejectedError, RemoteProtocolError
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 
 NUMBER = 2
@@ -81,7 +81,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         self.audit = AuditTrail(limits.AUDIT_RECORDS_MAX)
 
     def execute(
-        self, command: ConfigCommand, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: ConfigCommand, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> DocumentWritten:
         """Apply one command. Cost: O(document)."""
         _validate(command)

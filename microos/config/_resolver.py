@@ -30,7 +30,7 @@ from microos.config._messages import DocumentChanged
 from microos.config._paths import DEFAULT, parse_path
 from microos.config._typed import parse_assignments
 from microos.errors import LimitError
-from microos.raft.composite import Restored
+from microos.raft.composite import MachineRestored
 from microos.settings import ConfigSettings
 
 T = TypeVar("T")
@@ -263,7 +263,7 @@ class ConfigResolver:
                 base, at, _ = key.partition("@")
                 if at:
                     self._watches.notify(base)
-            case Restored():
+            case MachineRestored():
                 for key in self._watches:
                     self._watches.notify(key)
 

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from microos._base.watch import Watch
     from microos.discovery._discovery import Change, Changes, Discovery, Heartbeat, Instance
     from microos.discovery._record import Subscription
-    from microos.gossip.members import Member, State
+    from microos.gossip.members import GossipMember, MemberState
 
 __all__ = [
     "Address",
@@ -17,12 +17,12 @@ __all__ = [
     "Change",
     "Changes",
     "Discovery",
+    "GossipMember",
     "Heartbeat",
     "Incarnation",
     "Instance",
-    "Member",
+    "MemberState",
     "NodeId",
-    "State",
     "Subscription",
     "Watch",
 ]

@@ -31,7 +31,7 @@ from microos._security.access import AccessDenied
 from microos.discovery._record import ServiceRecord, Subscription, decode_record, is_internal
 from microos.discovery._self_preservation import Guard
 from microos.errors import LimitError, RemoteProtocolError, UnauthorizedError
-from microos.gossip.members import Member, State, listed_members
+from microos.gossip.members import GossipMember, MemberState, listed_members
 
 RECENT = 60.0
 """How long `_count_recent` includes the instances of a dead node [s]."""
@@ -162,7 +162,9 @@ class Discovery(Handle):
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._own: dict[str, ServiceRecord] = {}
-        self._of_member: dict[str, tuple[Member, tuple[tuple[Instance, ServiceRecord], ...]]] = {}
+        self._of_member: dict[
+            str, tuple[GossipMember, tuple[tuple[Instance, ServiceRecord], ...]]
+        ] = {}
         """By node id: a member as last seen, and its services."""
         self._records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         self._snapshot: _Snapshot = MappingProxyType({})
@@ -359,13 +361,15 @@ class Discovery(Handle):
             return count
         members = self._kernel.members.all()
         # A dead node may only be cut off, unless a live one has taken over its name or address.
-        live = [member for member in members if member.state <= State.SUSPECT]
+        live = [member for member in members if member.state <= MemberState.SUSPECT]
         taken = {member.name for member in live} | {member.address for member in live}
         expiries = [
-            inf if member.state <= State.SUSPECT else member.since + RECENT
+            inf if member.state <= MemberState.SUSPECT else member.since + RECENT
             for member in members
-            if member.state <= State.SUSPECT
-            or (member.state is State.DEAD and taken.isdisjoint((member.name, member.address)))
+            if member.state <= MemberState.SUSPECT
+            or (
+                member.state is MemberState.DEAD and taken.isdisjoint((member.name, member.address))
+            )
             if any(record.name == service for record in self._read(member, {}))
         ]
         expiries = [expiry for expiry in expiries if now < expiry]
@@ -440,7 +444,7 @@ class Discovery(Handle):
             self._stop_timer = self._clock.call_at(min(kept.values()), self._rebuild)
         known, self._of_member = self._of_member, {}
         for member in members:
-            if member.state in (State.ALIVE, State.SUSPECT) or member.node in kept:
+            if member.state in (MemberState.ALIVE, MemberState.SUSPECT) or member.node in kept:
                 services = self._read(member, records)
                 # A member is the same object until something about it changes.
                 last_seen, own = known.get(member.node, (None, ()))
@@ -469,7 +473,7 @@ class Discovery(Handle):
                 self._history.extend(changes_between(old, new, time))
                 self._watches.notify(name)
 
-    def _may_announce(self, member: Member, service: str) -> bool:
+    def _may_announce(self, member: GossipMember, service: str) -> bool:
         if is_internal(service) or self._kernel.members.may_announce(member.node, service):
             return True
         self._kernel.runtime.counters["admission.service"] += 1
@@ -480,7 +484,7 @@ class Discovery(Handle):
         return False
 
     def _read(
-        self, member: Member, records: dict[bytes, tuple[ServiceRecord, ...]]
+        self, member: GossipMember, records: dict[bytes, tuple[ServiceRecord, ...]]
     ) -> tuple[ServiceRecord, ...]:
         """Return a member's services. Each distinct record is decoded only once."""
         data = member.record
@@ -502,8 +506,8 @@ class Discovery(Handle):
         return (QueueStatistics("discovery.watches", waiting, bound, "latest", 0),)
 
 
-def _instance(member: Member, service: ServiceRecord, health: HealthAdvert) -> Instance:
-    is_gone = member.state is State.DEAD
+def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert) -> Instance:
+    is_gone = member.state is MemberState.DEAD
     port = service.port or member.address.port
     return Instance(
         service=service.name,

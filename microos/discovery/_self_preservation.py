@@ -21,8 +21,8 @@ from collections.abc import Mapping, Sequence
 from math import inf
 
 from microos._base.types import NodeId
-from microos.gossip.members import Member, State, listed_members
-from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR, base_wait
+from microos.gossip.members import GossipMember, MemberState, listed_members
+from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR, min_timeout
 from microos.settings import GossipSettings
 
 MISSING_MIN = 2
@@ -44,16 +44,16 @@ class Guard:
         self.is_stale = False
         """Whether most of the known members are missing."""
 
-    def update(self, members: Sequence[Member], now: float) -> Mapping[NodeId, float]:
+    def update(self, members: Sequence[GossipMember], now: float) -> Mapping[NodeId, float]:
         """Return the dead members to keep, each with the time when that ends [s]."""
         known = [member for member in listed_members(members) if not member.is_client]
-        alive = sum(member.state is State.ALIVE for member in known)
-        suspects = sum(member.state is State.SUSPECT for member in known)
-        window = SUSPICION_CEILING_FACTOR * base_wait(len(known), self._settings)
+        alive = sum(member.state is MemberState.ALIVE for member in known)
+        suspects = sum(member.state is MemberState.SUSPECT for member in known)
+        window = SUSPICION_CEILING_FACTOR * min_timeout(len(known), self._settings)
         died = {
             member.node: member.since
             for member in known
-            if member.state is State.DEAD
+            if member.state is MemberState.DEAD
             and not member.is_refused
             and (member.node in self._missing or now - member.since < window)
         }

@@ -14,7 +14,7 @@ import trio
 from microos._base import limits
 from microos._base.hashing import xxh3
 from microos._storage.disk import Disk
-from microos._storage.files import read_file, replace_file, storage_faults
+from microos._storage.files import read_file, replace_file, wrap_os_errors
 from microos.errors import StorageError
 from microos.event._chunk import decode_chunk
 from microos.event._machine import ClosedChunk, EventMachine
@@ -43,7 +43,7 @@ class ChunkStore:
         """
         if self._machine.keeps_files:
             async with self._writing:
-                with storage_faults("old events"):
+                with wrap_os_errors("old events"):
                     self._files = set(await self._disk.names())
 
     def holds(self, closed: ClosedChunk) -> bool:
@@ -121,7 +121,7 @@ class ChunkStore:
     async def remove_old(self, kept: frozenset[str] = frozenset()) -> None:
         """Delete all chunk files except `kept` and those that the current state names."""
         async with self._writing:
-            with storage_faults("old events"):
+            with wrap_os_errors("old events"):
                 for name in await self._disk.names():
                     # A snapshot from the leader may replace the state between two deletions.
                     if name.startswith("events-") and name not in kept | self._current():
@@ -133,6 +133,6 @@ class ChunkStore:
 
     async def _write(self, file: str, data: bytes) -> None:
         async with self._writing:
-            with storage_faults(file):
+            with wrap_os_errors(file):
                 await replace_file(self._disk, file, [data])
             self._files.add(file)

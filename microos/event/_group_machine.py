@@ -27,7 +27,7 @@ from microos._base.types import SessionId
 from microos.errors import ConflictError, LimitError
 from microos.event._chunk import ALL_PARTITIONS, EventChunk, EventFilter
 from microos.event._record import PARTITIONS
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 
 NUMBER = 4
@@ -210,7 +210,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         self.groups: dict[str, ConsumerGroup] = {}
 
     def execute(
-        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> GroupCommandApplied:
         """Apply one command of an open session. Cost: O(members of the group)."""
         match command:
@@ -287,7 +287,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             )
         self.groups.pop(name, None)
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
         """Give the partitions of ended sessions to other members. Cost: O(groups and members)."""
         events: list[object] = []
         gone = set(sessions)

@@ -104,7 +104,7 @@ class IdWindow:
         if not self._count:
             self._buckets.clear()
 
-    def freeze(self) -> IdWindowSnapshot:
+    def snapshot(self) -> IdWindowSnapshot:
         """Return the state, which must be encoded at once."""
         return IdWindowSnapshot(
             self._forgotten, tuple(self._blocks), tuple(sorted(self._buckets.items()))

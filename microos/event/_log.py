@@ -36,7 +36,7 @@ from microos.event._publisher import EventPublisher
 from microos.event._record import StoredEvent
 from microos.event._replication import ChunkReplication
 from microos.event._store import READ, EventPage, EventStore, ReadEventsRequest
-from microos.raft.composite import Restored
+from microos.raft.composite import MachineRestored
 
 DISK_RESERVE = 256 * limits.MIB
 DISK_RESERVE_FRACTION = 0.125
@@ -82,7 +82,7 @@ class EventLog:
             kernel.tasks.on_start(self._keep_space)
 
     def _on_event(self, event: object) -> None:
-        if isinstance(event, Restored):
+        if isinstance(event, MachineRestored):
             self._replication.wake()
             self._has_old_files |= not self._kernel.log.is_local
         # A node that starts applies old entries. The leader of that time has reported them.

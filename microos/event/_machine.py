@@ -27,7 +27,7 @@ from microos.errors import LimitError, OverloadedError
 from microos.event._chunk import EventChunk, decode_chunk
 from microos.event._ids import IdWindow, IdWindowSnapshot
 from microos.event._record import EventRecord, StoredEvent, decode_record, key_hash
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 
 NUMBER = 3
@@ -202,7 +202,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         self._unsaved = {file: data for file, data in self._unsaved.items() if file in files}
 
     def execute(
-        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
         """Apply one command. Cost: O(events in it), and sometimes O(chunk)."""
         try:
@@ -218,7 +218,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         finally:
             self._remove_old(stamp, events)  # Retention applies even to a rejected command.
 
-    def _publish(self, body: PublishEvents, stamp: Stamp, events: list[object]) -> Result:
+    def _publish(self, body: PublishEvents, stamp: CommandStamp, events: list[object]) -> Result:
         decoded = [decode_record(record) for record in body.records]
         self._ids.forget(stamp.time)
         self._require_room(decoded, body.records)
@@ -271,7 +271,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
                     reason="quota",
                 )
 
-    def _append(self, event: EventRecord, found: StoredEvent, stamp: Stamp) -> None:
+    def _append(self, event: EventRecord, found: StoredEvent, stamp: CommandStamp) -> None:
         chunk = self.open
         if len(chunk) and (
             chunk.size >= CHUNK_BYTES
@@ -287,7 +287,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         self._topics[event.topic] = self._topics.get(event.topic, 0) + len(found.record)
         chunk.add(event.topic, found)
 
-    def _close(self, stamp: Stamp) -> None:
+    def _close(self, stamp: CommandStamp) -> None:
         """Close the open chunk. Cost: about 2 ms."""
         chunk = self.open
         data = chunk.encode()
@@ -302,7 +302,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         self.remember(closed, chunk)
         self.open, self._topics = EventChunk(), {}
 
-    def _remove_old(self, stamp: Stamp, events: list[object]) -> None:
+    def _remove_old(self, stamp: CommandStamp, events: list[object]) -> None:
         oldest = stamp.time - self.keep.seconds * SECOND
         while self.closed and (
             self.closed[0].time < oldest
@@ -370,7 +370,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             self._began,
             self._times,
             self._topics,
-            self._ids.freeze(),
+            self._ids.snapshot(),
             self.is_paused,
         )
 

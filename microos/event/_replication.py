@@ -38,7 +38,7 @@ from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event._chunk import EventChunk
 from microos.event._chunk_store import ChunkStore
 from microos.event._machine import ClosedChunk, EventMachine
-from microos.gossip.members import Member, State
+from microos.gossip.members import GossipMember, MemberState
 
 CHUNK = "microos.event.chunk"
 """Endpoint that returns the contents of a chunk file."""
@@ -145,12 +145,12 @@ class ChunkReplication:
         self._has_joined = True
         self.wake()
 
-    def _peers(self) -> list[Member]:
+    def _peers(self) -> list[GossipMember]:
         """Return the other nodes that may hold events, including those that start or stop."""
         return [
             member
             for member in self._kernel.members.all()
-            if member.state <= State.SUSPECT
+            if member.state <= MemberState.SUSPECT
             and member.node != self._kernel.node
             and not member.is_client
             and advert_of(member).has_log

@@ -72,7 +72,7 @@ from microos.event._topic import (
     require_read,
 )
 from microos.event._transient import MessageFailed, MessageSubscriber
-from microos.raft.composite import Restored
+from microos.raft.composite import MachineRestored
 from microos.rpc.messages import JSON
 
 COMMIT_INTERVAL = 0.1
@@ -161,7 +161,7 @@ class ConsumerGroups:
 
     def _on_event(self, event: object) -> None:
         for member in self.members:
-            if isinstance(event, Restored) or (
+            if isinstance(event, MachineRestored) or (
                 isinstance(event, GroupChanged) and event.group == member.declared.group
             ):
                 member.notify()

@@ -41,7 +41,7 @@ def pack(parts: Sequence[bytes]) -> bytes:
     return header + b"".join(parts)
 
 
-class Queue:
+class BroadcastQueue:
     """Updates still to be sent; those with the fewest sends come first."""
 
     def __init__(self) -> None:

@@ -31,43 +31,43 @@ from microos._base.codec import encode
 from microos._base.types import Address, NodeId, RandomSource
 from microos.errors import LimitError, RejectedError
 from microos.gossip import notes
-from microos.gossip.exchange import Exchange
-from microos.gossip.leaving import Leaving
-from microos.gossip.members import LocalMember, Member, MemberFile, State
+from microos.gossip.exchange import StateExchange
+from microos.gossip.leaving import GracefulLeave
+from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState
 from microos.gossip.messages import (
     STATE_KINDS,
-    Ack,
-    Alive,
+    AliveUpdate,
+    BucketDigests,
     BucketRecords,
-    Buckets,
     DatagramMessage,
-    Dead,
     DeadNotice,
-    Dialled,
-    Digest,
-    Left,
-    LinkLost,
+    DeadUpdate,
+    DialCompleted,
+    DigestMessage,
+    GossipSender,
+    JoinRejection,
+    LeftUpdate,
+    LinkClosed,
     Message,
-    Nack,
     Ping,
+    PingAck,
+    PingNack,
     PingReq,
     PushPull,
     RecordPart,
     RecordPull,
-    Refuse,
-    Sender,
     StreamAck,
     StreamPing,
-    Suspect,
+    SuspectUpdate,
     UserState,
 )
-from microos.gossip.outbox import Effects
+from microos.gossip.outbox import GossipEffects
 from microos.gossip.prober import Prober
-from microos.gossip.reconnect import NO_ANSWER, Answer
-from microos.gossip.records import Pulls, record_hash
+from microos.gossip.reconnect import NO_RESPONSE, JoinOutcome
+from microos.gossip.records import RecordFetcher, record_hash
 from microos.gossip.rejoin import Rejoiner
-from microos.gossip.state import GossipState, Prover, put_bounded
-from microos.gossip.updates import Updates
+from microos.gossip.state import AnnouncementSigner, GossipState, put_bounded
+from microos.gossip.updates import UpdateHandler
 from microos.settings import GossipSettings
 
 NOTICE_INTERVAL = 1.0
@@ -89,7 +89,7 @@ class Gossip:
         now: float,
         wall_ms: int,
         remembered: MemberFile | None = None,
-        prover: Prover | None = None,
+        prover: AnnouncementSigner | None = None,
     ) -> None:
         """
         Args:
@@ -104,7 +104,7 @@ class Gossip:
         Raises:
             LimitError: Name or labels are too long.
         """
-        _check_me(me)
+        _validate_local_member(me)
         state = GossipState(
             me,
             settings=settings,
@@ -116,11 +116,11 @@ class Gossip:
         )
         self._state = state
         self._prober = Prober(state)
-        self._pulls = Pulls(state)
-        self._updates = Updates(state, self._prober, self._pulls)
-        self._exchange = Exchange(state, self._prober, self._updates)
+        self._pulls = RecordFetcher(state)
+        self._updates = UpdateHandler(state, self._prober, self._pulls)
+        self._exchange = StateExchange(state, self._prober, self._updates)
         self._rejoiner = Rejoiner(state, self._prober)
-        self._leaving = Leaving(state, self._prober)
+        self._leaving = GracefulLeave(state, self._prober)
         self._on_timer: dict[str, Callable[[Any, float], None]] = {
             "period": self._prober.on_period,
             "ack_timeout": self._prober.on_ack_timeout,
@@ -142,34 +142,34 @@ class Gossip:
             "ping_dead": self._rejoiner.on_ping_dead,
             "leave": self._leaving.on_leave,
         }
-        self._on_link: dict[type, Callable[[Any, Sender, NodeId, float], None]] = {
+        self._on_link: dict[type, Callable[[Any, GossipSender, NodeId, float], None]] = {
             PushPull: self._exchange.on_push_pull,
-            Buckets: self._exchange.on_buckets,
+            BucketDigests: self._exchange.on_buckets,
             BucketRecords: self._exchange.on_bucket_records,
             RecordPull: self._pulls.on_record_pull,
             RecordPart: self._pulls.on_record_part,
             StreamPing: self._prober.on_stream_ping,
             StreamAck: self._prober.on_stream_ack,
-            Refuse: self._exchange.on_refuse,
+            JoinRejection: self._exchange.on_refuse,
         }
         self._start(now)
 
     # The interface of every core: receive, wake, deadline, take.
 
-    def receive(self, message: Message, sender: Sender | None, now: float) -> None:
+    def receive(self, message: Message, sender: GossipSender | None, now: float) -> None:
         """Handle a message, or a result of the driver. A result needs no sender."""
-        if isinstance(message, Dialled):
+        if isinstance(message, DialCompleted):
             self._detect_stall(now)
             self._on_dialled(message, now)
-        elif isinstance(message, LinkLost):
+        elif isinstance(message, LinkClosed):
             self._detect_stall(now)
             self._on_link_lost(message, now)
         elif sender is None or sender.boot == self._state.me.boot:
-            self._state.out.note(notes.Dropped("sender"))
+            self._state.out.note(notes.GossipDropped("sender"))
         elif isinstance(message, DatagramMessage):
             self.receive_batch((message,), sender, now)
         elif sender.node is None or sender.node == self._state.me.node:
-            self._state.out.note(notes.Dropped("sender"))
+            self._state.out.note(notes.GossipDropped("sender"))
         else:
             self._detect_stall(now)
             put_bounded(self._state.linked, sender.node, sender.boot)
@@ -178,7 +178,7 @@ class Gossip:
                 entry.heard_at = now
 
     def receive_batch(
-        self, messages: Iterable[DatagramMessage], sender: Sender, now: float
+        self, messages: Iterable[DatagramMessage], sender: GossipSender, now: float
     ) -> None:
         """Handle the messages of one datagram. Probe messages are handled first."""
         if sender.boot == self._state.me.boot:
@@ -190,15 +190,15 @@ class Gossip:
                 case Ping():
                     self._prober.on_ping(message, sender, now)
                     digest = message.digest
-                case Ack():
+                case PingAck():
                     self._prober.on_ack(message, sender, now)
                     self._leaving.on_ack(message.seq, sender.boot)
                     digest = message.digest
-                case Nack():
+                case PingNack():
                     self._prober.on_nack(message, sender, now)
                 case PingReq():
                     self._prober.on_ping_req(message, sender, now)
-                case Digest():
+                case DigestMessage():
                     digest = message.digest
                 case DeadNotice():
                     self._updates.on_dead_notice(message, sender, now)
@@ -221,7 +221,7 @@ class Gossip:
         """When `wake` is next due [s]."""
         return self._state.timers.deadline
 
-    def take(self) -> Effects:
+    def take(self) -> GossipEffects:
         """Return and clear the effects that the driver must perform, in order."""
         return self._state.out.take(self._state.queue, self._state.limit)
 
@@ -265,7 +265,7 @@ class Gossip:
         self._prober.end()
         self._rejoiner.end()
         state.timers.cancel(("full_sync", ""))
-        state.table.move(state.me, state.me.incarnation + 1, State.LEFT, now)
+        state.table.move(state.me, state.me.incarnation + 1, MemberState.LEFT, now)
         state.reserve_incarnations()
         state.spread(("member", state.me.node), state.own_announcement(), now)
         # A node that only restarts may find no seed any more.
@@ -343,9 +343,11 @@ class Gossip:
                 f"cannot forget node {node}: expected another known member; see `members`",
                 reason="bad_request",
             )
-        self._updates.on_update(Left(node, entry.incarnation, 0.0, self._state.me.node), None, now)
+        self._updates.on_update(
+            LeftUpdate(node, entry.incarnation, 0.0, self._state.me.node), None, now
+        )
 
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[GossipMember, ...]:
         """Return all known members, including this node, in the order of their ids.
 
         The result is the same object until a member changes.
@@ -357,23 +359,23 @@ class Gossip:
         me = self._state.me
         return {e.node: e.heard_at for e in self._state.table.entries.values() if e is not me}
 
-    def seeds_missing(self) -> dict[Address, Answer]:
+    def seeds_missing(self) -> dict[Address, JoinOutcome]:
         """Return the seeds at which no living member is known, each with its last answer."""
         state = self._state
         return {
-            address: state.answers.get(address, NO_ANSWER)
+            address: state.answers.get(address, NO_RESPONSE)
             for address in state.seeds
             if not state.others_at(address)
         }
 
-    def _on_dialled(self, result: Dialled, now: float) -> None:
+    def _on_dialled(self, result: DialCompleted, now: float) -> None:
         address = result.address
         for purpose in ("join", "probe", "evidence"):
             self._state.dialling.pop((address, purpose), None)
         joining = address in self._state.joining
         self._state.joining.pop(address, None)
         if joining:
-            self._state.save_answer(address, Answer(result.outcome, result.node))
+            self._state.save_answer(address, JoinOutcome(result.outcome, result.node))
         match result.outcome:
             case "ok":
                 self._on_dial_ok(result, joining, now)
@@ -386,7 +388,7 @@ class Gossip:
             case _:
                 pass
 
-    def _on_dial_ok(self, result: Dialled, joining: bool, now: float) -> None:
+    def _on_dial_ok(self, result: DialCompleted, joining: bool, now: float) -> None:
         node, boot = result.node, result.boot
         if node is None or boot is None:
             return
@@ -411,7 +413,7 @@ class Gossip:
         if joining or peer is None or not peer.present:
             self._exchange.push_pull(node, wants=True)
 
-    def _on_link_lost(self, lost: LinkLost, now: float) -> None:
+    def _on_link_lost(self, lost: LinkClosed, now: float) -> None:
         if self._state.linked.get(lost.node) == lost.boot:
             del self._state.linked[lost.node]
         if lost.node in self._prober.monitor_links:
@@ -420,7 +422,7 @@ class Gossip:
         if entry is not None and entry.boot == lost.boot and not lost.clean:
             self._prober.investigate(entry, 2, now)
 
-    def _check_sender(self, sender: Sender, digest: int | None, now: float) -> None:
+    def _check_sender(self, sender: GossipSender, digest: int | None, now: float) -> None:
         entry = self._state.table.boots.get(sender.boot)
         if entry is None or sender.boot in self._state.foreign:
             return
@@ -456,7 +458,7 @@ class Gossip:
         # An Ack of a Ping sent after the stall ends the settling early. It is queued in the
         # socket behind all packets that arrived during the stall.
         self._state.settle_seq = self._state.seq
-        self._state.out.note(notes.Stalled(gap))
+        self._state.out.note(notes.GossipStalled(gap))
 
     def _start(self, now: float) -> None:
         self._prober.begin(now)
@@ -469,10 +471,10 @@ class Gossip:
         self._state.timers.check()
         self._state.queue.check()
         self._state.awareness.check()
-        assert self._state.me.state in (State.ALIVE, State.LEFT)
+        assert self._state.me.state in (MemberState.ALIVE, MemberState.LEFT)
         assert self._state.me.incarnation <= self._state.reserved
         assert self._state.table.entries[self._state.me.node] is self._state.me
-        suspects = [e.node for e in self._state.table.present() if e.state is State.SUSPECT]
+        suspects = [e.node for e in self._state.table.present() if e.state is MemberState.SUSPECT]
         assert sorted(suspects) == sorted(self._state.suspicions)
         for node, suspicion in self._state.suspicions.items():
             assert suspicion.incarnation == self._state.table.entries[node].incarnation
@@ -485,7 +487,7 @@ class Gossip:
             assert gone == (self._state.timers.due_at(("forget", entry.node)) is not None)
 
 
-def _check_me(me: LocalMember) -> None:
+def _validate_local_member(me: LocalMember) -> None:
     name_size, labels_size = len(me.name.encode()), len(encode(me.labels))
     if not 0 < name_size <= limits.NAME_LENGTH:
         raise LimitError(
@@ -502,11 +504,11 @@ def _check_me(me: LocalMember) -> None:
 
 def _priority(message: DatagramMessage) -> int:
     match message:
-        case Ping() | Ack() | Nack() | PingReq():
+        case Ping() | PingAck() | PingNack() | PingReq():
             return 0
-        case Alive():
+        case AliveUpdate():
             return 1
-        case Suspect() | Dead() | Left():
+        case SuspectUpdate() | DeadUpdate() | LeftUpdate():
             return 2
         case _:
             return 3

@@ -30,12 +30,12 @@ SERVED_MAX = 8
 """Maximum number of repairs that other nodes may start with this node per interval."""
 
 
-def hash_of(value: Any) -> int:
+def member_hash(value: Any) -> int:
     """Return xxh64 of the MessagePack of `value`. The result is never 0 ("not in the digest")."""
     return u64(encode(value)) or 1
 
 
-class Digest:
+class TableDigest:
     """The XOR of all members' hashes, in total and per bucket."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ def bucket_of(node: NodeId) -> int:
     return u64(node.encode()) & (BUCKETS - 1)
 
 
-class Repairs:
+class RepairScheduler:
     """Decides when a difference of digests is repaired, and limits the rate of repairs."""
 
     def __init__(self, *, interval: float, tick: float) -> None:

@@ -21,36 +21,36 @@ from microos._base.codec import encode
 from microos._base.types import Address, NodeId
 from microos.gossip import notes, reconnect
 from microos.gossip.digest import bucket_of
-from microos.gossip.members import CLIENT, Entry, State
+from microos.gossip.members import CLIENT, MemberEntry, MemberState
 from microos.gossip.messages import (
     PAGE_BYTES,
-    Alive,
+    AliveUpdate,
+    BucketDigests,
     BucketRecords,
-    Buckets,
-    Dead,
     DeadNotice,
-    Evidence,
-    Left,
+    DeadUpdate,
+    EvidenceKind,
+    GossipSender,
+    JoinRejection,
+    LeftUpdate,
     PushPull,
     Record,
-    Refuse,
-    Sender,
     UserState,
 )
-from microos.gossip.probe import Aim
+from microos.gossip.probe import ProbePurpose
 from microos.gossip.prober import UNHEALTHY_SCORE, Prober
-from microos.gossip.reconnect import JITTER, Answer
+from microos.gossip.reconnect import JITTER, JoinOutcome
 from microos.gossip.state import GossipState, put_bounded
-from microos.gossip.updates import Updates
+from microos.gossip.updates import UpdateHandler
 
 MERGE_DELAY = 1.0
 """Delay after a partition between notifying accused members and merging the tables [s]."""
 
 
-class Exchange:
+class StateExchange:
     """Sends and merges tables. Its only state is which accused members were notified."""
 
-    def __init__(self, state: GossipState, prober: Prober, updates: Updates) -> None:
+    def __init__(self, state: GossipState, prober: Prober, updates: UpdateHandler) -> None:
         self._state = state
         self._prober = prober
         self._updates = updates
@@ -65,22 +65,22 @@ class Exchange:
                 node, PushPull(self._state.cluster, join, wants and number == 0, records=page)
             )
 
-    def on_push_pull(self, push: PushPull, sender: Sender, node: NodeId, now: float) -> None:
+    def on_push_pull(self, push: PushPull, sender: GossipSender, node: NodeId, now: float) -> None:
         if self._state.has_left:
             return
         own = push.records[0] if push.records else None
         if not self._state.same_cluster(sender.boot, push.cluster):
-            self._state.out.stream(node, Refuse("other_cluster"))
+            self._state.out.stream(node, JoinRejection("other_cluster"))
             return
         if push.cluster and not self._state.cluster:
             # Until this node knows its own cluster, the first one that it meets counts. Otherwise
             # it would pass on the members of one cluster to another.
             self._state.cluster, self._state.cluster_from = push.cluster, node
-        if push.join and isinstance(own, Alive) and own.node == node:
+        if push.join and isinstance(own, AliveUpdate) and own.node == node:
             holder = self._state.table.with_name(own.name, node)
             if holder is not None:
                 address = holder.address
-                self._state.out.stream(node, Refuse("name", address.host, address.port))
+                self._state.out.stream(node, JoinRejection("name", address.host, address.port))
                 if holder is not self._state.me:
                     # The holder is often the joining node's previous process, now dead.
                     self._prober.investigate(holder, 2, now)
@@ -89,20 +89,24 @@ class Exchange:
         if push.wants:
             self.push_pull(node, wants=False)
 
-    def on_refuse(self, refuse: Refuse, sender: Sender, node: NodeId, now: float) -> None:
+    def on_refuse(
+        self, refuse: JoinRejection, sender: GossipSender, node: NodeId, now: float
+    ) -> None:
         holder = Address(refuse.host, refuse.port) if refuse.host else None
-        answer = Answer(f"rejected:{refuse.reason}", node, holder)
+        answer = JoinOutcome(f"rejected:{refuse.reason}", node, holder)
         for address, before in list(self._state.answers.items()):
             if before.node == node:
                 self._state.save_answer(address, answer)
         source = self._state.cluster_from
         if refuse.reason == "other_cluster" and source is not None:
             entry = self._state.table.entries.get(source)
-            if source == node or entry is None or entry.state is not State.ALIVE:
+            if source == node or entry is None or entry.state is not MemberState.ALIVE:
                 # The member that named the cluster was faulty, or has ended.
                 self._state.cluster, self._state.cluster_from = 0, None
 
-    def on_buckets(self, theirs: Buckets, sender: Sender, node: NodeId, now: float) -> None:
+    def on_buckets(
+        self, theirs: BucketDigests, sender: GossipSender, node: NodeId, now: float
+    ) -> None:
         if self._state.has_left or not self._state.same_cluster(sender.boot, theirs.cluster):
             return
         ours = self._state.table.digest.buckets
@@ -118,7 +122,7 @@ class Exchange:
             )
 
     def on_bucket_records(
-        self, part: BucketRecords, sender: Sender, node: NodeId, now: float
+        self, part: BucketRecords, sender: GossipSender, node: NodeId, now: float
     ) -> None:
         if self._state.has_left or not self._state.same_cluster(sender.boot, part.cluster):
             return
@@ -129,7 +133,7 @@ class Exchange:
         if part.wants:
             self._send_records(node, part.mask, wants=False)
 
-    def _pages(self, entries: Iterable[Entry], *, own_first: bool) -> Iterator[list[Record]]:
+    def _pages(self, entries: Iterable[MemberEntry], *, own_first: bool) -> Iterator[list[Record]]:
         head: list[Record] = list(self._records_of(self._state.me)) if own_first else []
         page, size = list(head), 0
         for entry in entries:
@@ -141,17 +145,17 @@ class Exchange:
                 page.append(record)
         yield page
 
-    def _records_of(self, entry: Entry) -> Iterator[Record]:
+    def _records_of(self, entry: MemberEntry) -> Iterator[Record]:
         address = entry.address
         # The age is relative to the time of the current timer or message.
         age = max(0.0, self._state.now - entry.since)
         is_client = CLIENT in entry.labels
-        if entry.state is State.DEAD:
-            yield Dead(
+        if entry.state is MemberState.DEAD:
+            yield DeadUpdate(
                 entry.node,
                 entry.incarnation,
                 (),
-                Evidence.REFUSED if entry.is_refused else Evidence.SILENCE,
+                EvidenceKind.REFUSED if entry.is_refused else EvidenceKind.SILENCE,
                 age,
                 entry.name,
                 address.host,
@@ -159,8 +163,8 @@ class Exchange:
                 is_client,
             )
             return
-        if entry.state is State.LEFT:
-            yield Left(
+        if entry.state is MemberState.LEFT:
+            yield LeftUpdate(
                 entry.node,
                 entry.incarnation,
                 age,
@@ -172,38 +176,42 @@ class Exchange:
             )
             return
         yield self._state.alive_of(entry)
-        if entry.state is State.SUSPECT:
+        if entry.state is MemberState.SUSPECT:
             yield self._state.accusation(entry)
         for kind in sorted(entry.states):
             yield UserState(entry.boot, kind, *entry.states[kind])
 
-    def _merge(self, records: Sequence[Record], sender: Sender, node: NodeId, now: float) -> None:
+    def _merge(
+        self, records: Sequence[Record], sender: GossipSender, node: NodeId, now: float
+    ) -> None:
         """Apply records of another table. Deaths that this node does not know are verified."""
-        disputed: list[Dead] = []
+        disputed: list[DeadUpdate] = []
         for received in filter(self._updates.is_proven, records):
             record = self._updates.without_leap(received, sender, now)
-            if isinstance(record, Dead) and self._disputes(record):
+            if isinstance(record, DeadUpdate) and self._disputes(record):
                 disputed.append(record)
             else:
                 self._updates.on_update(record, sender, now)
         for record in self._notify_accused(disputed, node, now):
             self._verify_death(record, node, now)
 
-    def _disputes(self, record: Dead) -> bool:
+    def _disputes(self, record: DeadUpdate) -> bool:
         entry = self._state.table.entries.get(record.node)
         return (
             entry is not None
             and entry is not self._state.me
             and entry.present
-            and entry.overridden_by(record.incarnation, State.DEAD)
+            and entry.overridden_by(record.incarnation, MemberState.DEAD)
         )
 
-    def _notify_accused(self, disputed: list[Dead], node: NodeId, now: float) -> list[Dead]:
+    def _notify_accused(
+        self, disputed: list[DeadUpdate], node: NodeId, now: float
+    ) -> list[DeadUpdate]:
         """Notify accused members, if there are several, so that they can refute.
 
         Return the records to verify now: a single one, or those notified long enough ago.
         """
-        due: list[Dead] = []
+        due: list[DeadUpdate] = []
         has_notified = False
         for record in disputed:
             incarnation, notified_at = self._notified.get(record.node, (-1, -inf))
@@ -215,7 +223,7 @@ class Exchange:
             else:
                 put_bounded(self._notified, record.node, (int(record.incarnation), now))
                 address = self._state.table.entries[record.node].address
-                self._state.out.send(address, DeadNotice(record.incarnation, int(State.DEAD)))
+                self._state.out.send(address, DeadNotice(record.incarnation, int(MemberState.DEAD)))
                 has_notified = True
         if has_notified:
             self._state.timers.set(("merge", node), now + MERGE_DELAY)
@@ -226,7 +234,7 @@ class Exchange:
         if entry is not None and entry.present and not self._state.has_left:
             self._state.send_buckets(entry.node)
 
-    def _verify_death(self, record: Dead, node: NodeId, now: float) -> None:
+    def _verify_death(self, record: DeadUpdate, node: NodeId, now: float) -> None:
         if not self._disputes(record):
             return
         entry = self._state.table.entries[record.node]
@@ -234,11 +242,11 @@ class Exchange:
         healthy = self._state.awareness.effective_score(
             now
         ) < UNHEALTHY_SCORE and self._state.may_accuse(now)
-        if healthy and entry.state is State.SUSPECT:
-            self._prober.probe(entry, Aim.CONFIRM, now)
+        if healthy and entry.state is MemberState.SUSPECT:
+            self._prober.probe(entry, ProbePurpose.CONFIRM, now)
 
     def on_full_sync(self, _: object, now: float) -> None:
-        for entry in self._state.pick(1, lambda entry: entry.state is State.ALIVE):
+        for entry in self._state.pick(1, lambda entry: entry.state is MemberState.ALIVE):
             self.push_pull(entry.node, wants=True)
         self.schedule_full_sync(now)
 

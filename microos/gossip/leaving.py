@@ -10,7 +10,7 @@ from math import inf
 
 from microos._base.types import BootId
 from microos.gossip import notes
-from microos.gossip.members import Entry, State
+from microos.gossip.members import MemberEntry, MemberState
 from microos.gossip.prober import Prober
 from microos.gossip.state import GossipState
 
@@ -18,7 +18,7 @@ LEFT_NOTIFIED_MAX = 8
 """Number of already left members that are informed too; their Acks are not waited for."""
 
 
-class Leaving:
+class GracefulLeave:
     """The announcement of this node's leave."""
 
     def __init__(self, state: GossipState, prober: Prober) -> None:
@@ -35,14 +35,16 @@ class Leaving:
 
         If all members leave at once, each may still be waiting for the others' leaves.
         """
-        peers = self._state.pick(3, lambda entry: entry.state is State.ALIVE)
+        peers = self._state.pick(3, lambda entry: entry.state is MemberState.ALIVE)
         self._pings = {}
         self._acks = {}
         self._wanted = len(peers)
         self._until = now + self._state.settings.leave_timeout
         state = self._state
         left = [
-            e for e in state.table.entries.values() if e.state is State.LEFT and e is not state.me
+            e
+            for e in state.table.entries.values()
+            if e.state is MemberState.LEFT and e is not state.me
         ]
         for entry in state.random.sample(left, min(LEFT_NOTIFIED_MAX, len(left))):
             state.out.send(entry.address, state.own_announcement())
@@ -53,7 +55,7 @@ class Leaving:
         self._pings = None
         self._state.timers.cancel(("leave", ""))
 
-    def _announce(self, peers: Sequence[Entry], now: float) -> None:
+    def _announce(self, peers: Sequence[MemberEntry], now: float) -> None:
         assert self._pings is not None
         for peer in peers:
             seq = self._state.next_seq()
@@ -75,7 +77,7 @@ class Leaving:
         asked = {boot: None for boot in self._pings.values() if boot not in self._acks}
         peers = [self._state.table.boots[boot] for boot in asked if boot in self._state.table.boots]
         # A member that has left in the meantime will never acknowledge.
-        peers = [peer for peer in peers if peer.state is not State.LEFT]
+        peers = [peer for peer in peers if peer.state is not MemberState.LEFT]
         self._announce(peers, now)
 
     def on_ack(self, seq: int, boot: BootId) -> None:
@@ -89,4 +91,4 @@ class Leaving:
     def _done(self) -> None:
         self._pings = None
         self._state.timers.cancel(("leave", ""))
-        self._state.out.note(notes.LeaveDone(len(self._acks)))
+        self._state.out.note(notes.LeaveCompleted(len(self._acks)))

@@ -23,7 +23,7 @@ import msgspec
 
 from microos._base.hashing import u64
 from microos._base.types import Address, BootId, Incarnation, NodeId
-from microos.gossip.digest import Digest, hash_of
+from microos.gossip.digest import TableDigest, member_hash
 
 MEMBERS_MAX = 8192
 """Maximum number of members and tombstones. Further unknown members are ignored."""
@@ -50,7 +50,7 @@ OBSERVER = "observer"
 label arrives with the first news of its member."""
 
 
-class State(IntEnum):
+class MemberState(IntEnum):
     """The state of a member. The number is its rank among updates of one incarnation."""
 
     ALIVE = 0
@@ -72,7 +72,7 @@ class LocalMember(msgspec.Struct, frozen=True):
     """At most `limits.LABEL_TEXT` bytes encoded."""
 
 
-class Member(msgspec.Struct, frozen=True):
+class GossipMember(msgspec.Struct, frozen=True):
     """An immutable snapshot of one member, as this node sees it."""
 
     node: NodeId
@@ -80,7 +80,7 @@ class Member(msgspec.Struct, frozen=True):
     """0 if this node knows only its death or leave."""
     name: str
     address: Address
-    state: State
+    state: MemberState
     incarnation: Incarnation
     labels: dict[str, str]
     record: bytes
@@ -102,13 +102,13 @@ class Member(msgspec.Struct, frozen=True):
         return CLIENT in self.labels
 
 
-def listed_members(members: Sequence[Member]) -> list[Member]:
+def listed_members(members: Sequence[GossipMember]) -> list[GossipMember]:
     """Return the members without those that are gone and need no attention.
 
     These are clients, and members whose name a newer one uses: a process that restarts without
     its data directory is a new member with the old name.
     """
-    newest: dict[str, Member] = {}
+    newest: dict[str, GossipMember] = {}
     for member in members:
         before = newest.get(member.name)
         if before is None or _age_key(member) > _age_key(before):
@@ -116,14 +116,14 @@ def listed_members(members: Sequence[Member]) -> list[Member]:
     return [
         member
         for member in members
-        if member.state <= State.SUSPECT
+        if member.state <= MemberState.SUSPECT
         or (not member.is_client and (not member.name or newest[member.name] is member))
     ]
 
 
-def _age_key(member: Member) -> tuple[bool, float, NodeId]:
+def _age_key(member: GossipMember) -> tuple[bool, float, NodeId]:
     """Return a sort key. Among members that share a name, the newest has the greatest key."""
-    return member.state <= State.SUSPECT, member.since, member.node
+    return member.state <= MemberState.SUSPECT, member.since, member.node
 
 
 class SavedMember(msgspec.Struct, frozen=True, array_like=True):
@@ -132,7 +132,7 @@ class SavedMember(msgspec.Struct, frozen=True, array_like=True):
     node: NodeId
     name: str
     address: Address
-    state: State
+    state: MemberState
 
 
 class MemberFile(msgspec.Struct, frozen=True, array_like=True):
@@ -144,7 +144,7 @@ class MemberFile(msgspec.Struct, frozen=True, array_like=True):
     """The other members, dead ones included. The node tries to join them if no seed answers."""
 
 
-class Entry(msgspec.Struct, eq=False):
+class MemberEntry(msgspec.Struct, eq=False):
     """One member in the table."""
 
     node: NodeId
@@ -153,7 +153,7 @@ class Entry(msgspec.Struct, eq=False):
     address: Address
     labels: dict[str, str]
     incarnation: Incarnation
-    state: State
+    state: MemberState
     since: float
     content_incarnation: int
     """Incarnation that announced name, address, labels and record; -1: none. <= incarnation"""
@@ -180,69 +180,69 @@ class Entry(msgspec.Struct, eq=False):
     """When this node last received a message from it, or else first learned of it [s]."""
     share: int = 0
     """Its hash in the digest; 0: not in the digest."""
-    view: Member | None = None
+    view: GossipMember | None = None
 
     @property
     def present(self) -> bool:
         """Whether it is alive or suspect."""
-        return self.state <= State.SUSPECT
+        return self.state <= MemberState.SUSPECT
 
-    def overridden_by(self, incarnation: int, state: State) -> bool:
+    def overridden_by(self, incarnation: int, state: MemberState) -> bool:
         """Return whether an update with this incarnation and state overrides the entry."""
         return (incarnation, state) > (self.incarnation, self.state)
 
 
-class Table:
+class GossipTable:
     """All members, including this node, with an up-to-date ring and digest."""
 
     def __init__(self) -> None:
-        self.entries: dict[NodeId, Entry] = {}
-        self.boots: dict[BootId, Entry] = {}
-        self._index: dict[str | Address, dict[NodeId, Entry]] = {}
+        self.entries: dict[NodeId, MemberEntry] = {}
+        self.boots: dict[BootId, MemberEntry] = {}
+        self._index: dict[str | Address, dict[NodeId, MemberEntry]] = {}
         """The members with each name, and those with each address."""
         self.record_bytes = 0
         """Total size of the records of all members."""
-        self.digest = Digest()
+        self.digest = TableDigest()
         self.ring: list[tuple[int, NodeId]] = []
         """Alive and suspect members by (xxh64 of the node id, node id)."""
         self.dead = 0
         """Number of dead members, without those that left."""
-        self._members: tuple[Member, ...] | None = None
+        self._members: tuple[GossipMember, ...] | None = None
 
     @property
     def size(self) -> int:
         """Number of alive and suspect members, including this node."""
         return len(self.ring)
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: MemberEntry) -> None:
         """Add an unknown member. Cost: O(log n) and one memmove."""
         assert entry.node not in self.entries
         self.entries[entry.node] = entry
         if entry.boot:
             self.boots[entry.boot] = entry
         self.identify(entry, entry.name, entry.address)
-        self.dead += entry.state is State.DEAD
+        self.dead += entry.state is MemberState.DEAD
         if entry.present:
             insort(self.ring, _ring_position(entry.node))
         self.changed(entry)
 
-    def move(self, entry: Entry, incarnation: int, state: State, now: float) -> None:
+    def move(self, entry: MemberEntry, incarnation: int, state: MemberState, now: float) -> None:
         """Set a newer incarnation and state of `entry`."""
         assert entry.overridden_by(incarnation, state)
         was_present = entry.present
-        self.dead -= entry.state is State.DEAD
+        self.dead -= entry.state is MemberState.DEAD
         if entry.state is not state:
             entry.since = now
         entry.incarnation, entry.state = Incarnation(incarnation), state
         entry.expiring = False
-        self.dead += entry.state is State.DEAD
+        self.dead += entry.state is MemberState.DEAD
         if was_present and not entry.present:
             del self.ring[bisect_left(self.ring, _ring_position(entry.node))]
         elif entry.present and not was_present:
             insort(self.ring, _ring_position(entry.node))
         self.changed(entry)
 
-    def set_boot(self, entry: Entry, boot: BootId) -> None:
+    def set_boot(self, entry: MemberEntry, boot: BootId) -> None:
         """Set the boot id of a member's new process. User states of the old process are dropped."""
         if entry.boot != boot:
             if self.boots.get(entry.boot) is entry:
@@ -252,43 +252,43 @@ class Table:
             entry.score = 0
         self.boots[boot] = entry
 
-    def identify(self, entry: Entry, name: str, address: Address) -> None:
+    def identify(self, entry: MemberEntry, name: str, address: Address) -> None:
         """Set the name and the address of a member."""
         self._unindex(entry)
         entry.name, entry.address = name, address
         for key in (name, address):
             self._index.setdefault(key, {})[entry.node] = entry
 
-    def _unindex(self, entry: Entry) -> None:
+    def _unindex(self, entry: MemberEntry) -> None:
         for key in (entry.name, entry.address):
             found = self._index.get(key, {})
             found.pop(entry.node, None)
             if not found:
                 self._index.pop(key, None)
 
-    def set_record(self, entry: Entry, body: bytes, hash: int) -> None:
+    def set_record(self, entry: MemberEntry, body: bytes, hash: int) -> None:
         """Set the record of a member."""
         self.record_bytes += len(body) - len(entry.body)
         entry.body, entry.body_hash = body, hash
         self.invalidate(entry)
 
-    def changed(self, entry: Entry) -> None:
+    def changed(self, entry: MemberEntry) -> None:
         """Update digest and snapshot after `entry` has changed."""
         self.invalidate(entry)
         share = _share(entry)
         self.digest.replace(entry.node, entry.share, share)
         entry.share = share
 
-    def invalidate(self, entry: Entry) -> None:
+    def invalidate(self, entry: MemberEntry) -> None:
         """Drop the snapshot of `entry` after a change of data that is not in the digest."""
         entry.view = None
         self._members = None
 
-    def remove(self, entry: Entry) -> None:
+    def remove(self, entry: MemberEntry) -> None:
         """Remove a dead or left member."""
         assert not entry.present
         self.digest.replace(entry.node, entry.share, 0)
-        self.dead -= entry.state is State.DEAD
+        self.dead -= entry.state is MemberState.DEAD
         if self.boots.get(entry.boot) is entry:
             del self.boots[entry.boot]
         self._unindex(entry)
@@ -296,22 +296,22 @@ class Table:
         del self.entries[entry.node]
         self._members = None
 
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[GossipMember, ...]:
         """Return all members by node id. Cost: O(1) until something changes, then O(n)."""
         if self._members is None:
             self._members = tuple(_view(self.entries[node]) for node in sorted(self.entries))
         return self._members
 
-    def present(self) -> Iterator[Entry]:
+    def present(self) -> Iterator[MemberEntry]:
         """Yield alive and suspect members, including this node, in ring order."""
         for _, node in self.ring:
             yield self.entries[node]
 
-    def at_address(self, address: Address) -> list[Entry]:
+    def at_address(self, address: Address) -> list[MemberEntry]:
         """Return the alive and suspect members that listen at `address`."""
         return [entry for entry in self._index.get(address, {}).values() if entry.present]
 
-    def with_name(self, name: str, other_than: NodeId) -> Entry | None:
+    def with_name(self, name: str, other_than: NodeId) -> MemberEntry | None:
         """Return an alive or suspect member with `name`, except `other_than`."""
         for entry in self._index.get(name, {}).values():
             if entry.present and entry.node != other_than:
@@ -332,7 +332,7 @@ class Table:
 
     def check(self) -> None:
         """Assert that ring, digest, counts and index match the entries. Cost: O(n log n)."""
-        fresh = Digest()
+        fresh = TableDigest()
         for entry in self.entries.values():
             assert entry.content_incarnation <= entry.incarnation
             assert entry.share == _share(entry)
@@ -344,7 +344,7 @@ class Table:
         assert self.ring == sorted(
             _ring_position(e.node) for e in self.entries.values() if e.present
         )
-        assert self.dead == sum(e.state is State.DEAD for e in self.entries.values())
+        assert self.dead == sum(e.state is MemberState.DEAD for e in self.entries.values())
         for boot, entry in self.boots.items():
             assert entry.boot == boot
             assert self.entries[entry.node] is entry
@@ -359,14 +359,14 @@ def _ring_position(node: NodeId) -> tuple[int, NodeId]:
     return u64(node.encode()), node
 
 
-def _share(entry: Entry) -> int:
+def _share(entry: MemberEntry) -> int:
     # Suspicions are not in the digest, because their timers are local. For dead and left
     # members, only incarnation and state count. Differences of their content need no repair.
     if entry.expiring:
         return 0
     if not entry.present:
-        return hash_of((entry.node, entry.incarnation, int(entry.state)))
-    return hash_of(
+        return member_hash((entry.node, entry.incarnation, int(entry.state)))
+    return member_hash(
         (
             entry.node,
             entry.boot,
@@ -378,9 +378,9 @@ def _share(entry: Entry) -> int:
     )
 
 
-def _view(entry: Entry) -> Member:
+def _view(entry: MemberEntry) -> GossipMember:
     if entry.view is None:
-        entry.view = Member(
+        entry.view = GossipMember(
             node=entry.node,
             boot=entry.boot,
             name=entry.name,
@@ -393,6 +393,6 @@ def _view(entry: Entry) -> Member:
             states=tuple((kind, entry.states[kind][1]) for kind in sorted(entry.states)),
             since=entry.since,
             score=entry.score,
-            is_refused=entry.is_refused and entry.state is State.DEAD,
+            is_refused=entry.is_refused and entry.state is MemberState.DEAD,
         )
     return entry.view

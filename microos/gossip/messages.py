@@ -55,7 +55,7 @@ Kind = Annotated[int, Meta(ge=0, lt=STATE_KINDS)]
 Accusers = Annotated[tuple[Node, ...], Meta(max_length=16)]
 
 
-class Evidence(IntEnum):
+class EvidenceKind(IntEnum):
     """The evidence behind an accusation."""
 
     SILENCE = 0
@@ -86,7 +86,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     count: U32
 
 
-class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
+class PingAck(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """Answer a Ping. A relay forwards the target's Ack as its own."""
 
     seq: U64
@@ -97,7 +97,7 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     count: U32
 
 
-class Nack(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+class PingNack(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """Report that a relayed probe got no answer, or that a Ping reached the wrong process."""
 
     seq: U64
@@ -115,7 +115,7 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """How long the sender still waits for the result [ms]."""
 
 
-class Alive(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """A member's announcement about itself."""
 
     node: Node
@@ -137,22 +137,22 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag=5):
         return Address(self.host, self.port)
 
 
-class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
+class SuspectUpdate(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     """Report that `accuser` cannot reach a member."""
 
     node: Node
     incarnation: Counter
     accuser: Node
-    evidence: Evidence
+    evidence: EvidenceKind
 
 
-class Dead(msgspec.Struct, frozen=True, array_like=True, tag=7):
+class DeadUpdate(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """Declare a suspect dead."""
 
     node: Node
     incarnation: Counter
     accusers: Accusers
-    evidence: Evidence
+    evidence: EvidenceKind
     age: Age
     name: Name = ""
     """Name and address are set in exchanges, so that nodes that never met it can ping it too."""
@@ -161,7 +161,7 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag=7):
     is_client: bool = False
 
 
-class Left(msgspec.Struct, frozen=True, array_like=True, tag=8):
+class LeftUpdate(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """Announce that a member has left, or that `by` asks to forget a dead member."""
 
     node: Node
@@ -194,14 +194,14 @@ class DeadNotice(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False)
     state: Annotated[int, Meta(ge=2, le=3)]
 
 
-class Digest(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
+class DigestMessage(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
     """The digest of the sender's table, sent while the table changes."""
 
     digest: U64
     count: U32
 
 
-Record = Alive | Suspect | Dead | Left | UserState
+Record = AliveUpdate | SuspectUpdate | DeadUpdate | LeftUpdate | UserState
 """One record of an exchanged member table."""
 
 Records = Annotated[list[Record], Meta(max_length=PAGE_RECORDS)]
@@ -218,7 +218,7 @@ class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=32):
     records: Records
 
 
-class Buckets(msgspec.Struct, frozen=True, array_like=True, tag=33):
+class BucketDigests(msgspec.Struct, frozen=True, array_like=True, tag=33):
     """The digests of the sender's sixteen buckets."""
 
     cluster: U32
@@ -269,7 +269,7 @@ class StreamAck(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
     seq: U64
 
 
-class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
+class JoinRejection(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
     """Refuse a join."""
 
     reason: Annotated[str, Meta(max_length=32)]
@@ -280,10 +280,27 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
 
 
 DatagramMessage = (
-    Ping | Ack | Nack | PingReq | Alive | Suspect | Dead | Left | UserState | DeadNotice | Digest
+    Ping
+    | PingAck
+    | PingNack
+    | PingReq
+    | AliveUpdate
+    | SuspectUpdate
+    | DeadUpdate
+    | LeftUpdate
+    | UserState
+    | DeadNotice
+    | DigestMessage
 )
 LinkMessage = (
-    PushPull | Buckets | BucketRecords | RecordPull | RecordPart | StreamPing | StreamAck | Refuse
+    PushPull
+    | BucketDigests
+    | BucketRecords
+    | RecordPull
+    | RecordPart
+    | StreamPing
+    | StreamAck
+    | JoinRejection
 )
 
 decode_datagram: BatchDecoder[DatagramMessage] = BatchDecoder(
@@ -295,7 +312,7 @@ decode_link: Decoder[LinkMessage] = Decoder(LinkMessage)
 # The driver passes the following results to `receive`, like messages.
 
 
-class Dialled(msgspec.Struct, frozen=True):
+class DialCompleted(msgspec.Struct, frozen=True):
     """The result of a dial, including dials that the core did not request."""
 
     address: Address
@@ -306,7 +323,7 @@ class Dialled(msgspec.Struct, frozen=True):
     """`ok`, `refused`, `reset`, `timeout`, `failed`, or `rejected:` and a reason."""
 
 
-class LinkLost(msgspec.Struct, frozen=True, gc=False):
+class LinkClosed(msgspec.Struct, frozen=True, gc=False):
     """The last link to a process has ended."""
 
     node: NodeId
@@ -315,11 +332,11 @@ class LinkLost(msgspec.Struct, frozen=True, gc=False):
     """Whether the other side closed it with a goodbye."""
 
 
-Result = Dialled | LinkLost
+Result = DialCompleted | LinkClosed
 Message = DatagramMessage | LinkMessage | Result
 
 
-class Sender(msgspec.Struct, frozen=True):
+class GossipSender(msgspec.Struct, frozen=True):
     """The sender of a message, as stated by its packet or link."""
 
     boot: BootId

@@ -3,10 +3,10 @@
 import msgspec
 
 from microos._base.types import Address, BootId, Incarnation, NodeId
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 
 
-class Joined(msgspec.Struct, frozen=True, gc=False):
+class MemberJoined(msgspec.Struct, frozen=True, gc=False):
     """An unknown member, or one that had left, is alive."""
 
     _logged_as = ("info", "joined")
@@ -16,13 +16,13 @@ class Joined(msgspec.Struct, frozen=True, gc=False):
     address: Address
 
 
-class Updated(msgspec.Struct, frozen=True, gc=False):
+class MemberUpdated(msgspec.Struct, frozen=True, gc=False):
     """A member changed its labels or name, or a newer record of it has arrived here."""
 
     node: NodeId
 
 
-class Moved(msgspec.Struct, frozen=True, gc=False):
+class MemberMoved(msgspec.Struct, frozen=True, gc=False):
     """A member listens at a new address."""
 
     _logged_as = ("info", "moved")
@@ -32,7 +32,7 @@ class Moved(msgspec.Struct, frozen=True, gc=False):
     new: Address
 
 
-class Restarted(msgspec.Struct, frozen=True, gc=False):
+class MemberRestarted(msgspec.Struct, frozen=True, gc=False):
     """A member runs as a new process, so the old process is gone."""
 
     _logged_as = ("info", "restarted")
@@ -42,7 +42,7 @@ class Restarted(msgspec.Struct, frozen=True, gc=False):
     new: BootId
 
 
-class Suspected(msgspec.Struct, frozen=True, gc=False):
+class MemberSuspected(msgspec.Struct, frozen=True, gc=False):
     """A member is suspected for the first time in this incarnation."""
 
     _logged_as = ("warning", "suspected")
@@ -53,16 +53,16 @@ class Suspected(msgspec.Struct, frozen=True, gc=False):
     refused: bool
 
 
-class Refuted(msgspec.Struct, frozen=True, gc=False):
+class MemberRefuted(msgspec.Struct, frozen=True, gc=False):
     """A member that was suspect or dead has refuted it."""
 
     _logged_as = ("info", "refuted")
 
     node: NodeId
-    was: State
+    was: MemberState
 
 
-class Died(msgspec.Struct, frozen=True, gc=False):
+class MemberDied(msgspec.Struct, frozen=True, gc=False):
     """A member is dead. Noted once per death, never for a member that left."""
 
     _logged_as = ("warning", "died")
@@ -73,7 +73,7 @@ class Died(msgspec.Struct, frozen=True, gc=False):
     """Whether refused connections proved the death, instead of a timeout."""
 
 
-class Left(msgspec.Struct, frozen=True, gc=False):
+class MemberLeft(msgspec.Struct, frozen=True, gc=False):
     """A member has left, or an operator asked to forget it."""
 
     _logged_as = ("info", "left")
@@ -81,13 +81,13 @@ class Left(msgspec.Struct, frozen=True, gc=False):
     node: NodeId
 
 
-class Forgotten(msgspec.Struct, frozen=True, gc=False):
+class MemberReaped(msgspec.Struct, frozen=True, gc=False):
     """A tombstone has expired."""
 
     node: NodeId
 
 
-class Accused(msgspec.Struct, frozen=True, gc=False):
+class SelfAccused(msgspec.Struct, frozen=True, gc=False):
     """Another node listed this one as suspect, dead or left, and this node refuted it."""
 
     _logged_as = ("warning", "accused")
@@ -97,7 +97,7 @@ class Accused(msgspec.Struct, frozen=True, gc=False):
     """This node's new incarnation."""
 
 
-class LeaveDone(msgspec.Struct, frozen=True, gc=False):
+class LeaveCompleted(msgspec.Struct, frozen=True, gc=False):
     """The leave is acknowledged by enough members, or timed out. Links may close now."""
 
     acknowledged: int
@@ -134,7 +134,7 @@ class UdpBlocked(msgspec.Struct, frozen=True, gc=False):
     node: NodeId
 
 
-class Stalled(msgspec.Struct, frozen=True, gc=False):
+class GossipStalled(msgspec.Struct, frozen=True, gc=False):
     """This node did not run for a while. Timeouts in that time do not count against others."""
 
     _logged_as = ("warning", "stalled")
@@ -149,7 +149,7 @@ class DigestRepaired(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
-class Refused(msgspec.Struct, frozen=True, gc=False):
+class JoinRejected(msgspec.Struct, frozen=True, gc=False):
     """A node refuses to let this one join. Noted once per address, until the answer changes."""
 
     _logged_as = ("warning", "refused")
@@ -160,30 +160,30 @@ class Refused(msgspec.Struct, frozen=True, gc=False):
     address: Address
 
 
-class Dropped(msgspec.Struct, frozen=True, gc=False):
+class GossipDropped(msgspec.Struct, frozen=True, gc=False):
     """A well-formed input was ignored, because its content is not acceptable."""
 
     kind: str
 
 
 Note = (
-    Joined
-    | Updated
-    | Moved
-    | Restarted
-    | Suspected
-    | Refuted
-    | Died
-    | Left
-    | Forgotten
-    | Accused
-    | LeaveDone
+    MemberJoined
+    | MemberUpdated
+    | MemberMoved
+    | MemberRestarted
+    | MemberSuspected
+    | MemberRefuted
+    | MemberDied
+    | MemberLeft
+    | MemberReaped
+    | SelfAccused
+    | LeaveCompleted
     | NameConflict
     | IdentityConflict
     | ClusterMismatch
     | UdpBlocked
-    | Stalled
+    | GossipStalled
     | DigestRepaired
-    | Refused
-    | Dropped
+    | JoinRejected
+    | GossipDropped
 )

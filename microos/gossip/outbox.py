@@ -10,13 +10,13 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Address, NodeId
-from microos.gossip.broadcast import HEADER_SIZE, MESSAGES_MAX, Queue, pack
+from microos.gossip.broadcast import HEADER_SIZE, MESSAGES_MAX, BroadcastQueue, pack
 from microos.gossip.members import MemberFile
 from microos.gossip.messages import DatagramMessage, LinkMessage
 from microos.gossip.notes import Note
 
 
-class Dial(msgspec.Struct, frozen=True):
+class DialRequest(msgspec.Struct, frozen=True):
     """A request for a new connection. The driver answers with a `Dialled` for the address."""
 
     address: Address
@@ -26,7 +26,7 @@ class Dial(msgspec.Struct, frozen=True):
     """[s]"""
 
 
-class Effects(msgspec.Struct, frozen=True):
+class GossipEffects(msgspec.Struct, frozen=True):
     """The actions that the driver performs, in this order."""
 
     persist: MemberFile | None
@@ -35,11 +35,11 @@ class Effects(msgspec.Struct, frozen=True):
     """Payloads, without head and tail."""
     streams: tuple[tuple[NodeId, LinkMessage], ...]
     """Messages for the link to a node. The driver dials the node if there is no link."""
-    dials: tuple[Dial, ...]
+    dials: tuple[DialRequest, ...]
     notes: tuple[Note, ...]
 
 
-class Outbox:
+class GossipOutbox:
     """Collects effects."""
 
     def __init__(self, datagram_size: int) -> None:
@@ -48,7 +48,7 @@ class Outbox:
         self._messages: dict[Address, list[bytes]] = {}
         self._packets: list[tuple[Address, bytes]] = []
         self._streams: list[tuple[NodeId, LinkMessage]] = []
-        self._dials: list[Dial] = []
+        self._dials: list[DialRequest] = []
         self._notes: list[Note] = []
         self.persist: MemberFile | None = None
 
@@ -65,7 +65,7 @@ class Outbox:
         """Send a message over the link to a node."""
         self._streams.append((to, message))
 
-    def dial(self, dial: Dial) -> None:
+    def dial(self, dial: DialRequest) -> None:
         """Request a connection."""
         self._dials.append(dial)
 
@@ -73,13 +73,13 @@ class Outbox:
         """Report an observation."""
         self._notes.append(note)
 
-    def take(self, queue: Queue, limit: int) -> Effects:
+    def take(self, queue: BroadcastQueue, limit: int) -> GossipEffects:
         """Return and clear all effects. Free space in packets is filled from `queue`."""
         datagrams: list[tuple[Address, bytes]] = []
         for address, parts in self._messages.items():
             self._pack(address, parts, queue, limit, datagrams)
         datagrams += self._packets
-        effects = Effects(
+        effects = GossipEffects(
             persist=self.persist,
             datagrams=tuple(datagrams),
             streams=tuple(self._streams),
@@ -94,7 +94,7 @@ class Outbox:
         self,
         address: Address,
         parts: list[bytes],
-        queue: Queue,
+        queue: BroadcastQueue,
         limit: int,
         datagrams: list[tuple[Address, bytes]],
     ) -> None:

@@ -25,7 +25,7 @@ from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos.settings import GossipSettings
 
 SAMPLES_MAX = 32
-SAMPLES_WANTED = 3
+SAMPLES_MIN = 3
 """With fewer round trips than this, the longest timeout is used."""
 
 
@@ -42,7 +42,7 @@ class RoundTrips:
     @property
     def high(self) -> float | None:
         """The maximum of the last 32 round-trip times [s]; None if fewer than three are known."""
-        return max(self._samples) if len(self._samples) >= SAMPLES_WANTED else None
+        return max(self._samples) if len(self._samples) >= SAMPLES_MIN else None
 
 
 def ack_timeout(high: float | None, lag: float, settings: GossipSettings) -> float:
@@ -65,7 +65,7 @@ def verdict_after(wait: float, settings: GossipSettings) -> float:
     return min(max(2.0 * wait, interval / 2.0), interval)
 
 
-class Aim(IntEnum):
+class ProbePurpose(IntEnum):
     """The purpose of a probe. A greater one replaces a smaller one of a probe under way."""
 
     PERIODIC = 0
@@ -77,14 +77,14 @@ class Aim(IntEnum):
     """Another table lists the target as dead. If it stays silent, it is declared dead at once."""
 
 
-class Probe(msgspec.Struct):
+class PendingProbe(msgspec.Struct):
     """One probe under way."""
 
     seq: int
     node: NodeId
     boot: BootId
     address: Address
-    aim: Aim
+    aim: ProbePurpose
     verdict_at: float
     asked: dict[BootId, None] = msgspec.field(default_factory=dict)
     """Relays that were asked to probe the target."""
@@ -94,7 +94,7 @@ class Probe(msgspec.Struct):
     """Whether the target answered on a stream."""
 
 
-class Relay(msgspec.Struct):
+class RelayedProbe(msgspec.Struct):
     """A probe made on behalf of another node."""
 
     seq: int
@@ -103,7 +103,7 @@ class Relay(msgspec.Struct):
     target: BootId
 
 
-class Schedule:
+class ProbeSchedule:
     """Chooses the target of each period."""
 
     def __init__(self, random: RandomSource) -> None:

@@ -15,20 +15,28 @@ from typing import Protocol
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip import evidence, notes
 from microos.gossip.evidence import FailureEvidence
-from microos.gossip.members import Entry, State
+from microos.gossip.members import MemberEntry, MemberState
 from microos.gossip.messages import (
-    Ack,
     DeadNotice,
-    Evidence,
-    Nack,
+    EvidenceKind,
+    GossipSender,
     NackReason,
     Ping,
+    PingAck,
+    PingNack,
     PingReq,
-    Sender,
     StreamAck,
     StreamPing,
 )
-from microos.gossip.probe import Aim, Probe, Relay, RoundTrips, Schedule, ack_timeout, verdict_after
+from microos.gossip.probe import (
+    PendingProbe,
+    ProbePurpose,
+    ProbeSchedule,
+    RelayedProbe,
+    RoundTrips,
+    ack_timeout,
+    verdict_after,
+)
 from microos.gossip.state import GossipState, put_bounded
 
 UNHEALTHY_SCORE = 4
@@ -44,10 +52,10 @@ class FailureHandler(Protocol):
     """Receives failed probes and refused connections."""
 
     def accuse(
-        self, entry: Entry, incarnation: int, by: NodeId, kind: Evidence, now: float
+        self, entry: MemberEntry, incarnation: int, by: NodeId, kind: EvidenceKind, now: float
     ) -> None: ...
 
-    def declare_dead(self, entry: Entry, kind: Evidence, now: float) -> None: ...
+    def declare_dead(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None: ...
 
 
 class Prober:
@@ -57,14 +65,14 @@ class Prober:
 
     def __init__(self, state: GossipState) -> None:
         self._state = state
-        self.schedule = Schedule(state.random)
-        self.probes: dict[int, Probe] = {}
+        self.schedule = ProbeSchedule(state.random)
+        self.probes: dict[int, PendingProbe] = {}
         self.probing: dict[NodeId, int] = {}
         self.pinged: dict[int, tuple[BootId, float]] = {}
         """Pings by sequence number: (target, sent at). They outlive their probe, so that late
         Acks still yield round-trip times."""
         self.round_trips: dict[BootId, RoundTrips] = {}
-        self.relays: dict[int, Relay] = {}
+        self.relays: dict[int, RelayedProbe] = {}
         self.investigations: dict[NodeId, FailureEvidence] = {}
         self.udp_blocked: dict[NodeId, None] = {}
         """Members that answered the last probe only on a stream."""
@@ -86,7 +94,7 @@ class Prober:
             self.schedule.refill([e.node for e in self._state.table.present() if e is not me])
             target = self._next_target(monitored)
         if target is not None:
-            self.probe(self._state.table.entries[target], Aim.PERIODIC, now)
+            self.probe(self._state.table.entries[target], ProbePurpose.PERIODIC, now)
 
     def _next_target(self, monitored: list[NodeId]) -> NodeId | None:
         def usable(node: NodeId) -> bool:
@@ -102,7 +110,7 @@ class Prober:
                 self._state.out.stream(node, StreamPing(0))
         self.monitor_links = monitored
 
-    def probe(self, entry: Entry, aim: Aim, now: float) -> None:
+    def probe(self, entry: MemberEntry, aim: ProbePurpose, now: float) -> None:
         """Probe a member. If a probe of it is already under way, only raise its aim."""
         assert entry is not self._state.me
         if (under_way := self.probing.get(entry.node)) is not None:
@@ -115,7 +123,7 @@ class Prober:
         wait = ack_timeout(high, self._state.awareness.lag(now), self._state.settings)
         verdict_at = now + verdict_after(wait, self._state.settings) * factor
         seq = self._state.next_seq()
-        self.probes[seq] = Probe(seq, entry.node, entry.boot, entry.address, aim, verdict_at)
+        self.probes[seq] = PendingProbe(seq, entry.node, entry.boot, entry.address, aim, verdict_at)
         self.probing[entry.node] = seq
         put_bounded(self.pinged, seq, (entry.boot, now))
         self.ping(seq, entry.address, entry.boot, now)
@@ -140,7 +148,7 @@ class Prober:
         # Lifeguard, Buddy System: the Ping carries the accusation, so that a live suspect can
         # refute it within one round trip.
         entry = self._state.table.boots.get(target)
-        if entry is not None and entry.state is State.SUSPECT:
+        if entry is not None and entry.state is MemberState.SUSPECT:
             self._state.out.send(address, self._state.accusation(entry))
 
     def on_ack_timeout(self, seq: int, now: float) -> None:
@@ -150,9 +158,9 @@ class Prober:
             return
         left = max(0.001, probe.verdict_at - now)
 
-        def can_relay(entry: Entry) -> bool:
+        def can_relay(entry: MemberEntry) -> bool:
             return (
-                entry.state is State.ALIVE
+                entry.state is MemberState.ALIVE
                 and entry.score < UNHEALTHY_SCORE
                 and entry.node != probe.node
             )
@@ -189,20 +197,20 @@ class Prober:
         for boot in silent:
             # Perhaps this node is cut off. Then it soon suspects all members that it has lost.
             relay = self._state.table.boots.get(boot)
-            if relay is not None and relay.state is State.ALIVE:
-                self.probe(relay, Aim.VERIFY, now)
+            if relay is not None and relay.state is MemberState.ALIVE:
+                self.probe(relay, ProbePurpose.VERIFY, now)
         if entry is None or not entry.present or entry.boot != probe.boot:
             return
-        if probe.aim is Aim.CONFIRM and entry.state is State.SUSPECT:
-            self.handler.declare_dead(entry, Evidence.SILENCE, now)
+        if probe.aim is ProbePurpose.CONFIRM and entry.state is MemberState.SUSPECT:
+            self.handler.declare_dead(entry, EvidenceKind.SILENCE, now)
         else:
             self.handler.accuse(
-                entry, entry.incarnation, self._state.me.node, Evidence.SILENCE, now
+                entry, entry.incarnation, self._state.me.node, EvidenceKind.SILENCE, now
             )
 
-    def on_ping(self, ping: Ping, sender: Sender, now: float) -> None:
+    def on_ping(self, ping: Ping, sender: GossipSender, now: float) -> None:
         if ping.target != self._state.me.boot:
-            self._state.out.send(sender.address, Nack(ping.seq, NackReason.NOT_ME))
+            self._state.out.send(sender.address, PingNack(ping.seq, NackReason.NOT_ME))
             self._state.out.send(sender.address, self._state.own_announcement())
             return
         self._state.same_cluster(sender.boot, ping.cluster)
@@ -210,10 +218,10 @@ class Prober:
         entry = self._state.table.boots.get(sender.boot)
         if entry is not None:
             self._state.set_score(entry, ping.score)
-            if entry.state is State.SUSPECT:
+            if entry.state is MemberState.SUSPECT:
                 self._state.out.send(sender.address, self._state.accusation(entry))
 
-    def on_ack(self, ack: Ack, sender: Sender, now: float) -> None:
+    def on_ack(self, ack: PingAck, sender: GossipSender, now: float) -> None:
         self._state.same_cluster(sender.boot, ack.cluster)
         entry = self._state.table.boots.get(sender.boot)
         if entry is not None:
@@ -239,14 +247,14 @@ class Prober:
                 self._state.settle_until = -inf
         subject = self._state.table.entries.get(probe.node)
         if subject is not None and subject.boot == probe.boot:
-            if probe.aim is Aim.CONFIRM and subject.state is State.SUSPECT:
-                notice = DeadNotice(subject.incarnation, int(State.DEAD))
+            if probe.aim is ProbePurpose.CONFIRM and subject.state is MemberState.SUSPECT:
+                notice = DeadNotice(subject.incarnation, int(MemberState.DEAD))
                 self._state.out.send(subject.address, notice)
             self.responded(subject, streamed=False)
         if ack.seq in self.probes:
             self.end_probe(ack.seq)
 
-    def responded(self, entry: Entry, *, streamed: bool) -> None:
+    def responded(self, entry: MemberEntry, *, streamed: bool) -> None:
         """Discard evidence against a member, because its current process has answered."""
         self.drop_evidence(entry.node)
         if (suspicion := self._state.suspicions.get(entry.node)) is not None:
@@ -254,7 +262,7 @@ class Prober:
         if streamed and (seq := self.probing.get(entry.node)) is not None:
             self.probes[seq].streamed = True
 
-    def on_nack(self, nack: Nack, sender: Sender, now: float) -> None:
+    def on_nack(self, nack: PingNack, sender: GossipSender, now: float) -> None:
         probe = self.probes.get(nack.seq)
         if nack.reason is NackReason.SILENCE:
             if probe is not None and sender.boot in probe.asked:
@@ -270,11 +278,11 @@ class Prober:
             if subject is not None and other is not subject and subject.boot == probe.boot:
                 self.refusal(subject, now)
 
-    def on_ping_req(self, request: PingReq, sender: Sender, now: float) -> None:
+    def on_ping_req(self, request: PingReq, sender: GossipSender, now: float) -> None:
         if len(self.relays) >= RELAYS_MAX:
             return
         seq = self._state.next_seq()
-        self.relays[seq] = Relay(request.seq, sender.address, request.target)
+        self.relays[seq] = RelayedProbe(request.seq, sender.address, request.target)
         self.ping(seq, Address(request.host, request.port), request.target, now)
         allowed = min(request.allowed / 1000.0, 60.0)
         # 0.8: the Nack must arrive before the other node's probe ends.
@@ -282,7 +290,7 @@ class Prober:
 
     def on_relay(self, seq: int, now: float) -> None:
         relay = self.relays.pop(seq)
-        self._state.out.send(relay.asker, Nack(relay.seq, NackReason.SILENCE))
+        self._state.out.send(relay.asker, PingNack(relay.seq, NackReason.SILENCE))
 
     def _end_relay(self, seq: int) -> None:
         del self.relays[seq]
@@ -292,7 +300,7 @@ class Prober:
         digest = self._state.table.digest
         self._state.out.send(
             to,
-            Ack(
+            PingAck(
                 seq,
                 self._state.me.incarnation,
                 self._state.awareness.effective_score(now),
@@ -302,17 +310,17 @@ class Prober:
             ),
         )
 
-    def on_stream_ping(self, ping: StreamPing, _: Sender, node: NodeId, now: float) -> None:
+    def on_stream_ping(self, ping: StreamPing, _: GossipSender, node: NodeId, now: float) -> None:
         if ping.seq:
             self._state.out.stream(node, StreamAck(ping.seq))
 
-    def on_stream_ack(self, ack: StreamAck, sender: Sender, node: NodeId, now: float) -> None:
+    def on_stream_ack(self, ack: StreamAck, sender: GossipSender, node: NodeId, now: float) -> None:
         probe = self.probes.get(ack.seq)
         entry = self._state.table.entries.get(node)
         if probe is not None and entry is not None and probe.boot == sender.boot == entry.boot:
             self.responded(entry, streamed=True)
 
-    def end_probe(self, seq: int) -> Probe:
+    def end_probe(self, seq: int) -> PendingProbe:
         """Remove a probe and its timers, and return it."""
         probe = self.probes.pop(seq)
         del self.probing[probe.node]
@@ -356,7 +364,9 @@ class Prober:
         for node in self.investigations:
             assert table.entries[node].present
 
-    def investigate(self, entry: Entry, needed: int, now: float, *, dial: bool = True) -> None:
+    def investigate(
+        self, entry: MemberEntry, needed: int, now: float, *, dial: bool = True
+    ) -> None:
         """Investigate a member: probe it at once and dial it, unless `dial` is false.
 
         `needed` refusals justify an accusation.
@@ -371,7 +381,7 @@ class Prober:
             return
         self.drop_evidence(entry.node)
         self.investigations[entry.node] = FailureEvidence(entry.boot, needed, opened=now)
-        self.probe(entry, Aim.URGENT, now)
+        self.probe(entry, ProbePurpose.URGENT, now)
         if dial:
             self.on_evidence_dial(entry.node, now)
 
@@ -382,7 +392,7 @@ class Prober:
         wait = max(DIAL_TIMEOUT_MIN, 3.0 * (high or 0.0))
         self._state.dial(entry.address, entry.node, wait, "evidence", now)
 
-    def refusal(self, entry: Entry, now: float) -> None:
+    def refusal(self, entry: MemberEntry, now: float) -> None:
         """Count a refused dial, or an answer of another process at the member's address."""
         self.investigate(entry, 2, now, dial=False)
         investigation = self.investigations.get(entry.node)
@@ -394,10 +404,10 @@ class Prober:
         self.drop_evidence(entry.node)
         if self._state.may_accuse(now):
             self.handler.accuse(
-                entry, entry.incarnation, self._state.me.node, Evidence.REFUSED, now
+                entry, entry.incarnation, self._state.me.node, EvidenceKind.REFUSED, now
             )
 
-    def dial_timed_out(self, entry: Entry, now: float) -> None:
+    def dial_timed_out(self, entry: MemberEntry, now: float) -> None:
         investigation = self.investigations.get(entry.node)
         if (
             investigation is None
@@ -414,15 +424,15 @@ class Prober:
         if self.investigations.pop(node, None) is not None:
             self._state.timers.cancel(("evidence_dial", node))
 
-    def verify(self, entry: Entry, kind: Evidence, now: float) -> None:
+    def verify(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:
         """Verify an accusation, if this node is among the member's nearest predecessors."""
         if self._state.has_left:
             return
         near = self._state.table.predecessors(entry.node, self._state.settings.verifiers)
         if self._state.me.node not in near:
             return
-        if kind is Evidence.REFUSED:
+        if kind is EvidenceKind.REFUSED:
             if self._state.me.node not in self._state.suspicions[entry.node].refused:
                 self.investigate(entry, 1, now)
         elif entry.node not in self.probing:
-            self.probe(entry, Aim.VERIFY, now)
+            self.probe(entry, ProbePurpose.VERIFY, now)

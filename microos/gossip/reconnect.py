@@ -56,7 +56,7 @@ class Seed(msgspec.Struct):
         return jittered(delay, JITTER, random)
 
 
-class Answer(msgspec.Struct, frozen=True):
+class JoinOutcome(msgspec.Struct, frozen=True):
     """The result of the last attempt to join at an address."""
 
     outcome: str
@@ -72,7 +72,7 @@ class Answer(msgspec.Struct, frozen=True):
         return self.outcome.startswith("rejected:")
 
 
-NO_ANSWER = Answer("timeout")
+NO_RESPONSE = JoinOutcome("timeout")
 """Stands for the answer of an address that has not answered yet."""
 
 

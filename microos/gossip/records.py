@@ -17,20 +17,20 @@ from microos._base import limits
 from microos._base.hashing import secure_u64, u64
 from microos._base.types import NodeId
 from microos.gossip import notes
-from microos.gossip.members import Entry
+from microos.gossip.members import MemberEntry
 from microos.gossip.messages import (
     PAGE_BYTES,
+    GossipSender,
     RecordPart,
     RecordPull,
-    Sender,
 )
-from microos.gossip.state import GossipState, Prover
+from microos.gossip.state import AnnouncementSigner, GossipState
 
 PULL_SPREAD = 0.05
 """Maximum random delay before a pull begins [s]."""
 
 
-def record_hash(body: bytes, prover: Prover | None = None) -> int:
+def record_hash(body: bytes, prover: AnnouncementSigner | None = None) -> int:
     """Return the hash of a record; 0 for the empty record, which is never pulled.
 
     Args:
@@ -40,7 +40,7 @@ def record_hash(body: bytes, prover: Prover | None = None) -> int:
     return (u64(body) if prover is None else secure_u64(body)) or 1 if body else 0
 
 
-class Pull(msgspec.Struct):
+class PendingPull(msgspec.Struct):
     """One record that is being transferred to this node."""
 
     hash: int
@@ -63,12 +63,12 @@ class Pull(msgspec.Struct):
         return len(self.body) == self.size
 
 
-class Pulls:
+class RecordFetcher:
     """All pulls under way, at most one per member."""
 
     def __init__(self, state: GossipState) -> None:
         self._state = state
-        self._pulls: dict[NodeId, Pull] = {}
+        self._pulls: dict[NodeId, PendingPull] = {}
         self._reserved = 0
         """Total size of the records whose transfer has begun."""
         self._next_drop = -inf
@@ -79,14 +79,14 @@ class Pulls:
         """Whether a record is being transferred."""
         return bool(self._pulls)
 
-    def start(self, entry: Entry, sender: Sender | None, now: float) -> None:
+    def start(self, entry: MemberEntry, sender: GossipSender | None, now: float) -> None:
         under_way = self._pulls.get(entry.node)
         if under_way is not None and under_way.hash == entry.announced_hash:
             return
         forwarder = self._state.table.boots.get(sender.boot) if sender is not None else None
         source = forwarder.node if forwarder is not None and forwarder.present else entry.node
         self.end(entry.node)
-        self._pulls[entry.node] = Pull(entry.announced_hash, entry.announced_size, source)
+        self._pulls[entry.node] = PendingPull(entry.announced_hash, entry.announced_size, source)
         self._state.timers.set(
             ("pull", entry.node), now + PULL_SPREAD * self._state.random.random()
         )
@@ -128,7 +128,9 @@ class Pulls:
             if pull.has_begun:
                 self._reserved -= pull.size
 
-    def on_record_pull(self, request: RecordPull, sender: Sender, node: NodeId, now: float) -> None:
+    def on_record_pull(
+        self, request: RecordPull, sender: GossipSender, node: NodeId, now: float
+    ) -> None:
         entry = self._state.table.entries.get(request.node)
         if entry is None or entry.body_hash != request.hash or not entry.body:
             answer = RecordPart(request.node, request.hash, request.offset, 0, b"")
@@ -137,7 +139,9 @@ class Pulls:
             answer = RecordPart(request.node, request.hash, request.offset, len(entry.body), part)
         self._state.out.stream(node, answer)
 
-    def on_record_part(self, part: RecordPart, sender: Sender, node: NodeId, now: float) -> None:
+    def on_record_part(
+        self, part: RecordPart, sender: GossipSender, node: NodeId, now: float
+    ) -> None:
         pull = self._pulls.get(part.node)
         if pull is None or not pull.has_begun or pull.hash != part.hash:
             return
@@ -154,14 +158,14 @@ class Pulls:
             return
         body = bytes(pull.body)
         if record_hash(body, self._state.prover) != pull.hash:
-            self._state.out.note(notes.Dropped("record"))
+            self._state.out.note(notes.GossipDropped("record"))
             pull.body.clear()
             self._state.timers.set(("pull", part.node), now + self._state.settings.probe_interval)
             return
         entry = self._state.table.entries[part.node]
         self.end(part.node)
         self._state.table.set_record(entry, body, part.hash)
-        self._state.out.note(notes.Updated(part.node))
+        self._state.out.note(notes.MemberUpdated(part.node))
 
     def check(self) -> None:
         """Assert every invariant."""

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from microos._base.backoff import jittered
 from microos._base.types import Address
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.gossip.prober import Prober
 from microos.gossip.reconnect import (
     EAGER_DELAY_MAX,
@@ -95,7 +95,7 @@ class Rejoiner:
         share = reconnect_probability(self._state.table.dead, self._state.table.size - 1)
         if not self._state.table.dead or self._state.random.random() >= share:
             return
-        dead = [e for e in self._state.table.entries.values() if e.state is State.DEAD]
+        dead = [e for e in self._state.table.entries.values() if e.state is MemberState.DEAD]
         entry = self._state.random.choice(dead)
         if now - entry.since > LONG_DEAD:
             rarely = interval / LONG_DEAD_INTERVAL

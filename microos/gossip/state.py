@@ -22,34 +22,34 @@ from microos._base.codec import encode
 from microos._base.types import Address, BootId, Incarnation, NodeId, RandomSource
 from microos.gossip import notes
 from microos.gossip.awareness import Awareness
-from microos.gossip.broadcast import MESSAGES_MAX, Queue, Subject, pack, retransmit_limit
-from microos.gossip.digest import Repairs
+from microos.gossip.broadcast import MESSAGES_MAX, BroadcastQueue, Subject, pack, retransmit_limit
+from microos.gossip.digest import RepairScheduler
 from microos.gossip.members import (
     SAVED_MAX,
-    Entry,
+    GossipTable,
     LocalMember,
+    MemberEntry,
     MemberFile,
+    MemberState,
     SavedMember,
-    State,
-    Table,
 )
 from microos.gossip.messages import (
-    Alive,
-    Buckets,
+    AliveUpdate,
+    BucketDigests,
     DatagramMessage,
-    Digest,
-    Evidence,
-    Left,
-    Suspect,
+    DigestMessage,
+    EvidenceKind,
+    LeftUpdate,
+    SuspectUpdate,
     UserState,
 )
-from microos.gossip.outbox import Dial, Outbox
-from microos.gossip.reconnect import Answer, Seed
+from microos.gossip.outbox import DialRequest, GossipOutbox
+from microos.gossip.reconnect import JoinOutcome, Seed
 from microos.gossip.suspicion import Suspicion
-from microos.gossip.timers import Timers
+from microos.gossip.timers import TimerHeap
 from microos.settings import GossipSettings
 
-Announcement = TypeVar("Announcement", Alive, UserState)
+Announcement = TypeVar("Announcement", AliveUpdate, UserState)
 
 INCARNATIONS_RESERVED = 1024
 """Incarnations reserved in advance in the member file, so that refutations need no write."""
@@ -70,7 +70,7 @@ HEALTH_SCORES = 8
 """Lifeguard's local health score ranges from 0 to one less than this."""
 
 
-class Prover(Protocol):
+class AnnouncementSigner(Protocol):
     """Proves which member has made an announcement."""
 
     def sign(self, announcement: bytes) -> bytes:
@@ -80,10 +80,10 @@ class Prover(Protocol):
         """Return whether `node` is a member and has made the announcement."""
 
 
-def proven_part(update: Alive | UserState) -> bytes:
+def signed_part(update: AliveUpdate | UserState) -> bytes:
     """Return what the proof of an announcement covers. The hash in it covers the record."""
     bare = replace(update, proof=b"")
-    return encode(replace(bare, brief=b"") if isinstance(bare, Alive) else bare)
+    return encode(replace(bare, brief=b"") if isinstance(bare, AliveUpdate) else bare)
 
 
 class GossipState:
@@ -98,7 +98,7 @@ class GossipState:
         now: float,
         wall_ms: int,
         remembered: MemberFile | None,
-        prover: Prover | None = None,
+        prover: AnnouncementSigner | None = None,
     ) -> None:
         self.prover = prover
         reserved = remembered.reserved if remembered is not None else 0
@@ -107,27 +107,27 @@ class GossipState:
         self.now = now
         """The time of the current call into the core [s]."""
         incarnation = Incarnation(max(reserved + 1, wall_ms))
-        self.me = Entry(
+        self.me = MemberEntry(
             node=me.node,
             boot=me.boot,
             name=me.name,
             address=me.address,
             labels=dict(me.labels),
             incarnation=incarnation,
-            state=State.ALIVE,
+            state=MemberState.ALIVE,
             since=now,
             content_incarnation=incarnation,
         )
-        self.table = Table()
+        self.table = GossipTable()
         self.table.add(self.me)
         self.cluster = 0
         self.cluster_from: NodeId | None = None
         """The member that has named the cluster, until this node knows its own."""
-        self.timers = Timers()
-        self.queue = Queue()
-        self.out = Outbox(settings.datagram_size)
+        self.timers = TimerHeap()
+        self.queue = BroadcastQueue()
+        self.out = GossipOutbox(settings.datagram_size)
         self.awareness = Awareness(score_count=HEALTH_SCORES, interval=settings.probe_interval)
-        self.repairs = Repairs(
+        self.repairs = RepairScheduler(
             interval=settings.probe_interval, tick=min(settings.gossip_interval, 1.0)
         )
         self.suspicions: dict[NodeId, Suspicion] = {}
@@ -137,7 +137,7 @@ class GossipState:
         self.seeds: dict[Address, Seed] = {}
         self.joining: dict[Address, None] = {}
         """Addresses with a dial under way to exchange tables."""
-        self.answers: dict[Address, Answer] = {}
+        self.answers: dict[Address, JoinOutcome] = {}
         """The result of the last such dial to each address."""
         self.former_members = tuple(
             known
@@ -162,7 +162,7 @@ class GossipState:
     @property
     def has_left(self) -> bool:
         """Whether this node has left and not joined again."""
-        return self.me.state is State.LEFT
+        return self.me.state is MemberState.LEFT
 
     def may_accuse(self, now: float) -> bool:
         """Return whether this node may accuse others: not after leaving, nor just after a stall."""
@@ -183,13 +183,13 @@ class GossipState:
         put_bounded(self.foreign, boot, hash)
         return False
 
-    def own_announcement(self) -> Alive | Left:
+    def own_announcement(self) -> AliveUpdate | LeftUpdate:
         """Return this node's announcement about itself."""
         if self.has_left:
-            return Left(self.me.node, self.me.incarnation, 0.0)
+            return LeftUpdate(self.me.node, self.me.incarnation, 0.0)
         return self.alive_of(self.me)
 
-    def alive_of(self, entry: Entry) -> Alive:
+    def alive_of(self, entry: MemberEntry) -> AliveUpdate:
         """Return a member's latest known announcement about itself."""
         if entry is self.me and self._proven != entry.content_incarnation:
             self._proven = entry.content_incarnation
@@ -200,11 +200,11 @@ class GossipState:
         """Return an announcement of this node with its proof."""
         if self.prover is None:
             return update
-        return replace(update, proof=self.prover.sign(proven_part(update)))
+        return replace(update, proof=self.prover.sign(signed_part(update)))
 
-    def _alive_of(self, entry: Entry) -> Alive:
+    def _alive_of(self, entry: MemberEntry) -> AliveUpdate:
         here = entry.body_hash == entry.announced_hash
-        return Alive(
+        return AliveUpdate(
             node=entry.node,
             boot=entry.boot,
             incarnation=Incarnation(entry.content_incarnation),
@@ -218,20 +218,20 @@ class GossipState:
             proof=entry.proof,
         )
 
-    def accusation(self, entry: Entry) -> Suspect:
+    def accusation(self, entry: MemberEntry) -> SuspectUpdate:
         """Return an accusation of a suspect, in the name of the accuser with the smallest id.
 
         Accusers with a refused connection take precedence.
         """
         suspicion = self.suspicions[entry.node]
-        kind = Evidence.REFUSED if suspicion.refused else Evidence.SILENCE
+        kind = EvidenceKind.REFUSED if suspicion.refused else EvidenceKind.SILENCE
         accusers = suspicion.refused or suspicion.accusers
-        return Suspect(entry.node, entry.incarnation, min(accusers), kind)
+        return SuspectUpdate(entry.node, entry.incarnation, min(accusers), kind)
 
     def raise_incarnation(self, incarnation: int, now: float) -> None:
         """Announce this node in a higher incarnation."""
         self.me.content_incarnation = incarnation
-        self.table.move(self.me, incarnation, State.ALIVE, now)
+        self.table.move(self.me, incarnation, MemberState.ALIVE, now)
         self.reserve_incarnations()
         self.spread(("member", self.me.node), self.own_announcement(), now)
 
@@ -262,7 +262,7 @@ class GossipState:
             head: list[bytes] = []
             if tick and number == 0 and now - self._changed_at < DIGEST_TIME:
                 digest = self.table.digest
-                head.append(encode(Digest(digest.total, digest.count)))
+                head.append(encode(DigestMessage(digest.total, digest.count)))
             parts = head + self.queue.fill(
                 self.out.room - sum(map(len, head)),
                 count=MESSAGES_MAX - len(head),
@@ -283,14 +283,14 @@ class GossipState:
     def limit(self) -> int:
         return retransmit_limit(self.table.size, self.settings.retransmit_factor)
 
-    def pick(self, count: int, usable: Callable[[Entry], bool]) -> list[Entry]:
+    def pick(self, count: int, usable: Callable[[MemberEntry], bool]) -> list[MemberEntry]:
         """Return up to `count` random other living members for which `usable` is true."""
         ring = self.table.ring
         if len(ring) <= 4 * count + 4:
             # In a small cluster, random draws would miss usable members (memberlist#350).
             found = [e for e in self.table.present() if e is not self.me and usable(e)]
             return self.random.sample(found, min(count, len(found)))
-        picked: dict[NodeId, Entry] = {}
+        picked: dict[NodeId, MemberEntry] = {}
         for _ in range(4 * count + 4):
             entry = self.table.entries[ring[self.random.randrange(len(ring))][1]]
             if entry is not self.me and entry.node not in picked and usable(entry):
@@ -299,7 +299,7 @@ class GossipState:
                     break
         return list(picked.values())
 
-    def others_at(self, address: Address) -> list[Entry]:
+    def others_at(self, address: Address) -> list[MemberEntry]:
         """Return the other living members that listen at `address`."""
         return [entry for entry in self.table.at_address(address) if entry is not self.me]
 
@@ -315,7 +315,7 @@ class GossipState:
         if now < self.dialling.get((address, purpose), -inf):
             return
         put_bounded(self.dialling, (address, purpose), now + timeout + 1.0)
-        self.out.dial(Dial(address, node, timeout))
+        self.out.dial(DialRequest(address, node, timeout))
 
     def dial_to_join(self, address: Address, now: float) -> None:
         """Dial `address` to exchange tables with the node there."""
@@ -323,7 +323,7 @@ class GossipState:
             put_bounded(self.joining, address, None)
             self.dial(address, None, self.settings.exchange_timeout, "join", now)
 
-    def save_answer(self, address: Address, answer: Answer) -> None:
+    def save_answer(self, address: Address, answer: JoinOutcome) -> None:
         """Store the result of an attempt to join at `address`; note a refusal once."""
         before = self.answers.get(address)
         if answer.outcome == "ok" and before is not None and before.node == answer.node:
@@ -331,9 +331,9 @@ class GossipState:
         put_bounded(self.answers, address, answer)
         if answer.is_refusal and (before is None or before.outcome != answer.outcome):
             reason = answer.outcome.removeprefix("rejected:")
-            self.out.note(notes.Refused(reason, answer.node, address))
+            self.out.note(notes.JoinRejected(reason, answer.node, address))
 
-    def set_score(self, entry: Entry, score: int) -> None:
+    def set_score(self, entry: MemberEntry, score: int) -> None:
         """Store a member's own health score."""
         if entry.score != score:
             entry.score = score
@@ -341,7 +341,7 @@ class GossipState:
 
     def send_buckets(self, node: NodeId) -> None:
         """Start a repair with `node`."""
-        self.out.stream(node, Buckets(self.cluster, tuple(self.table.digest.buckets)))
+        self.out.stream(node, BucketDigests(self.cluster, tuple(self.table.digest.buckets)))
 
     def reserve_incarnations(self) -> None:
         """Reserve more incarnations when half of the reserved ones are used."""
@@ -367,7 +367,7 @@ class GossipState:
         known = tuple(
             SavedMember(e.node, e.name, e.address, e.state)
             for e in self.table.entries.values()
-            if e is not self.me and e.state is not State.LEFT and e.address.host
+            if e is not self.me and e.state is not MemberState.LEFT and e.address.host
         )
         # Before this node has met any member, keep those of the previous run in the file.
         members = known[:SAVED_MAX] or self.former_members

@@ -36,13 +36,13 @@ CONFIRMATIONS = 3
 """Independent confirmations that reduce the timeout to its minimum (K in Lifeguard)."""
 
 
-def base_wait(count: int, settings: GossipSettings) -> float:
+def min_timeout(count: int, settings: GossipSettings) -> float:
     """Return the minimum suspicion timeout in a cluster of `count` members [s]."""
     spread = max(1.0, math.log10(max(1, count)))
     return settings.suspicion_factor * spread * settings.probe_interval
 
 
-def wanted_confirmations(count: int) -> int:
+def expected_confirmations(count: int) -> int:
     """Return the number of confirmations for the minimum timeout; 0 in a small cluster."""
     return CONFIRMATIONS if count - 2 >= CONFIRMATIONS else 0
 

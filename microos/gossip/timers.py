@@ -13,7 +13,7 @@ Key = tuple[str, object]
 """The kind of timer, and the node, address or number that it is for."""
 
 
-class Timers:
+class TimerHeap:
     """Deadlines by key. Setting, cancelling and popping a timer cost O(log n), amortized."""
 
     def __init__(self) -> None:

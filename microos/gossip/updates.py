@@ -24,29 +24,29 @@ from microos.gossip.members import (
     INCREASE_MAX,
     MEMBERS_MAX,
     VERSION_MAX,
-    Entry,
-    State,
+    MemberEntry,
+    MemberState,
 )
 from microos.gossip.messages import (
-    Alive,
+    AliveUpdate,
     DatagramMessage,
-    Dead,
     DeadNotice,
-    Evidence,
-    Left,
+    DeadUpdate,
+    EvidenceKind,
+    GossipSender,
+    LeftUpdate,
     Record,
-    Sender,
-    Suspect,
+    SuspectUpdate,
     UserState,
 )
 from microos.gossip.prober import Prober
-from microos.gossip.records import Pulls, record_hash
-from microos.gossip.state import GossipState, proven_part, put_bounded
+from microos.gossip.records import RecordFetcher, record_hash
+from microos.gossip.state import GossipState, put_bounded, signed_part
 from microos.gossip.suspicion import (
     SUSPICION_CEILING_FACTOR,
     Suspicion,
-    base_wait,
-    wanted_confirmations,
+    expected_confirmations,
+    min_timeout,
 )
 
 TOMBSTONES_MIN = 256
@@ -56,10 +56,10 @@ REMINDERS = 8
 """Maximum number of suspects that are accused again in each probe interval."""
 
 
-class Updates:
+class UpdateHandler:
     """Applies updates, accusations and deaths to the table of one core."""
 
-    def __init__(self, state: GossipState, prober: Prober, pulls: Pulls) -> None:
+    def __init__(self, state: GossipState, prober: Prober, pulls: RecordFetcher) -> None:
         self._state = state
         self._prober = prober
         self._pulls = pulls
@@ -69,7 +69,7 @@ class Updates:
         """When an accusation last lowered the health of this node."""
         prober.handler = self
 
-    def accepts(self, message: DatagramMessage, sender: Sender) -> bool:
+    def accepts(self, message: DatagramMessage, sender: GossipSender) -> bool:
         """Return whether to apply an update from this sender."""
         if sender.boot in self._state.foreign or not self.is_proven(message):
             return False
@@ -77,7 +77,7 @@ class Updates:
         if entry is None or entry.present:
             return True
         # From a dead or left member, accept only an announcement about itself.
-        return isinstance(message, Alive) and message.node == entry.node
+        return isinstance(message, AliveUpdate) and message.node == entry.node
 
     def is_proven(self, update: DatagramMessage) -> bool:
         """Return whether a new announcement was made by its member.
@@ -86,9 +86,9 @@ class Updates:
         nothing, so each one is checked once.
         """
         prover, table = self._state.prover, self._state.table
-        if prover is None or not isinstance(update, Alive | UserState):
+        if prover is None or not isinstance(update, AliveUpdate | UserState):
             return True
-        if isinstance(update, Alive):
+        if isinstance(update, AliveUpdate):
             node, entry = update.node, table.entries.get(update.node)
             is_new = entry is None or update.incarnation > entry.content_incarnation
         else:
@@ -96,12 +96,12 @@ class Updates:
             if entry is None:
                 return True  # Nothing is known about this process.
             node, is_new = entry.node, update.version > entry.states.get(update.kind, (0,))[0]
-        if is_new and not prover.is_valid(node, proven_part(update), update.proof):
-            self._state.out.note(notes.Dropped("proof"))
+        if is_new and not prover.is_valid(node, signed_part(update), update.proof):
+            self._state.out.note(notes.GossipDropped("proof"))
             return False
         return True
 
-    def without_leap(self, update: Record, sender: Sender, now: float) -> Record:
+    def without_leap(self, update: Record, sender: GossipSender, now: float) -> Record:
         """Return an update of another node, with a number that its subject can still increase.
 
         A leap is followed in steps. So one absurd number does not exclude a living member, and
@@ -119,46 +119,48 @@ class Updates:
             return update
         entry = self._state.table.entries.get(update.node)
         known = (entry or self._state.me).incarnation
-        by_itself = isinstance(update, Alive) and sender.boot == update.boot
+        by_itself = isinstance(update, AliveUpdate) and sender.boot == update.boot
         number = _followed(update.incarnation, known, INCARNATION_MAX, entry, now, always=by_itself)
         return replace(update, incarnation=Incarnation(number))
 
-    def on_update(self, message: Any, sender: Sender | None, now: float) -> None:
+    def on_update(self, message: Any, sender: GossipSender | None, now: float) -> None:
         match message:
-            case Alive():
+            case AliveUpdate():
                 self.on_alive(message, sender, now)
-            case Suspect():
+            case SuspectUpdate():
                 self.on_suspect(message, sender, now)
-            case Dead() | Left():
+            case DeadUpdate() | LeftUpdate():
                 self.on_gone(message, sender, now)
             case UserState():
                 self.on_user_state(message, now)
 
-    def on_alive(self, update: Alive, sender: Sender | None, now: float) -> None:
+    def on_alive(self, update: AliveUpdate, sender: GossipSender | None, now: float) -> None:
         if update.node == self._state.me.node:
             self.on_alive_self(update, sender, now)
             return
         if update.boot == self._state.me.boot:
             # An invented member. Only this process knows that, and its own record depends on it.
             self.on_gone(
-                Dead(update.node, update.incarnation, (), Evidence.SILENCE, 0.0), None, now
+                DeadUpdate(update.node, update.incarnation, (), EvidenceKind.SILENCE, 0.0),
+                None,
+                now,
             )
             return
         owner = self._state.table.boots.get(update.boot)
         entry = self._state.table.entries.get(update.node)
         if owner is not None and owner is not entry and owner.present:
-            self._state.out.note(notes.Dropped("boot"))
+            self._state.out.note(notes.GossipDropped("boot"))
             return
         if entry is not None and update.incarnation <= entry.content_incarnation:
             return
         if len(encode(update)) > self._state.out.room:
-            self._state.out.note(notes.Dropped("size"))
+            self._state.out.note(notes.GossipDropped("size"))
             return
         if entry is None:
             entry = self._add_unknown(update.node, now)
             if entry is None:
                 return
-        if not entry.overridden_by(update.incarnation, State.ALIVE):
+        if not entry.overridden_by(update.incarnation, MemberState.ALIVE):
             # A newer accusation arrived before this Alive. Its content is new nevertheless.
             self._apply_content(entry, update, sender, now)
             self._state.table.changed(entry)
@@ -169,28 +171,28 @@ class Updates:
         was, old_boot, old_address = entry.state, entry.boot, entry.address
         changed = self._apply_content(entry, update, sender, now)
         self._end_suspicion(entry)
-        self._state.table.move(entry, update.incarnation, State.ALIVE, now)
-        if was > State.SUSPECT:
+        self._state.table.move(entry, update.incarnation, MemberState.ALIVE, now)
+        if was > MemberState.SUSPECT:
             self._revive(entry)
         self._state.spread(("member", entry.node), update, now)
         self._state.save_soon(now)
-        if joined or was is State.LEFT:
-            self._state.out.note(notes.Joined(entry.node, entry.name, entry.address))
+        if joined or was is MemberState.LEFT:
+            self._state.out.note(notes.MemberJoined(entry.node, entry.name, entry.address))
             other = self._state.table.with_name(entry.name, entry.node)
             if other is not None:
                 pair = (min(entry.node, other.node), max(entry.node, other.node))
                 self._state.out.note(notes.NameConflict(entry.name, pair))
         elif old_boot != entry.boot:
-            self._state.out.note(notes.Restarted(entry.node, old_boot, entry.boot))
-        elif was is not State.ALIVE:
-            self._state.out.note(notes.Refuted(entry.node, was))
+            self._state.out.note(notes.MemberRestarted(entry.node, old_boot, entry.boot))
+        elif was is not MemberState.ALIVE:
+            self._state.out.note(notes.MemberRefuted(entry.node, was))
         if not joined and old_address != entry.address:
-            self._state.out.note(notes.Moved(entry.node, old_address, entry.address))
+            self._state.out.note(notes.MemberMoved(entry.node, old_address, entry.address))
         if changed and not joined:
-            self._state.out.note(notes.Updated(entry.node))
+            self._state.out.note(notes.MemberUpdated(entry.node))
         if (
             not joined
-            and (was is State.DEAD or old_boot != entry.boot)
+            and (was is MemberState.DEAD or old_boot != entry.boot)
             and self._state.repairs.start(now)
         ):
             # The member may have lost its table, or both sides missed updates meanwhile.
@@ -201,19 +203,19 @@ class Updates:
                 if previous is not entry:
                     self._prober.refusal(previous, now)
 
-    def _add_unknown(self, node: NodeId, now: float) -> Entry | None:
+    def _add_unknown(self, node: NodeId, now: float) -> MemberEntry | None:
         """Add and return an entry that any update overrides, or None if the table is full."""
         if len(self._state.table.entries) >= MEMBERS_MAX:
-            self._state.out.note(notes.Dropped("members"))
+            self._state.out.note(notes.GossipDropped("members"))
             return None
-        entry = Entry(
+        entry = MemberEntry(
             node=node,
             boot=BootId(0),
             name="",
             address=Address("", 0),
             labels={},
             incarnation=Incarnation(-1),
-            state=State.LEFT,
+            state=MemberState.LEFT,
             since=now,
             content_incarnation=-1,
             heard_at=now,
@@ -223,7 +225,7 @@ class Updates:
         return entry
 
     def _apply_content(
-        self, entry: Entry, update: Alive, sender: Sender | None, now: float
+        self, entry: MemberEntry, update: AliveUpdate, sender: GossipSender | None, now: float
     ) -> bool:
         """Store a member's announced data; return whether name, labels or record changed."""
         if update.boot != entry.boot:
@@ -248,7 +250,7 @@ class Updates:
             self._pulls.start(entry, sender, now)
         return changed
 
-    def on_alive_self(self, update: Alive, sender: Sender | None, now: float) -> None:
+    def on_alive_self(self, update: AliveUpdate, sender: GossipSender | None, now: float) -> None:
         if update.incarnation < self._state.me.incarnation or self._state.has_left:
             return
         if update.boot == self._state.me.boot:
@@ -269,7 +271,7 @@ class Updates:
         if sender is not None:
             self._state.out.send(sender.address, self._state.own_announcement())
 
-    def on_suspect(self, update: Suspect, sender: Sender | None, now: float) -> None:
+    def on_suspect(self, update: SuspectUpdate, sender: GossipSender | None, now: float) -> None:
         if update.node == self._state.me.node:
             self._refute(update.incarnation, update.accuser, sender, now)
             return
@@ -277,21 +279,21 @@ class Updates:
         accuser = self._state.table.entries.get(update.accuser)
         if entry is None or entry.content_incarnation < 0 or update.accuser == update.node:
             return
-        if accuser is not None and accuser.state is State.LEFT:
+        if accuser is not None and accuser.state is MemberState.LEFT:
             return
         self.accuse(entry, update.incarnation, update.accuser, update.evidence, now)
 
     def accuse(
-        self, entry: Entry, incarnation: int, by: NodeId, kind: Evidence, now: float
+        self, entry: MemberEntry, incarnation: int, by: NodeId, kind: EvidenceKind, now: float
     ) -> None:
-        refused = kind is Evidence.REFUSED
-        fresh = entry.overridden_by(incarnation, State.SUSPECT)
+        refused = kind is EvidenceKind.REFUSED
+        fresh = entry.overridden_by(incarnation, MemberState.SUSPECT)
         if fresh:
             suspicion = self._begin_suspicion(entry, incarnation, by, now)
             if refused:
                 suspicion.refuse(by, now)
-            self._state.out.note(notes.Suspected(entry.node, entry.incarnation, by, refused))
-        elif entry.state is State.SUSPECT and entry.incarnation == incarnation:
+            self._state.out.note(notes.MemberSuspected(entry.node, entry.incarnation, by, refused))
+        elif entry.state is MemberState.SUSPECT and entry.incarnation == incarnation:
             suspicion = self._state.suspicions[entry.node]
             is_new = suspicion.confirm(by)
             if refused:
@@ -300,7 +302,7 @@ class Updates:
                 return
         else:
             return
-        update = Suspect(entry.node, Incarnation(incarnation), by, kind)
+        update = SuspectUpdate(entry.node, Incarnation(incarnation), by, kind)
         self._state.spread(("member", entry.node), update, now)
         self._state.timers.set(("suspect", entry.node), max(now, suspicion.deadline))
         if by != self._state.me.node:
@@ -315,23 +317,25 @@ class Updates:
                 if node != self._state.me.node:
                     self._state.out.send(self._state.table.entries[node].address, update)
 
-    def _begin_suspicion(self, entry: Entry, incarnation: int, by: NodeId, now: float) -> Suspicion:
+    def _begin_suspicion(
+        self, entry: MemberEntry, incarnation: int, by: NodeId, now: float
+    ) -> Suspicion:
         if not entry.present:
             # A higher incarnation than the dead one is suspected, so the member was alive again.
             self._revive(entry)
         count = self._state.table.size + (not entry.present)
-        base = base_wait(count, self._state.settings)
+        base = min_timeout(count, self._state.settings)
         suspicion = Suspicion(
             Incarnation(incarnation),
             since=now,
-            wanted=wanted_confirmations(count),
+            wanted=expected_confirmations(count),
             base=base,
             ceiling=base * SUSPICION_CEILING_FACTOR,
             accusers={by},
             refusals_wanted=1 if count == 2 else 2,
             refused_wait=self._state.settings.refused_wait,
         )
-        self._state.table.move(entry, incarnation, State.SUSPECT, now)
+        self._state.table.move(entry, incarnation, MemberState.SUSPECT, now)
         self._state.suspicions[entry.node] = suspicion
         return suspicion
 
@@ -357,45 +361,51 @@ class Updates:
             # An Ack cancelled refusals, which moved the deadline.
             self._state.timers.set(("suspect", entry.node), suspicion.deadline)
         else:
-            kind = Evidence.REFUSED if suspicion.proven else Evidence.SILENCE
+            kind = EvidenceKind.REFUSED if suspicion.proven else EvidenceKind.SILENCE
             self.declare_dead(entry, kind, now)
 
-    def declare_dead(self, entry: Entry, kind: Evidence, now: float) -> None:
+    def declare_dead(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:
         suspicion = self._state.suspicions[entry.node]
         accusers = tuple(sorted(suspicion.accusers | suspicion.refused))[:16]
-        update = Dead(entry.node, entry.incarnation, accusers, kind, 0.0)
+        update = DeadUpdate(entry.node, entry.incarnation, accusers, kind, 0.0)
         # Inform the member first: if it is alive, it can refute at once.
         self._state.out.send(entry.address, update)
         self.on_gone(update, None, now)
 
-    def _end_suspicion(self, entry: Entry) -> None:
+    def _end_suspicion(self, entry: MemberEntry) -> None:
         if self._state.suspicions.pop(entry.node, None) is not None:
             self._state.timers.cancel(("suspect", entry.node))
 
-    def on_gone(self, update: Dead | Left, sender: Sender | None, now: float) -> None:
+    def on_gone(
+        self, update: DeadUpdate | LeftUpdate, sender: GossipSender | None, now: float
+    ) -> None:
         if update.node == self._state.me.node:
-            accuser = update.by if isinstance(update, Left) else next(iter(update.accusers), None)
+            accuser = (
+                update.by if isinstance(update, LeftUpdate) else next(iter(update.accusers), None)
+            )
             self._refute(update.incarnation, accuser, sender, now)
-        elif sender is not None and isinstance(update, Dead) and self._is_doubtful(update, now):
+        elif (
+            sender is not None and isinstance(update, DeadUpdate) and self._is_doubtful(update, now)
+        ):
             self.doubt(update, update.accusers, now)
         elif self._add_tombstone(update, now):
             self._state.spread(("member", update.node), update, now)
 
-    def doubt(self, update: Dead, accusers: Iterable[NodeId], now: float) -> None:
+    def doubt(self, update: DeadUpdate, accusers: Iterable[NodeId], now: float) -> None:
         """Only suspect a member that others have declared dead."""
         entry = self._state.table.entries[update.node]
         for accuser in accusers:
             if accuser != entry.node:
-                self.accuse(entry, update.incarnation, accuser, Evidence.SILENCE, now)
+                self.accuse(entry, update.incarnation, accuser, EvidenceKind.SILENCE, now)
 
-    def _is_doubtful(self, update: Dead, now: float) -> bool:
+    def _is_doubtful(self, update: DeadUpdate, now: float) -> bool:
         """Return whether the accusers of a living member may have been cut off.
 
         Before a member is declared dead by silence, it is a suspect for seconds. All nodes know
         that by then, except those on the other side of a partition.
         """
         entry = self._state.table.entries.get(update.node)
-        if entry is None or not entry.present or update.evidence is Evidence.REFUSED:
+        if entry is None or not entry.present or update.evidence is EvidenceKind.REFUSED:
             return False
         if not update.accusers:
             return False  # The member was invented (`on_alive`).
@@ -404,9 +414,9 @@ class Updates:
         suspicion = self._state.suspicions.get(update.node)
         return suspicion is None or now - suspicion.since < suspicion.base / 2
 
-    def _add_tombstone(self, update: Dead | Left, now: float) -> bool:
+    def _add_tombstone(self, update: DeadUpdate | LeftUpdate, now: float) -> bool:
         """Mark a member as dead or left; return whether that changed the table."""
-        state = State.DEAD if isinstance(update, Dead) else State.LEFT
+        state = MemberState.DEAD if isinstance(update, DeadUpdate) else MemberState.LEFT
         lifetime = self._state.settings.reconnect_timeout
         if update.age >= lifetime:
             return False
@@ -429,7 +439,9 @@ class Updates:
             entry.labels = {CLIENT: ""} if update.is_client else {}
         self._state.table.move(entry, update.incarnation, state, now)
         entry.since = now - update.age
-        entry.is_refused = isinstance(update, Dead) and update.evidence is Evidence.REFUSED
+        entry.is_refused = (
+            isinstance(update, DeadUpdate) and update.evidence is EvidenceKind.REFUSED
+        )
         entry.expiring = update.age >= lifetime / 2.0
         self._state.table.changed(entry)
         if entry.expiring:
@@ -438,17 +450,19 @@ class Updates:
             self._state.timers.set(("expiring", entry.node), entry.since + lifetime / 2.0)
         self._state.timers.set(("forget", entry.node), entry.since + lifetime)
         self._state.save_soon(now)
-        if (seed := self._state.seeds.get(entry.address)) is not None and was <= State.SUSPECT:
+        if (
+            seed := self._state.seeds.get(entry.address)
+        ) is not None and was <= MemberState.SUSPECT:
             seed.reset(now)
             self._state.timers.set(("seed", entry.address), now + reconnect.FIRST_DELAY)
-        if state is State.DEAD and was <= State.SUSPECT:
-            self._state.out.note(notes.Died(entry.node, entry.boot, entry.is_refused))
-        elif state is State.LEFT and was is not State.LEFT and not unknown:
-            self._state.out.note(notes.Left(entry.node))
+        if state is MemberState.DEAD and was <= MemberState.SUSPECT:
+            self._state.out.note(notes.MemberDied(entry.node, entry.boot, entry.is_refused))
+        elif state is MemberState.LEFT and was is not MemberState.LEFT and not unknown:
+            self._state.out.note(notes.MemberLeft(entry.node))
         self._bound_tombstones()
         return True
 
-    def _revive(self, entry: Entry) -> None:
+    def _revive(self, entry: MemberEntry) -> None:
         self._prober.schedule.added(entry.node)
         self._state.timers.cancel(("expiring", entry.node))
         self._state.timers.cancel(("forget", entry.node))
@@ -476,7 +490,7 @@ class Updates:
         self._state.table.remove(entry)
         self._prober.round_trips.pop(entry.boot, None)
         self._state.queue.discard(("member", entry.node))
-        self._state.out.note(notes.Forgotten(entry.node))
+        self._state.out.note(notes.MemberReaped(entry.node))
 
     def on_user_state(self, update: UserState, now: float) -> None:
         entry = self._state.table.boots.get(update.boot)
@@ -492,14 +506,14 @@ class Updates:
         self._state.table.changed(entry)
         self._state.spread(("state", entry.node, str(update.kind)), update, now)
 
-    def on_dead_notice(self, notice: DeadNotice, sender: Sender, now: float) -> None:
+    def on_dead_notice(self, notice: DeadNotice, sender: GossipSender, now: float) -> None:
         if sender.boot not in self._state.foreign:
             me = self._state.me
             incarnation = _followed(notice.incarnation, me.incarnation, INCARNATION_MAX, me, now)
             self._refute(incarnation, None, sender, now)
 
     def _refute(
-        self, incarnation: int, by: NodeId | None, sender: Sender | None, now: float
+        self, incarnation: int, by: NodeId | None, sender: GossipSender | None, now: float
     ) -> None:
         """Refute an accusation with a higher incarnation, and answer the sender directly."""
         if self._state.has_left:
@@ -510,13 +524,19 @@ class Updates:
             if now - self._accused_at >= self._state.settings.probe_interval:
                 self._accused_at = now
                 self._state.awareness.change(1)
-                self._state.out.note(notes.Accused(by, self._state.me.incarnation))
+                self._state.out.note(notes.SelfAccused(by, self._state.me.incarnation))
         if sender is not None:
             self._state.out.send(sender.address, self._state.own_announcement())
 
 
 def _followed(
-    number: int, known: int, most: int, entry: Entry | None, now: float, *, always: bool = False
+    number: int,
+    known: int,
+    most: int,
+    entry: MemberEntry | None,
+    now: float,
+    *,
+    always: bool = False,
 ) -> int:
     """Return the number with which to apply an update.
 

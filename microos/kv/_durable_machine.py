@@ -24,7 +24,7 @@ from sortedcontainers import SortedList  # type: ignore[import-untyped]
 from microos._base import limits
 from microos._base.types import SessionId, pack_position, unpack_position
 from microos.errors import LimitError
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.ring.entry import (
     EXPIRY_MAX,
@@ -132,7 +132,7 @@ class DurableMachine(TypedMachine[Command, Result, _State]):
         return _State(self.revision, self._log_time, self.clock, self.quota, names, entries)
 
     def execute(
-        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
         log_time = stamp.time // 1000
         if unpack_position(self.revision)[0] == stamp.epoch:
@@ -247,7 +247,7 @@ class DurableNames(TypedMachine[Declare, Written, list[str]]):
         """Replaced as a whole, so that any thread can read it."""
 
     def execute(
-        self, command: Declare, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: Declare, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Written:
         if command.bucket not in self.names and len(self.names) >= limits.KV_DURABLE_BUCKETS_MAX:
             raise LimitError(

@@ -11,7 +11,7 @@ from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos.errors import RejectedError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.kv._bucket import Bucket, BucketOptions, Level
 from microos.kv._cache import Cache
 from microos.kv._driver import StoreDriver
@@ -248,7 +248,9 @@ class Kv(Handle):
         wait = self._wait(timeout)
         members, holdings = self._kernel.members.all(), self._ring().holdings
         named = [member.node for member in members if node in (member.name, member.node)]
-        if any(m.node in named and m.state in (State.ALIVE, State.SUSPECT) for m in members):
+        if any(
+            m.node in named and m.state in (MemberState.ALIVE, MemberState.SUSPECT) for m in members
+        ):
             former = {each.node for each in holdings} - {member.node for member in members}
             advice = "stop it first"
             if former:

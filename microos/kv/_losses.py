@@ -19,7 +19,7 @@ from microos._base.types import SessionId
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError
 from microos.kv._driver import StoreDriver
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.ring.notes import CopiesLost
 from microos.ring.ring import SLOTS, Owner
@@ -83,7 +83,7 @@ class LossMachine(TypedMachine[Command, None, _State]):
         return _State(self.holders, self.last)
 
     def execute(
-        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> None:
         last = self.last
         if isinstance(command, Holding):

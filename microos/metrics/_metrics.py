@@ -32,7 +32,7 @@ from microos._telemetry.metric_registry import Family, Sample
 from microos._telemetry.metric_registry import registry as process_registry
 from microos._telemetry.span_recorder import CANCELLED
 from microos.errors import UnavailableError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.metrics._traffic import service_of
 
 HAND_OVER_TIMEOUT = 0.5
@@ -223,7 +223,9 @@ class Metrics(Handle):
         ]
         own = next((family for family in families if family.name == name), None)
         alive = {
-            member.boot for member in self._kernel.members.all() if member.state is State.ALIVE
+            member.boot
+            for member in self._kernel.members.all()
+            if member.state is MemberState.ALIVE
         }
         counters, ended = self._counters.get(name, {}), {}
         left = limits.SERIES_RETIRED_MAX

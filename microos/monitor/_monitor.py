@@ -30,7 +30,7 @@ from microos._telemetry.span_recorder import CANCELLED
 from microos.discovery._discovery import Discovery, nodes_with
 from microos.discovery._record import decode_record, is_internal
 from microos.errors import RemoteProtocolError
-from microos.gossip.members import Member, State, listed_members
+from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
 
 CHECKS = "microos.checks"
@@ -316,20 +316,20 @@ class Monitor(Handle):
         """
         kernel = self._kernel
         members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()
-        living = [m for m in members if m.state is State.ALIVE and m.node in heard]
+        living = [m for m in members if m.state is MemberState.ALIVE and m.node in heard]
         silence = (3 * len(living) + UNHEARD_PERIODS) * kernel.settings.gossip.probe_interval
         after = kernel.runtime.clock.now() - silence
         return tuple(m.name for m in living if heard[m.node] < after and m.since < after)
 
 
-def _node_health(member: Member, started: float) -> NodeHealth:
+def _node_health(member: GossipMember, started: float) -> NodeHealth:
     """Return the state of a member.
 
     Args:
         started: When the clock of this node was 0 [s since 1970].
     """
     health = health_of(member)
-    is_alive = member.state is State.ALIVE
+    is_alive = member.state is MemberState.ALIVE
     return NodeHealth(
         member.name,
         member.node,
@@ -339,7 +339,7 @@ def _node_health(member: Member, started: float) -> NodeHealth:
     )
 
 
-def services_of(member: Member) -> dict[str, str]:
+def services_of(member: GossipMember) -> dict[str, str]:
     """Return the services of a member and their health, as it has last announced them."""
     try:
         records = decode_record(member.record) if member.record else ()

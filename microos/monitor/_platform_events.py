@@ -39,7 +39,7 @@ from microos._telemetry.span_recorder import OWN
 from microos.config._messages import DocumentChanged
 from microos.errors import MicroosError
 from microos.event._events import Events
-from microos.gossip.members import Member, State
+from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._monitor import services_of
 from microos.raft.notes import BecameLeader
 from microos.ring.notes import EpochProposed
@@ -90,7 +90,7 @@ class PlatformEvents:
         self._facts: deque[_PlatformEvent] = deque()
         self._changed = trio.Event()
         self._ready = trio.Event()
-        self._members: dict[NodeId, Member] = {}
+        self._members: dict[NodeId, GossipMember] = {}
         self._services: dict[str, str] = {}
         """The services of this node that have appeared, and their health."""
         self._numbers = count(1)
@@ -171,7 +171,7 @@ class PlatformEvents:
     def _leads(self, note: BecameLeader) -> None:
         self._add("leader.changed", "", {"node": self._name, "term": note.term})
 
-    def _services_changed(self, member: Member) -> None:
+    def _services_changed(self, member: GossipMember) -> None:
         """Compare the services of this node, and their health, with those before."""
         if not self._ready.is_set():
             return
@@ -205,14 +205,17 @@ class PlatformEvents:
             if node == self._kernel.node:
                 self._services_changed(member)
             elif old is not None and old.boot == member.boot:  # A new process announces itself.
-                was_here, is_here = old.state <= State.SUSPECT, member.state <= State.SUSPECT
+                was_here, is_here = (
+                    old.state <= MemberState.SUSPECT,
+                    member.state <= MemberState.SUSPECT,
+                )
                 if was_here and not is_here:
-                    kind = "left" if member.state is State.LEFT else "died"
+                    kind = "left" if member.state is MemberState.LEFT else "died"
                     self._moved(member, kind, "disappeared", f"{node}.{member.incarnation}")
                 elif is_here and not was_here:
                     self._moved(member, "joined", "appeared", f"{node}.{old.incarnation}")
 
-    def _moved(self, member: Member, kind: str, kind_of_services: str, id: str) -> None:
+    def _moved(self, member: GossipMember, kind: str, kind_of_services: str, id: str) -> None:
         """Report that a member and its services are gone, or that they are back."""
         self._add(f"member.{kind}", member.name, _about(member), id)
         for service in services_of(member):
@@ -256,5 +259,5 @@ class PlatformEvents:
         return node if member is None else member.name
 
 
-def _about(member: Member) -> dict[str, Any]:
+def _about(member: GossipMember) -> dict[str, Any]:
     return {"node": member.name, "address": str(member.address)}

@@ -9,14 +9,14 @@ Source: the rules are those of etcd-io/raft, log.go.
 from __future__ import annotations
 
 from microos._base.types import Index
-from microos.raft.entry import Entry
-from microos.raft.log import Log, size_of
+from microos.raft.entry import RaftEntry
+from microos.raft.log import RaftLog, entry_size
 
 
 class ApplyQueue:
     """Tracks which entries of one member are applied and which are being applied."""
 
-    def __init__(self, log: Log, *, applied: Index, bytes_max: int) -> None:
+    def __init__(self, log: RaftLog, *, applied: Index, bytes_max: int) -> None:
         """Start with no entry in progress.
 
         Args:
@@ -35,7 +35,7 @@ class ApplyQueue:
         """Return whether there are further entries to apply, perhaps only later."""
         return min(commit, self._log.stable) > self.handed
 
-    def hand_out(self, commit: Index) -> tuple[Entry, ...]:
+    def hand_out(self, commit: Index) -> tuple[RaftEntry, ...]:
         """Return the next entries to apply: committed, durable here and within the byte limit."""
         high = min(commit, self._log.stable)
         free = self._bytes_max - self._bytes
@@ -43,10 +43,10 @@ class ApplyQueue:
             return ()
         entries = self._log.slice(Index(self.handed + 1), high, bytes_max=free)
         # An entry above the limit is applied alone, when nothing else is in progress.
-        if self._bytes and size_of(entries[0]) > free:
+        if self._bytes and entry_size(entries[0]) > free:
             return ()
         self.handed = entries[-1].index
-        self._bytes += sum(map(size_of, entries))
+        self._bytes += sum(map(entry_size, entries))
         return entries
 
     def done(self, index: Index) -> None:
@@ -56,7 +56,7 @@ class ApplyQueue:
         low = max(Index(self.applied + 1), self._log.first_index)
         self.applied = index
         if low <= index:
-            self._bytes -= sum(map(size_of, self._log.slice(low, index)))
+            self._bytes -= sum(map(entry_size, self._log.slice(low, index)))
 
     def replaced(self) -> None:
         """Record that a received snapshot has replaced the log, so its entries no longer count."""

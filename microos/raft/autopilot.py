@@ -1,6 +1,6 @@
 """Decides which change of the voters and learners is due, as a pure function of the leader's view.
 
-The leader calls `due` regularly. No state is kept between calls. The first of these
+The leader calls `next_action` regularly. No state is kept between calls. The first of these
 steps that applies is taken:
 
 1. A leader that is leaving, or no longer eligible, transfers its leadership. So does one that
@@ -43,7 +43,7 @@ import msgspec
 
 from microos._base.types import Index, NodeId, region_of
 from microos.raft.bootstrap import voters_for
-from microos.raft.entry import Change, Configuration
+from microos.raft.entry import Configuration, ConfigurationChange
 from microos.raft.sessions import CLUSTER_VERSION
 
 LAG_MAX = 1000
@@ -59,7 +59,7 @@ STABILIZATION_RATIO = 1 / 3
 """Steps 5 to 7 wait for this × `dead_after` of stability; 10 s by default."""
 
 
-class MemberView(msgspec.Struct, frozen=True):
+class MemberHealth(msgspec.Struct, frozen=True):
     """The gossip state of one node."""
 
     state: Literal["alive", "suspect", "dead", "stopped", "left"]
@@ -81,7 +81,7 @@ class MemberView(msgspec.Struct, frozen=True):
     """Whether its shutdown has begun. It still takes part until it is `stopped` or has `left`."""
 
 
-class ProgressView(msgspec.Struct, frozen=True):
+class ReplicationStatus(msgspec.Struct, frozen=True):
     """The leader's view of one node's log."""
 
     match: Index
@@ -92,7 +92,7 @@ class ProgressView(msgspec.Struct, frozen=True):
     """Time of the node's last message, on the leader's clock [s]."""
 
 
-class View(msgspec.Struct, frozen=True):
+class AutopilotInput(msgspec.Struct, frozen=True):
     """The complete input of the decision."""
 
     now: float
@@ -101,9 +101,9 @@ class View(msgspec.Struct, frozen=True):
     """The leader's id."""
     configuration: Configuration
     """The applied configuration."""
-    members: Mapping[NodeId, MemberView]
+    members: Mapping[NodeId, MemberHealth]
     """State by gossip. The leader itself may be missing."""
-    progress: Mapping[NodeId, ProgressView]
+    progress: Mapping[NodeId, ReplicationStatus]
     """All voters and learners. The leader itself may be missing."""
     commit: Index
     own_term_committed: bool
@@ -119,16 +119,16 @@ class View(msgspec.Struct, frozen=True):
     copies: int = 64
     """How many nodes hold the log, voters included."""
     durable_only: bool = False
-    """Whether only nodes with a data directory may vote. Set by `due`."""
+    """Whether only nodes with a data directory may vote. Set by `next_action`."""
 
 
-class Transfer(msgspec.Struct, frozen=True):
+class LeadershipTransfer(msgspec.Struct, frozen=True):
     """Transfer the leadership to this voter."""
 
     to: NodeId
 
 
-def due(view: View) -> Change | Transfer | None:
+def next_action(view: AutopilotInput) -> ConfigurationChange | LeadershipTransfer | None:
     """Return the change or transfer that is due, or None.
 
     Cost: O(members).
@@ -141,19 +141,19 @@ def due(view: View) -> Change | Transfer | None:
     ):
         return None  # Without a majority no change can be committed.
     durable_only = any(
-        node in view.members and view.members[node].durable and not _is_gone(view, node)
+        node in view.members and view.members[node].durable and not _is_decommissioned(view, node)
         for node in configuration.voters
     )
     view = msgspec.structs.replace(view, durable_only=durable_only)
     successors = [n for n in configuration.voters if n != view.me and _is_healthy(view, n)]
-    if _is_healthy(view, view.me) and view.me in configuration.voters and not _is_cut_off(view):
+    if _is_healthy(view, view.me) and view.me in configuration.voters and not _is_isolated(view):
         successors = [n for n in successors if _is_eligible(view, n) > _is_eligible(view, view.me)]
     if successors:
-        return Transfer(_best_successor(view, successors))
+        return LeadershipTransfer(_best_successor(view, successors))
     return _learners(view) or _voters(view)
 
 
-def _best_successor(view: View, successors: Iterable[NodeId]) -> NodeId:
+def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeId:
     """Return the voter that shall lead next: if possible, in the same region."""
     regions = {node: region_of(member.zone) for node, member in view.members.items()}
 
@@ -170,7 +170,7 @@ def _best_successor(view: View, successors: Iterable[NodeId]) -> NodeId:
     return min(successors, key=order)
 
 
-def _is_cut_off(view: View) -> bool:
+def _is_isolated(view: AutopilotInput) -> bool:
     """Return whether the network between the leader and a living member is broken.
 
     Another voter may reach that member. If none does, each leads for at least `dead_after`.
@@ -190,7 +190,7 @@ def _is_cut_off(view: View) -> bool:
 
 
 def common_cluster_version(
-    configuration: Configuration, members: Mapping[NodeId, MemberView]
+    configuration: Configuration, members: Mapping[NodeId, MemberHealth]
 ) -> int:
     """Return the newest feature level that all members of the group and all live nodes support."""
     alive = [node for node, member in members.items() if member.state == "alive"]
@@ -201,20 +201,24 @@ def common_cluster_version(
 # Learners.
 
 
-def holders(configuration: Configuration, members: Mapping[NodeId, MemberView]) -> list[NodeId]:
+def log_holders(
+    configuration: Configuration, members: Mapping[NodeId, MemberHealth]
+) -> list[NodeId]:
     """Return the members of the group that have their copy of the log, or may return with it."""
 
-    def is_lost(member: MemberView) -> bool:
+    def is_lost(member: MemberHealth) -> bool:
         return member.state == "left" or (member.state == "dead" and member.durable is False)
 
     return [n for n in configuration.members() if n not in members or not is_lost(members[n])]
 
 
-def _learners(view: View) -> Change | None:
+def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     """Return the change of the learners that is due, or None."""
     configuration = view.configuration
     known = dict.fromkeys(configuration.members())
-    holding = [n for n in holders(configuration, view.members) if not _is_gone(view, n)]
+    holding = [
+        n for n in log_holders(configuration, view.members) if not _is_decommissioned(view, n)
+    ]
     learners = [node for node in holding if node not in configuration.voters]
     outside = [n for n, m in view.members.items() if m.state == "alive" and n not in known]
     room = max(0, view.copies - (len(holding) - len(learners)))
@@ -227,15 +231,15 @@ def _learners(view: View) -> Change | None:
         chosen |= dict.fromkeys((*staying, *_best_learners(view, [], able, lacking)))
     new = sorted(node for node in outside if node in chosen)
     if new:
-        return Change(add_learners=tuple(new[:LEARNERS_PER_CHANGE]))
+        return ConfigurationChange(add_learners=tuple(new[:LEARNERS_PER_CHANGE]))
     surplus = [node for node in learners if node not in chosen]
-    gone = [node for node in configuration.learners if _is_gone(view, node)]
+    gone = [node for node in configuration.learners if _is_decommissioned(view, node)]
     removed = [node for node in (*gone, *surplus) if node != view.me]
-    return Change(remove=tuple(removed[:LEARNERS_PER_CHANGE])) if removed else None
+    return ConfigurationChange(remove=tuple(removed[:LEARNERS_PER_CHANGE])) if removed else None
 
 
 def _best_learners(
-    view: View, learners: list[NodeId], outside: list[NodeId], room: int
+    view: AutopilotInput, learners: list[NodeId], outside: list[NodeId], room: int
 ) -> list[NodeId]:
     """Return the nodes that shall be learners, out of the present ones and those outside."""
     nodes = [*learners, *outside]
@@ -267,28 +271,28 @@ def _best_learners(
 # Voters.
 
 
-def _voters(view: View) -> Change | None:
+def _voters(view: AutopilotInput) -> ConfigurationChange | None:
     """Return the change of the voters that is due, or None."""
     before = view.configuration.voters
     is_stable = view.now - view.healthy_since >= view.dead_after * STABILIZATION_RATIO
-    voting = _replace_gone(view)
+    voting = _replace_decommissioned(view)
     if is_stable and voting == list(before):
         voting = _add_voters(view)
     # A leader without a data directory first transfers its leadership to a better voter.
     if (is_stable or len(voting) < len(before)) and _is_eligible(view, view.me):
         voting = _drop_voters(view, voting)
     if is_stable and voting == list(before):
-        voting = _exchange_voter(view)
+        voting = _swap_voter(view)
     return _change(view, voting)
 
 
-def _replace_gone(view: View) -> list[NodeId]:
+def _replace_decommissioned(view: AutopilotInput) -> list[NodeId]:
     """Return the voters after replacing or removing those that are gone."""
     before = view.configuration.voters
     voting = [node for node in before if not _has_left(view, node)]
     missing = max(0, min(len(before), _target_size(view)) - len(voting))
     voting += _best_spares(view, voting, missing)
-    dead = [node for node in voting if _is_gone(view, node)]
+    dead = [node for node in voting if _is_decommissioned(view, node)]
     stopped = [node for node in voting if _is_stopped(view, node) and node not in dead]
     for node in (*dead, *stopped):
         if node in dead or 2 * sum(_is_healthy(view, n) for n in voting) <= len(voting):
@@ -305,7 +309,7 @@ def _replace_gone(view: View) -> list[NodeId]:
     return voting
 
 
-def _add_voters(view: View) -> list[NodeId]:
+def _add_voters(view: AutopilotInput) -> list[NodeId]:
     """Return the voters and as many long-lived learners as are needed for the target size."""
     voting = list(view.configuration.voters)
     spares = _best_spares(view, voting, 5, long_lived=True)
@@ -313,7 +317,7 @@ def _add_voters(view: View) -> list[NodeId]:
     return voting + spares[: max(0, size - len(voting))]
 
 
-def _exchange_voter(view: View) -> list[NodeId]:
+def _swap_voter(view: AutopilotInput) -> list[NodeId]:
     """Return the voters with at most one of them exchanged for a better learner."""
     voting = list(view.configuration.voters)
     # The leader is exchanged only if it is the only voter. Otherwise it first transfers its
@@ -321,25 +325,25 @@ def _exchange_voter(view: View) -> list[NodeId]:
     for node in [other for other in voting if other != view.me] or voting:
         others = [other for other in voting if other != node]
         for spare in _best_spares(view, others, 1, long_lived=True):
-            if _flaws(view, spare, others) < _flaws(view, node, others):
+            if _penalties(view, spare, others) < _penalties(view, node, others):
                 return [*others, spare]
     return voting
 
 
-def _drop_voters(view: View, voting: list[NodeId]) -> list[NodeId]:
+def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     """Return `voting` without surplus voters. The least useful ones go first, the leader never."""
-    dead = sum(_is_gone(view, node) for node in voting)
+    dead = sum(_is_decommissioned(view, node) for node in voting)
     # Dead voters that were kept count as present, because a death must not reduce the target
     # size.
     excess = len(voting) - voters_for(max(1, _count_eligible(view) + dead), view.wanted)
     order = sorted((node for node in voting if node != view.me), reverse=True)
     order.sort(
         key=lambda node: (
-            not _is_gone(view, node),
+            not _is_decommissioned(view, node),
             not _is_stopping(view, node),
             _is_eligible(view, node),
             _is_healthy(view, node),
-            [-flaw for flaw in _flaws(view, node, [n for n in voting if n != node])],
+            [-flaw for flaw in _penalties(view, node, [n for n in voting if n != node])],
         )
     )
     excluded = order[: max(0, excess)]
@@ -348,24 +352,24 @@ def _drop_voters(view: View, voting: list[NodeId]) -> list[NodeId]:
     return [node for node in voting if node not in excluded or node in kept]
 
 
-def _change(view: View, voting: Iterable[NodeId]) -> Change | None:
+def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChange | None:
     """Return the change to these voters, or None if the group would lose its majority."""
     before = view.configuration.voters
     after = tuple(sorted(voting))
     if after == before or 2 * sum(_is_healthy(view, node) for node in after) <= len(after):
         return None
     dropped = [node for node in before if node not in after]
-    return Change(
+    return ConfigurationChange(
         add_voters=tuple(node for node in after if node not in before),
-        add_learners=tuple(node for node in dropped if not _is_gone(view, node)),
-        remove=tuple(node for node in dropped if _is_gone(view, node)),
+        add_learners=tuple(node for node in dropped if not _is_decommissioned(view, node)),
+        remove=tuple(node for node in dropped if _is_decommissioned(view, node)),
     )
 
 
 # Properties of nodes.
 
 
-def _is_caught_up(view: View, node: NodeId) -> bool:
+def _is_caught_up(view: AutopilotInput, node: NodeId) -> bool:
     """Return whether the node answers and has the log, so that it counts for a majority."""
     if node == view.me:
         return True
@@ -375,7 +379,7 @@ def _is_caught_up(view: View, node: NodeId) -> bool:
     return progress.match + LAG_MAX >= view.commit
 
 
-def _is_healthy(view: View, node: NodeId) -> bool:
+def _is_healthy(view: AutopilotInput, node: NodeId) -> bool:
     """Return whether the node can serve as a voter from now on."""
     member = view.members.get(node)
     if member is None:
@@ -385,23 +389,23 @@ def _is_healthy(view: View, node: NodeId) -> bool:
     return member.state in ("alive", "suspect") and _is_caught_up(view, node)
 
 
-def _has_left(view: View, node: NodeId) -> bool:
+def _has_left(view: AutopilotInput, node: NodeId) -> bool:
     member = view.members.get(node)
     return member is not None and member.state == "left"
 
 
-def _is_stopped(view: View, node: NodeId) -> bool:
+def _is_stopped(view: AutopilotInput, node: NodeId) -> bool:
     member = view.members.get(node)
     return member is not None and member.state == "stopped"
 
 
-def _is_stopping(view: View, node: NodeId) -> bool:
+def _is_stopping(view: AutopilotInput, node: NodeId) -> bool:
     """Return whether the node is shutting down, or has shut down."""
     member = view.members.get(node)
     return member is not None and (member.draining or member.state in ("stopped", "left"))
 
 
-def _is_gone(view: View, node: NodeId) -> bool:
+def _is_decommissioned(view: AutopilotInput, node: NodeId) -> bool:
     """Return whether the node left, or was dead or stopped and silent for `dead_after`."""
     if node == view.me or _has_left(view, node):
         return _has_left(view, node)
@@ -415,13 +419,13 @@ def _is_gone(view: View, node: NodeId) -> bool:
     return view.now - max(dead_since, silent_since) >= view.dead_after
 
 
-def _is_eligible(view: View, node: NodeId) -> bool:
+def _is_eligible(view: AutopilotInput, node: NodeId) -> bool:
     """Return whether the node may vote. A node that has not announced its data directory may."""
     member = view.members.get(node)
     return not view.durable_only or member is None or member.durable is not False
 
 
-def _flaws(view: View, node: NodeId, voting: Iterable[NodeId]) -> tuple[int, ...]:
+def _penalties(view: AutopilotInput, node: NodeId, voting: Iterable[NodeId]) -> tuple[int, ...]:
     """Return the disadvantages of `node` as a voter together with `voting`.
 
     The lowest value is best.
@@ -440,7 +444,7 @@ def _flaws(view: View, node: NodeId, voting: Iterable[NodeId]) -> tuple[int, ...
 
 
 def _best_spares(
-    view: View, voting: Iterable[NodeId], count: int, *, long_lived: bool = False
+    view: AutopilotInput, voting: Iterable[NodeId], count: int, *, long_lived: bool = False
 ) -> list[NodeId]:
     """Return the learners that are the best additions to `voting`, the best first.
 
@@ -468,7 +472,7 @@ def _best_spares(
                 spares,
                 key=lambda node: (
                     _is_stopping(view, node),
-                    _flaws(view, node, selected),
+                    _penalties(view, node, selected),
                     spares[node],
                     node,
                 ),
@@ -478,13 +482,13 @@ def _best_spares(
     return best
 
 
-def _count_eligible(view: View) -> int:
+def _count_eligible(view: AutopilotInput) -> int:
     """Return the number of nodes that may vote, including those that are away for a short time."""
     live = [n for n, m in view.members.items() if m.state in ("alive", "suspect")]
     known = dict.fromkeys((*live, *view.configuration.members(), view.me))
-    return sum(not _is_gone(view, node) and _is_eligible(view, node) for node in known)
+    return sum(not _is_decommissioned(view, node) and _is_eligible(view, node) for node in known)
 
 
-def _target_size(view: View) -> int:
+def _target_size(view: AutopilotInput) -> int:
     """Return the number of voters that the group should have."""
     return voters_for(max(1, _count_eligible(view)), view.wanted)

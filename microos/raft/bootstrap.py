@@ -58,7 +58,7 @@ _Acceptors = Annotated[tuple[Address, ...], msgspec.Meta(max_length=1024)]
 _Voters = Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=5)]
 
 
-class Cluster(msgspec.Struct, frozen=True, array_like=True):
+class InitialCluster(msgspec.Struct, frozen=True, array_like=True):
     """The value that a bootstrap chooses."""
 
     id: _Id
@@ -75,14 +75,14 @@ class Cluster(msgspec.Struct, frozen=True, array_like=True):
         return SnapshotMark(Index(1), Term(1), Configuration(voters=self.voters))
 
 
-class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
+class PaxosBallot(msgspec.Struct, frozen=True, array_like=True, order=True):
     """The number of a round. Ballots are ordered, and no two proposers share one."""
 
     counter: _Count = 0
     acceptor: _Count = 0
 
 
-_NONE = Ballot()
+_NONE = PaxosBallot()
 
 
 class BootstrapState(msgspec.Struct, frozen=True, array_like=True):
@@ -90,69 +90,76 @@ class BootstrapState(msgspec.Struct, frozen=True, array_like=True):
 
     acceptors: _Acceptors
     """The list for which the ballots are valid."""
-    promised: Ballot = _NONE
-    accepted: Ballot = _NONE
-    value: Cluster | None = None
+    promised: PaxosBallot = _NONE
+    accepted: PaxosBallot = _NONE
+    value: InitialCluster | None = None
     """The value accepted with ballot `accepted`."""
 
 
-# Messages. All except `Chosen` identify the list of acceptors, because ballots are valid for
+# Messages. All except `BootstrapChosen` identify the list of acceptors, because ballots are valid for
 # one list only.
 
 
-class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    ballot: Ballot
+class BootstrapPrepare(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    ballot: PaxosBallot
     acceptors: _Acceptors
 
 
-class Promise(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class BootstrapPromise(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Promises to ignore lower ballots, and reports the value accepted so far."""
 
-    ballot: Ballot
+    ballot: PaxosBallot
     seed_digest: int
-    accepted: Ballot
-    value: Cluster | None
+    accepted: PaxosBallot
+    value: InitialCluster | None
 
 
-class Accept(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    ballot: Ballot
+class BootstrapAccept(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    ballot: PaxosBallot
     seed_digest: int
-    value: Cluster
+    value: InitialCluster
 
 
-class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    ballot: Ballot
+class BootstrapAccepted(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    ballot: PaxosBallot
     seed_digest: int
 
 
-class Reject(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class BootstrapReject(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Reports that the acceptor has promised a higher ballot."""
 
-    ballot: Ballot
+    ballot: PaxosBallot
     seed_digest: int
-    promised: Ballot
+    promised: PaxosBallot
 
 
-class Chosen(msgspec.Struct, frozen=True, array_like=True, tag=6):
+class BootstrapChosen(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """Announces the cluster."""
 
-    cluster: Cluster
+    cluster: InitialCluster
 
 
-BootstrapMessage = Prepare | Promise | Accept | Accepted | Reject | Chosen
+BootstrapMessage = (
+    BootstrapPrepare
+    | BootstrapPromise
+    | BootstrapAccept
+    | BootstrapAccepted
+    | BootstrapReject
+    | BootstrapChosen
+)
 decode_bootstrap_message: Decoder[BootstrapMessage] = Decoder(BootstrapMessage)
 
 # Notes.
 
 
-class RoundStarted(msgspec.Struct, frozen=True):
-    ballot: Ballot
+class BootstrapRoundStarted(msgspec.Struct, frozen=True):
+    ballot: PaxosBallot
 
 
-class RoundLost(msgspec.Struct, frozen=True):
+class BootstrapRoundLost(msgspec.Struct, frozen=True):
     """Too few acceptors answered in time, or one had promised a higher ballot."""
 
-    ballot: Ballot
+    ballot: PaxosBallot
     promises: int
     acceptances: int
 
@@ -175,7 +182,7 @@ class AcceptorsChanged(msgspec.Struct, frozen=True):
 class BootstrapEnded(msgspec.Struct, frozen=True):
     """The cluster is known. `chosen_here`: this node counted the votes itself."""
 
-    cluster: Cluster
+    cluster: InitialCluster
     chosen_here: bool
 
 
@@ -185,18 +192,18 @@ class BootstrapEffects(msgspec.Struct):
     persist: BootstrapState | None = None
     """Make this durable before sending any message."""
     messages: list[tuple[Address, BootstrapMessage]] = []
-    founded: Cluster | None = None
+    founded: InitialCluster | None = None
     """The cluster, returned once. It has no voters if only its id is known."""
     notes: list[object] = []
 
 
-class _Round(msgspec.Struct):
+class _PaxosRound(msgspec.Struct):
     """The running round of this proposer."""
 
-    ballot: Ballot
+    ballot: PaxosBallot
     deadline: float
-    promises: dict[Address, tuple[Ballot, Cluster | None]]
-    value: Cluster | None = None
+    promises: dict[Address, tuple[PaxosBallot, InitialCluster | None]]
+    value: InitialCluster | None = None
     """The proposed value; None while promises are collected."""
     acceptances: dict[Address, None] = msgspec.field(default_factory=dict)
 
@@ -251,8 +258,8 @@ class Bootstrap:
         self._majority_since = inf
         """When a majority of the acceptors became reachable; inf while there is none."""
         self._next_leap = self._not_before = now
-        self._round: _Round | None = None
-        self._cluster: Cluster | None = None
+        self._round: _PaxosRound | None = None
+        self._cluster: InitialCluster | None = None
 
     def _resumed(self, state: BootstrapState | None) -> BootstrapState:
         fresh = BootstrapState(self._acceptors)
@@ -292,7 +299,7 @@ class Bootstrap:
         elif self._majority_since == inf:
             self._majority_since = now
 
-    def heard(self, cluster: Cluster, now: float) -> None:
+    def heard(self, cluster: InitialCluster, now: float) -> None:
         """Stop, because gossip reports a cluster. Its voters are known if this node accepted it."""
         accepted = self._state.value
         self._finish(
@@ -304,7 +311,7 @@ class Bootstrap:
 
     def receive(self, message: BootstrapMessage, sender: Address, now: float) -> None:
         """Process a message of the node that listens at `sender`. Invalid messages are ignored."""
-        if isinstance(message, Chosen):
+        if isinstance(message, BootstrapChosen):
             if _is_valid(message.cluster):
                 self._finish(message.cluster, chosen_here=False)
             return
@@ -312,21 +319,21 @@ class Bootstrap:
             return
         if not self._has_same_acceptors(message, sender):
             return
-        ballot = message.promised if isinstance(message, Reject) else message.ballot
+        ballot = message.promised if isinstance(message, BootstrapReject) else message.ballot
         if is_leap(ballot.counter, self._highest.counter):
             # Follow in steps, one a second. Otherwise a flood could use up all ballots.
             if now >= self._next_leap:
                 self._next_leap = now + LEAP_INTERVAL
-                self._highest = Ballot(self._highest.counter + LEAP)
+                self._highest = PaxosBallot(self._highest.counter + LEAP)
             return
         match message:
-            case Prepare() | Accept():
+            case BootstrapPrepare() | BootstrapAccept():
                 self._answer_proposer(message, sender, now)
-            case Promise():
+            case BootstrapPromise():
                 self._promised(message, sender)
-            case Accepted(ballot):
+            case BootstrapAccepted(ballot):
                 self._accepted(ballot, sender)
-            case Reject():
+            case BootstrapReject():
                 self._rejected(message, now)
 
     def wake(self, now: float) -> None:
@@ -352,42 +359,44 @@ class Bootstrap:
 
     # Acceptor.
 
-    def _answer_proposer(self, message: Prepare | Accept, sender: Address, now: float) -> None:
+    def _answer_proposer(
+        self, message: BootstrapPrepare | BootstrapAccept, sender: Address, now: float
+    ) -> None:
         ballot = message.ballot
         if self._acceptors[ballot.acceptor : ballot.acceptor + 1] != (sender,):
             return
         if self._cluster is not None:
             if self._cluster.voters:
-                self._send(sender, Chosen(self._cluster))
+                self._send(sender, BootstrapChosen(self._cluster))
             return
         self._highest = max(self._highest, ballot)
         if ballot < self._state.promised:
-            self._send(sender, Reject(ballot, self._digest, self._state.promised))
+            self._send(sender, BootstrapReject(ballot, self._digest, self._state.promised))
             return
         # Do not compete with the round of another proposer.
         self._not_before = max(self._not_before, now + self._round_timeout())
         if self._round is not None and self._round.ballot < ballot:
             self._end_round()
-        if isinstance(message, Prepare):
+        if isinstance(message, BootstrapPrepare):
             self._promise(ballot)
             state = self._state
-            self._send(sender, Promise(ballot, self._digest, state.accepted, state.value))
+            self._send(sender, BootstrapPromise(ballot, self._digest, state.accepted, state.value))
         elif ballot == self._state.accepted and message.value != self._state.value:
             # A proposer that lost its disk reuses ballots. With a higher one it will learn of
             # the accepted value.
-            self._send(sender, Reject(ballot, self._digest, ballot))
+            self._send(sender, BootstrapReject(ballot, self._digest, ballot))
         elif _is_valid(message.value):
             self._accept(ballot, message.value)
-            self._send(sender, Accepted(ballot, self._digest))
+            self._send(sender, BootstrapAccepted(ballot, self._digest))
 
-    def _promise(self, ballot: Ballot) -> None:
+    def _promise(self, ballot: PaxosBallot) -> None:
         """Record a promise. The promised ballot never decreases (Lamport §2.2, P1a)."""
         assert ballot >= self._state.promised
         if ballot != self._state.promised:
             self._state = msgspec.structs.replace(self._state, promised=ballot)
             self._out.persist = self._state
 
-    def _accept(self, ballot: Ballot, value: Cluster) -> None:
+    def _accept(self, ballot: PaxosBallot, value: InitialCluster) -> None:
         assert ballot >= self._state.promised
         if ballot == self._state.accepted:
             assert value == self._state.value  # A ballot has one proposer and one value.
@@ -405,16 +414,16 @@ class Bootstrap:
 
     def _propose(self, now: float) -> None:
         assert self._acceptor is not None
-        ballot = Ballot(self._highest.counter + 1, self._acceptors.index(self._acceptor))
+        ballot = PaxosBallot(self._highest.counter + 1, self._acceptors.index(self._acceptor))
         self._highest = ballot
         self._promise(ballot)
         own = (self._state.accepted, self._state.value)
-        self._round = _Round(ballot, now + self._round_timeout(), {self._acceptor: own})
-        self._out.notes.append(RoundStarted(ballot))
-        self._broadcast(Prepare(ballot, self._acceptors))
+        self._round = _PaxosRound(ballot, now + self._round_timeout(), {self._acceptor: own})
+        self._out.notes.append(BootstrapRoundStarted(ballot))
+        self._broadcast(BootstrapPrepare(ballot, self._acceptors))
         self._ask_acceptance()
 
-    def _promised(self, message: Promise, sender: Address) -> None:
+    def _promised(self, message: BootstrapPromise, sender: Address) -> None:
         round = self._round
         if round is None or round.ballot != message.ballot or round.value is not None:
             return
@@ -437,11 +446,11 @@ class Bootstrap:
         _, value = max(round.promises.values(), key=lambda promise: promise[0])
         round.value = self._new_cluster(round) if value is None else value
         self._accept(round.ballot, round.value)
-        self._broadcast(Accept(round.ballot, self._digest, round.value))
+        self._broadcast(BootstrapAccept(round.ballot, self._digest, round.value))
         assert self._acceptor is not None
         self._accepted(round.ballot, self._acceptor)
 
-    def _accepted(self, ballot: Ballot, sender: Address) -> None:
+    def _accepted(self, ballot: PaxosBallot, sender: Address) -> None:
         round = self._round
         if round is None or round.ballot != ballot or round.value is None:
             return
@@ -449,7 +458,7 @@ class Bootstrap:
         if len(round.acceptances) >= self._majority:
             self._finish(round.value, chosen_here=True)
 
-    def _rejected(self, message: Reject, now: float) -> None:
+    def _rejected(self, message: BootstrapReject, now: float) -> None:
         self._highest = max(self._highest, message.promised)
         if self._round is not None and self._round.ballot == message.ballot:
             self._abandon_round(now)
@@ -461,9 +470,11 @@ class Bootstrap:
     def _end_round(self) -> None:
         round, self._round = self._round, None
         assert round is not None
-        self._out.notes.append(RoundLost(round.ballot, len(round.promises), len(round.acceptances)))
+        self._out.notes.append(
+            BootstrapRoundLost(round.ballot, len(round.promises), len(round.acceptances))
+        )
 
-    def _new_cluster(self, round: _Round) -> Cluster:
+    def _new_cluster(self, round: _PaxosRound) -> InitialCluster:
         """Return a new cluster of live nodes, preferring those that have just answered.
 
         Its id is unique to this ballot, so one id never stands for two sets of voters.
@@ -476,24 +487,24 @@ class Bootstrap:
         ]
         chosen = tuple(dict.fromkeys(order))[: voters_for(len(eligible), self._settings.voters)]
         suffix = xxh3(self._cluster_id + encode(round.ballot)).to_bytes(8, "big")
-        return Cluster(self._cluster_id[:8] + suffix, 1, tuple(sorted(chosen)), self._digest)
+        return InitialCluster(self._cluster_id[:8] + suffix, 1, tuple(sorted(chosen)), self._digest)
 
     # Result and messages.
 
-    def _finish(self, cluster: Cluster, *, chosen_here: bool) -> None:
+    def _finish(self, cluster: InitialCluster, *, chosen_here: bool) -> None:
         if self._cluster is not None:
             return
         self._cluster = self._out.founded = cluster
         self._round = None
         self._out.notes.append(BootstrapEnded(cluster, chosen_here))
         if chosen_here:
-            self._broadcast(Chosen(cluster))
+            self._broadcast(BootstrapChosen(cluster))
 
     def _round_timeout(self) -> float:
         return jittered(ROUND_TIMEOUT, (1.0, 2.0), self._random)
 
     def _has_same_acceptors(self, message: Any, sender: Address) -> bool:
-        if not isinstance(message, Prepare):
+        if not isinstance(message, BootstrapPrepare):
             return bool(message.seed_digest == self._digest)
         if message.acceptors == self._acceptors:
             return True
@@ -527,9 +538,9 @@ class Bootstrap:
             assert round.value is None or state.accepted == round.ballot
 
 
-def solo(me: NodeId, cluster_id: bytes) -> Cluster:
+def single_node_cluster(me: NodeId, cluster_id: bytes) -> InitialCluster:
     """Return the cluster of a node that bootstraps alone."""
-    return Cluster(cluster_id, 1, (me,))
+    return InitialCluster(cluster_id, 1, (me,))
 
 
 def voters_for(nodes: int, wanted: int = 0) -> int:
@@ -543,7 +554,7 @@ def voters_for(nodes: int, wanted: int = 0) -> int:
     return size if size % 2 else max(1, size - 1)
 
 
-def _is_valid(cluster: Cluster) -> bool:
+def _is_valid(cluster: InitialCluster) -> bool:
     """Return whether a bootstrap can have chosen this cluster."""
     voters = cluster.voters
     return len(voters) in (1, 3, 5) and list(voters) == sorted(set(voters)) and all(voters)

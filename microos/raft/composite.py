@@ -23,27 +23,27 @@ from microos._base.hashing import xxh3
 from microos._base.types import Index, SessionId
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import (
-    Command,
+    CommandStamp,
     Configuration,
-    Entry,
-    Kind,
+    EntryKind,
+    LogCommand,
+    RaftEntry,
     SnapshotMark,
-    Stamp,
     decode_command,
     decode_configuration,
 )
-from microos.raft.machine import Machine, refused
+from microos.raft.machine import StateMachine, rejected
 from microos.raft.sessions import (
-    Checkpoint,
-    Close,
-    Ended,
-    Expire,
-    FrozenSession,
-    Open,
+    CheckpointSession,
+    CloseSession,
+    EndSessionsResult,
+    ExpireSessions,
+    OpenSession,
     RaiseClusterVersion,
     SessionEnded,
     SessionInfo,
-    Sessions,
+    SessionSnapshot,
+    SessionTable,
     SystemCommand,
     SystemResult,
     decode_system_command,
@@ -58,7 +58,7 @@ _PAYLOAD_MAX = limits.SNAPSHOT_CHUNK - 32
 """Bytes per chunk that remain after the machine's number, its version and the lengths."""
 
 
-class Done(msgspec.Struct, frozen=True):
+class ApplyResult(msgspec.Struct, frozen=True):
     """The outcome of one entry on this member."""
 
     index: Index
@@ -70,36 +70,36 @@ class Done(msgspec.Struct, frozen=True):
     """(machine, event), in the order in which they happened."""
 
 
-class Restored(msgspec.Struct, frozen=True):
+class MachineRestored(msgspec.Struct, frozen=True):
     """The state of a machine was replaced by a snapshot. Listeners must read it again."""
 
     index: Index
 
 
-class _Chunk(msgspec.Struct, frozen=True, array_like=True):
+class _SnapshotChunk(msgspec.Struct, frozen=True, array_like=True):
     machine: int
     version: int
     payload: bytes
 
 
-class _System(msgspec.Struct, frozen=True, array_like=True):
+class _SystemState(msgspec.Struct, frozen=True, array_like=True):
     """The state of machine 0 in a snapshot."""
 
     index: Index
     time: int
     configuration: Configuration
-    sessions: tuple[FrozenSession, ...]
+    sessions: tuple[SessionSnapshot, ...]
     level: int
 
 
-_decode_chunk: Decoder[_Chunk] = Decoder(_Chunk)
-_decode_system: Decoder[_System] = Decoder(_System)
+_decode_chunk: Decoder[_SnapshotChunk] = Decoder(_SnapshotChunk)
+_decode_system: Decoder[_SystemState] = Decoder(_SystemState)
 
 
-class Machines:
+class CompositeMachine:
     """All state machines of one member, applied in log order."""
 
-    def __init__(self, epoch: int, machines: Sequence[Machine]) -> None:
+    def __init__(self, epoch: int, machines: Sequence[StateMachine]) -> None:
         """Start with the state of an empty log.
 
         Args:
@@ -107,11 +107,11 @@ class Machines:
             machines: The same on all members, with distinct numbers above 0.
         """
         ordered = sorted(machines, key=lambda machine: machine.number)
-        self._machines: dict[int, Machine] = {machine.number: machine for machine in ordered}
+        self._machines: dict[int, StateMachine] = {machine.number: machine for machine in ordered}
         assert len(self._machines) == len(machines)
         assert SYSTEM not in self._machines
         self.epoch = epoch
-        self._sessions = Sessions()
+        self._sessions = SessionTable()
         self.applied = Index(0)
         """Index of the last applied entry."""
         self.time = 0
@@ -128,7 +128,7 @@ class Machines:
         self.time = mark.time
         self.configuration = mark.configuration
 
-    def check_next(self, entry: Entry) -> None:
+    def check_next(self, entry: RaftEntry) -> None:
         """Refuse an entry of another node that cannot be the next one.
 
         Raises:
@@ -137,7 +137,7 @@ class Machines:
         if entry.index != self.applied + 1:
             raise RemoteProtocolError(f"expected entry {self.applied + 1}, found {entry.index}")
 
-    def apply(self, entry: Entry) -> Done:
+    def apply(self, entry: RaftEntry) -> ApplyResult:
         """Apply the next entry of the log.
 
         Raises:
@@ -147,23 +147,23 @@ class Machines:
         # Machines rely on time that never goes backwards. A faulty leader can replicate an
         # earlier one, and then every member has to apply it.
         self.time = max(self.time, entry.time)
-        stamp = Stamp(self.epoch, entry.index, entry.term, self.time)
+        stamp = CommandStamp(self.epoch, entry.index, entry.term, self.time)
         self.applied = entry.index
-        if entry.kind == Kind.CONFIGURATION:
+        if entry.kind == EntryKind.CONFIGURATION:
             self.configuration = decode_configuration(entry.data)
-        if entry.kind != Kind.COMMAND:
-            return Done(entry.index)
+        if entry.kind != EntryKind.COMMAND:
+            return ApplyResult(entry.index)
         try:
             command = decode_command(entry.data)
         except RemoteProtocolError:
-            result = refused("RejectedError", "bad_request", "expected a Command")
-            return Done(entry.index, result=result)
+            result = rejected("RejectedError", "bad_request", "expected a Command")
+            return ApplyResult(entry.index, result=result)
         events: list[tuple[int, object]] = []
         result = self._apply_once(command, stamp, events)
-        return Done(entry.index, command.session, command.sequence, result, tuple(events))
+        return ApplyResult(entry.index, command.session, command.sequence, result, tuple(events))
 
     def _apply_once(
-        self, command: Command, stamp: Stamp, events: list[tuple[int, object]]
+        self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
         """Apply a command unless it was applied before; return its result (dissertation §6.3)."""
         if command.session == 0:
@@ -174,25 +174,29 @@ class Machines:
         return self._sessions.keep(command, self._perform(command, stamp, events))
 
     def _without_session(
-        self, command: Command, stamp: Stamp, events: list[tuple[int, object]]
+        self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
-        """Apply `Open` or a command of the leader itself. They need no session."""
+        """Apply `OpenSession` or a command of the leader itself. They need no session."""
         body = _system_command(command.body) if command.machine == SYSTEM else None
-        if not isinstance(body, Open | Expire | Checkpoint | RaiseClusterVersion):
-            return refused(
+        if not isinstance(
+            body, OpenSession | ExpireSessions | CheckpointSession | RaiseClusterVersion
+        ):
+            return rejected(
                 "RejectedError", "bad_request", "expected a command within a session; open one"
             )
         return self._system(body, stamp, events)
 
-    def _perform(self, command: Command, stamp: Stamp, events: list[tuple[int, object]]) -> bytes:
+    def _perform(
+        self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
+    ) -> bytes:
         if command.machine == SYSTEM:
             body = _system_command(command.body)
             if body is None:
-                return refused("RejectedError", "bad_request", "expected a command of machine 0")
+                return rejected("RejectedError", "bad_request", "expected a command of machine 0")
             return self._system(body, stamp, events)
         machine = self._machines.get(command.machine)
         if machine is None:
-            return refused(
+            return rejected(
                 "RejectedError",
                 "unknown_machine",
                 f"a node does not know state machine {command.machine}, because its version of "
@@ -203,23 +207,25 @@ class Machines:
         if outcome.excluded:
             infos = self._sessions.infos.items()
             ended = tuple(id for id, info in infos if info.node in outcome.excluded)
-            self._system(Expire(ended), stamp, events)
+            self._system(ExpireSessions(ended), stamp, events)
         return outcome.result
 
-    def _system(self, body: SystemCommand, stamp: Stamp, events: list[tuple[int, object]]) -> bytes:
+    def _system(
+        self, body: SystemCommand, stamp: CommandStamp, events: list[tuple[int, object]]
+    ) -> bytes:
         result: SystemResult
         match body:
-            case Open():
+            case OpenSession():
                 result, system_events = self._sessions.open(body, stamp)
-            case Close(session):
+            case CloseSession(session):
                 result, system_events = self._sessions.end((session,))
-            case Expire(sessions):
+            case ExpireSessions(sessions):
                 result, system_events = self._sessions.end(sessions)
-            case Checkpoint():
+            case CheckpointSession():
                 result, system_events = self._sessions.checkpoint(body)
             case RaiseClusterVersion(level):
                 self.level = max(self.level, level)
-                result, system_events = Ended(()), ()
+                result, system_events = EndSessionsResult(()), ()
         events.extend((SYSTEM, event) for event in system_events)
         ended = tuple(event.session for event in system_events if isinstance(event, SessionEnded))
         if ended:
@@ -243,29 +249,29 @@ class Machines:
 
     # Snapshots, digest, invariants.
 
-    def freeze(self, without: Collection[int] = ()) -> list[bytes]:
+    def snapshot(self, without: Collection[int] = ()) -> list[bytes]:
         """Return a copy of the current state, in chunks. Cost: O(state).
 
         Args:
             without: Numbers of machines to leave out.
         """
         system = encode(
-            _System(
-                self.applied, self.time, self.configuration, self._sessions.freeze(), self.level
+            _SystemState(
+                self.applied, self.time, self.configuration, self._sessions.snapshot(), self.level
             )
         )
-        chunks = list(_chunks(SYSTEM, SYSTEM_VERSION, system))
-        chunks += self.freeze_only([number for number in self._machines if number not in without])
+        chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, system))
+        chunks += self.snapshot_only([number for number in self._machines if number not in without])
         assert all(len(chunk) <= limits.SNAPSHOT_CHUNK for chunk in chunks)
         return chunks
 
-    def freeze_only(self, numbers: Iterable[int]) -> list[bytes]:
+    def snapshot_only(self, numbers: Iterable[int]) -> list[bytes]:
         """Return a copy of the state of these machines, in chunks."""
         machines = [(number, self._machines[number]) for number in numbers]
         return [
             chunk
             for number, machine in machines
-            for chunk in _chunks(number, machine.version, machine.freeze())
+            for chunk in _encode_chunks(number, machine.version, machine.snapshot())
         ]
 
     def replace(self, chunks: Sequence[bytes]) -> None:
@@ -277,9 +283,9 @@ class Machines:
         numbers = {_decode_chunk(chunk).machine for chunk in chunks}
         if SYSTEM in numbers:
             raise RemoteProtocolError("expected the state of named machines, found that of all")
-        before = self.freeze()
+        before = self.snapshot()
         try:
-            self.restore([*self.freeze(without=numbers), *chunks])
+            self.restore([*self.snapshot(without=numbers), *chunks])
         except RemoteProtocolError:
             self.restore(before)
             raise
@@ -314,13 +320,13 @@ class Machines:
                 f"expected the state at entry {mark.index}, found {system.index}"
             )
         # A failed `restore` leaves no usable state, so new machines try it first.
-        Sessions().restore(system.sessions)
+        SessionTable().restore(system.sessions)
         for number, machine in self._machines.items():
             type(machine)().restore(joined.get(number, b""))
 
     def _joined(self, chunks: Iterable[bytes]) -> dict[int, bytes]:
         """Return the state of each machine by its number; errors as `restore`."""
-        parts: dict[int, list[_Chunk]] = {}
+        parts: dict[int, list[_SnapshotChunk]] = {}
         for data in chunks:
             chunk = _decode_chunk(data)
             parts.setdefault(chunk.machine, []).append(chunk)
@@ -341,11 +347,13 @@ class Machines:
 
     def restored(self) -> tuple[tuple[int, object], ...]:
         """Return the events for the listeners of each machine after `restore`."""
-        return tuple((number, Restored(self.applied)) for number in (SYSTEM, *self._machines))
+        return tuple(
+            (number, MachineRestored(self.applied)) for number in (SYSTEM, *self._machines)
+        )
 
     def digest(self) -> int:
         """Return a number that is equal exactly if the states are equal. Cost: O(state)."""
-        return xxh3(b"".join(self.freeze()))
+        return xxh3(b"".join(self.snapshot()))
 
     def check(self) -> None:
         """Assert all invariants, including those of the machines. Cost: O(state)."""
@@ -355,9 +363,9 @@ class Machines:
             machine.check()
 
 
-def _chunks(machine: int, version: int, state: bytes) -> Iterator[bytes]:
+def _encode_chunks(machine: int, version: int, state: bytes) -> Iterator[bytes]:
     for start in range(0, len(state), _PAYLOAD_MAX):
-        yield encode(_Chunk(machine, version, state[start : start + _PAYLOAD_MAX]))
+        yield encode(_SnapshotChunk(machine, version, state[start : start + _PAYLOAD_MAX]))
 
 
 def _system_command(body: bytes) -> SystemCommand | None:

@@ -17,7 +17,7 @@ Source: Ongaro, dissertation, §4.1-4.3; etcd-io/raft, confchange/confchange.go.
 from __future__ import annotations
 
 from microos._base.types import NodeId
-from microos.raft.entry import Change, Configuration
+from microos.raft.entry import Configuration, ConfigurationChange
 
 
 def is_voter(configuration: Configuration, node: NodeId) -> bool:
@@ -30,7 +30,7 @@ def voters(configuration: Configuration) -> tuple[NodeId, ...]:
     return tuple(sorted({*configuration.voters, *configuration.outgoing}))
 
 
-def refusal(configuration: Configuration, change: Change) -> str:
+def rejection_reason(configuration: Configuration, change: ConfigurationChange) -> str:
     """Return the reason why `change` is impossible, or an empty string if it is possible.
 
     `joint`: a joint change is in progress. `not_joint`: there is no joint change to end. `overlap`:
@@ -50,15 +50,15 @@ def refusal(configuration: Configuration, change: Change) -> str:
     return "unchanged" if wanted == configuration else ""
 
 
-def apply_change(configuration: Configuration, change: Change) -> Configuration:
+def apply_change(configuration: Configuration, change: ConfigurationChange) -> Configuration:
     """Return the first configuration on the way to `change`.
 
     Args:
         configuration: The newest configuration in the log.
         change: One node: simple change. Several: joint change. Empty: end of the joint change.
-            `refusal` must have returned an empty string for it.
+            `rejection_reason` must have returned an empty string for it.
     """
-    assert not refusal(configuration, change)
+    assert not rejection_reason(configuration, change)
     items = len(change.add_voters) + len(change.add_learners) + len(change.remove)
     if not items:
         return leave_joint(configuration)
@@ -73,7 +73,9 @@ def leave_joint(configuration: Configuration) -> Configuration:
     )
 
 
-def _changed(configuration: Configuration, change: Change, *, joint: bool) -> Configuration:
+def _changed(
+    configuration: Configuration, change: ConfigurationChange, *, joint: bool
+) -> Configuration:
     removed = {*change.remove}
     demoted = {node for node in change.add_learners if node in configuration.voters}
     voting = {*configuration.voters, *change.add_voters} - removed - demoted

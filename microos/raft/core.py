@@ -49,49 +49,56 @@ from microos.raft import configuration as configurations
 from microos.raft import notes
 from microos.raft.apply_queue import ApplyQueue
 from microos.raft.effects import (
-    Dropped,
-    Effects,
     Event,
-    Forwarded,
     Proposal,
-    Proposed,
+    ProposalAppended,
+    ProposalDropped,
+    ProposalForwarded,
+    ProposalRejected,
+    RaftEffects,
     ReadReady,
-    Refused,
 )
-from microos.raft.election import Ballot, Role, Timer, answer_to, commit_position, timeout_for
+from microos.raft.election import (
+    ElectionRole,
+    ElectionTimer,
+    VoteTally,
+    commit_position,
+    timeout_for,
+    vote_response,
+)
 from microos.raft.entry import (
-    Applied,
-    Change,
+    BatchPersisted,
+    ConfigurationChange,
+    EntriesApplied,
     HardState,
-    Persisted,
+    PeerUnreachable,
+    PersistToken,
     SnapshotMark,
     SnapshotSent,
-    Token,
-    Unreachable,
 )
 from microos.raft.leadership import Leadership
-from microos.raft.log import Log
+from microos.raft.log import RaftLog
 from microos.raft.messages import (
-    Append,
-    AppendAnswer,
-    Heartbeat,
-    HeartbeatAnswer,
+    AppendRequest,
+    AppendResponse,
+    HeartbeatRequest,
+    HeartbeatResponse,
+    InstallSnapshot,
     Message,
-    PreVote,
-    PreVoteAnswer,
-    Propose,
-    ReadIndex,
-    ReadIndexAnswer,
-    Snapshot,
+    PreVoteRequest,
+    PreVoteResponse,
+    ProposeRequest,
+    ReadIndexRequest,
+    ReadIndexResponse,
     TimeoutNow,
     TransferLeader,
-    Vote,
-    VoteAnswer,
+    VoteRequest,
+    VoteResponse,
     split_commands,
 )
 from microos.raft.pending_writes import PendingWrites
-from microos.raft.quorum import Outcome
-from microos.raft.reads import Read, Reads
+from microos.raft.quorum import VoteResult
+from microos.raft.reads import LinearizableRead, ReadIndexQueue
 from microos.raft.replication import APPEND_BYTES_MAX, handle_append
 from microos.settings import RaftSettings
 
@@ -119,7 +126,7 @@ class Raft:
     def __init__(
         self,
         id: NodeId,
-        log: Log,
+        log: RaftLog,
         hard_state: HardState,
         *,
         applied: Index,
@@ -165,14 +172,14 @@ class Raft:
         """The newest one in the log, committed or not."""
         self._apply_queue = ApplyQueue(log, applied=applied, bytes_max=settings.apply_bytes_max)
 
-        self.role = Role.FOLLOWER
+        self.role = ElectionRole.FOLLOWER
         self.leader: NodeId | None = None
         """The known leader of this term, which may be this member; None if unknown."""
         self.leadership: Leadership | None = None
         """Only while this member leads."""
-        self._ballot: Ballot | None = None
-        self._reads = Reads(random.randrange(1 << 62))
-        self._timer = Timer(settings, random, now, grant_after=grant_after)
+        self._ballot: VoteTally | None = None
+        self._reads = ReadIndexQueue(random.randrange(1 << 62))
+        self._timer = ElectionTimer(settings, random, now, grant_after=grant_after)
         if configurations.voters(self.configuration) == (id,):
             self._timer.deadline = now  # No other member votes, so there is none to wait for.
 
@@ -180,7 +187,7 @@ class Raft:
             hard_state,
             stall_after=DISK_STALL_RATIO * settings.election_timeout_max,
         )
-        self._out = Effects()
+        self._out = RaftEffects()
 
     # Input and output.
 
@@ -188,11 +195,11 @@ class Raft:
         """Process a message of another member, or a report of the driver (sender: own id)."""
         self._now = max(self._now, now)
         match message:
-            case Persisted():
+            case BatchPersisted():
                 self._persisted(message.token)
-            case Applied():
+            case EntriesApplied():
                 self._applied(message.index)
-            case Unreachable():
+            case PeerUnreachable():
                 if self.leadership is not None:
                     self.leadership.replication.unreachable(message.node)
             case SnapshotSent():
@@ -215,7 +222,7 @@ class Raft:
         if was_late:
             self._note(notes.LateWake(late))
         self._wake_leader(late if was_late else 0.0)
-        if self.role is not Role.LEADER and self._now >= self._timer.deadline:
+        if self.role is not ElectionRole.LEADER and self._now >= self._timer.deadline:
             if was_late or not self._can_campaign():
                 self._timer.rearm(self._now)
                 if not was_late and not self._may_lead(self.id):
@@ -237,7 +244,7 @@ class Raft:
             due = min(due, self._reads.oldest + self._settings.election_timeout_max)
         return min(due, self._stall_deadline()) if self._writes.batches else due
 
-    def take(self) -> Effects:
+    def take(self) -> RaftEffects:
         """Return and clear the output of this turn."""
         if self.leadership is not None:
             self._start_read_round()
@@ -245,7 +252,7 @@ class Raft:
         state = HardState(self.term, self.vote, self.commit)
         persist = self._writes.hand_out(state, self.log, self._now)
         self._out.messages.extend(self._writes.hold(self.id))
-        effects, self._out = self._out, Effects()
+        effects, self._out = self._out, RaftEffects()
         effects.persist = persist
         effects.committed = self._apply_queue.hand_out(self.commit)
         return effects
@@ -265,19 +272,21 @@ class Raft:
         if self.leadership is not None:
             return self.leadership.propose(data, self._now)
         if leader_only or self.leader is None:
-            return Dropped("not_leader" if self.leader else "no_leader", self.leader)
+            return ProposalDropped("not_leader" if self.leader else "no_leader", self.leader)
         for commands in split_commands(data, APPEND_BYTES_MAX):
-            self._out.send(self.leader, Propose(self.term, commands))
-        return Forwarded(self.leader)
+            self._out.send(self.leader, ProposeRequest(self.term, commands))
+        return ProposalForwarded(self.leader)
 
-    def change(self, change: Change, now: float) -> Proposed | Dropped | Refused:
+    def change(
+        self, change: ConfigurationChange, now: float
+    ) -> ProposalAppended | ProposalDropped | ProposalRejected:
         """Change the configuration. Only the leader can do this, one change at a time.
 
         A change of several nodes uses a joint configuration, which the leader ends by itself.
         """
         self._now = max(self._now, now)
         if self.leadership is None:
-            return Dropped("not_leader" if self.leader else "no_leader", self.leader)
+            return ProposalDropped("not_leader" if self.leader else "no_leader", self.leader)
         outcome = self.leadership.change(
             change, self.configuration, applied=self._apply_queue.applied, now=self._now
         )
@@ -288,7 +297,7 @@ class Raft:
         """Request the index that must be applied before a linearizable read.
 
         The read then sees everything that was acknowledged before this call. The answer is in
-        `Effects.reads` or `Effects.dropped`, within the election timeout.
+        `RaftEffects.reads` or `RaftEffects.dropped`, within the election timeout.
 
         Args:
             context: Any number that no other open read of this member uses.
@@ -296,14 +305,14 @@ class Raft:
         """
         self._now = max(self._now, now)
         if self.leadership is not None:
-            if not self._reads.wait(Read(None, context)):
+            if not self._reads.wait(LinearizableRead(None, context)):
                 self._out.dropped.append(context)
             return
         number = None if self.leader is None else self._reads.ask(context, self._now)
         if self.leader is None or number is None:
             self._out.dropped.append(context)
             return
-        self._out.send(self.leader, ReadIndex(self.term, number))
+        self._out.send(self.leader, ReadIndexRequest(self.term, number))
 
     def transfer(self, to: NodeId, now: float) -> None:
         """Transfer the leadership to voter `to`, within E/2 or not at all.
@@ -319,13 +328,13 @@ class Raft:
     def forget_leader(self, now: float) -> None:
         """As a follower, forget the leader until its next message, so that pre-votes succeed."""
         self._now = max(self._now, now)
-        if self.role is Role.FOLLOWER:
+        if self.role is ElectionRole.FOLLOWER:
             self._set_leader(None)
 
     def campaign(self, now: float) -> None:
         """Start an election now if this member is allowed to."""
         self._now = max(self._now, now)
-        if self.role is not Role.LEADER and self._can_campaign():
+        if self.role is not ElectionRole.LEADER and self._can_campaign():
             self._start_election()
 
     def compact(self, mark: SnapshotMark, first: Index) -> None:
@@ -337,7 +346,7 @@ class Raft:
         """
         assert mark.index <= self._apply_queue.applied
         if self.log.compact(mark, first):
-            self._note(notes.Compacted(first))
+            self._note(notes.LogCompacted(first))
 
     @property
     def applied(self) -> Index:
@@ -351,7 +360,7 @@ class Raft:
 
     def hears_leader(self, now: float) -> bool:
         """Return whether this member leads, or has heard its leader within E/2."""
-        if self.role is Role.LEADER:
+        if self.role is ElectionRole.LEADER:
             return True
         return self.leader is not None and self._timer.hears_leader(now)
 
@@ -384,11 +393,13 @@ class Raft:
         assert self.term >= self._writes.handed.term
         assert self.term > 0 or not self.vote
         assert self.commit <= self.log.last_index
-        assert (self.role is Role.LEADER) == (self.leadership is not None)
-        assert (self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE)) == (self._ballot is not None)
-        assert self.role is not Role.PRE_CANDIDATE or self.leader is None
-        assert self.role is not Role.CANDIDATE or self.vote == self.id
-        assert (self.leader == self.id) == (self.role is Role.LEADER)
+        assert (self.role is ElectionRole.LEADER) == (self.leadership is not None)
+        assert (self.role in (ElectionRole.PRE_CANDIDATE, ElectionRole.CANDIDATE)) == (
+            self._ballot is not None
+        )
+        assert self.role is not ElectionRole.PRE_CANDIDATE or self.leader is None
+        assert self.role is not ElectionRole.CANDIDATE or self.vote == self.id
+        assert (self.leader == self.id) == (self.role is ElectionRole.LEADER)
         if self.leadership is not None:
             self.leadership.check(self.configuration)
         assert all(node != self.id for node, _ in self._out.messages)
@@ -401,19 +412,19 @@ class Raft:
     def _step(self, message: Message, sender: NodeId) -> None:
         # Requests to the leader are valid whatever the sender's term.
         match message:
-            case Propose():
+            case ProposeRequest():
                 if self.leadership is not None and self._is_member(sender):
                     self.leadership.propose(message.data, self._now)
                 return
-            case ReadIndex():
+            case ReadIndexRequest():
                 if self.leadership is not None and self._is_member(sender):
-                    self._reads.wait(Read(sender, message.context))
+                    self._reads.wait(LinearizableRead(sender, message.context))
                 return
             case TransferLeader():
                 if self.leadership is not None and self._is_member(sender):
                     self._start_transfer(self.leadership, message.to)
                 return
-            case PreVote() | Vote() if self._timer.ignores_votes(
+            case PreVoteRequest() | VoteRequest() if self._timer.ignores_votes(
                 message,
                 term=self.term,
                 role=self.role,
@@ -460,7 +471,10 @@ class Raft:
         unknown nodes, but only while it hears no leader. For all other messages the sender must be
         a member.
         """
-        if isinstance(message, Append | Heartbeat | Snapshot | PreVote | Vote):
+        if isinstance(
+            message,
+            AppendRequest | HeartbeatRequest | InstallSnapshot | PreVoteRequest | VoteRequest,
+        ):
             return self.hears_leader(self._now) and not self._is_voter(sender)
         return not self._is_member(sender)
 
@@ -472,9 +486,9 @@ class Raft:
         cannot follow, and a member that is far behind still catches up.
         """
         match message:
-            case PreVote():
+            case PreVoteRequest():
                 pass
-            case PreVoteAnswer(granted=True):
+            case PreVoteResponse(granted=True):
                 pass
             case _ if message.term > max(TERM_MAX, self.term + TERM_LEAP):
                 if self._now < self._next_leap:
@@ -483,7 +497,7 @@ class Raft:
                 term = min(message.term, Term(max(TERM_MAX, self.term + LEAP)))
                 self._become_follower(term, None, "higher_term")
                 return term == message.term
-            case Append() | Heartbeat() | Snapshot():
+            case AppendRequest() | HeartbeatRequest() | InstallSnapshot():
                 self._become_follower(message.term, sender, "higher_term")
             case _:
                 self._become_follower(message.term, None, "higher_term")
@@ -492,40 +506,40 @@ class Raft:
     def _answer_lower_term(self, message: Message, sender: NodeId) -> None:
         """Answer a message of a lower term if its sender must learn the current term from it."""
         match message:
-            case PreVote():
-                refused = PreVoteAnswer(self.term, False, *commit_position(self.log, self.commit))
+            case PreVoteRequest():
+                refused = PreVoteResponse(self.term, False, *commit_position(self.log, self.commit))
                 self._writes.promise(sender, refused)
-            case Append() | Heartbeat():
-                self._writes.promise(sender, AppendAnswer(self.term, Index(0)))
+            case AppendRequest() | HeartbeatRequest():
+                self._writes.promise(sender, AppendResponse(self.term, Index(0)))
 
     def _dispatch(self, message: Message, sender: NodeId) -> None:
         match message:
-            case PreVote() | Vote():
+            case PreVoteRequest() | VoteRequest():
                 self._receive_vote_request(message, sender)
-            case PreVoteAnswer() | VoteAnswer():
+            case PreVoteResponse() | VoteResponse():
                 self._receive_vote_answer(message, sender)
-            case Append():
+            case AppendRequest():
                 if self._accept_leader(sender):
                     self._receive_append(message, sender)
-            case Heartbeat():
+            case HeartbeatRequest():
                 if self._accept_leader(sender):
                     self._commit_from_heartbeat(message.commit, sender)
-                    self._out.send(sender, HeartbeatAnswer(self.term, message.round))
-            case Snapshot():
+                    self._out.send(sender, HeartbeatResponse(self.term, message.round))
+            case InstallSnapshot():
                 if self._accept_leader(sender):
                     self._receive_snapshot(message.mark, sender)
-            case AppendAnswer():
+            case AppendResponse():
                 self._receive_append_answer(message, sender)
-            case HeartbeatAnswer():
+            case HeartbeatResponse():
                 if self.leadership is not None and self._is_member(sender):
                     self.leadership.replication.heartbeat_answered(sender)
                     self._reads.echo(sender, message.round)
                     self._confirm_reads()
             case TimeoutNow():
                 may_ask = self._is_voter(sender) if self.leader is None else sender == self.leader
-                if may_ask and self.role is Role.FOLLOWER and self._can_campaign():
+                if may_ask and self.role is ElectionRole.FOLLOWER and self._can_campaign():
                     self._become_candidate(force=True)
-            case ReadIndexAnswer():
+            case ReadIndexResponse():
                 is_valid = sender == self.leader
                 context = self._reads.answered(message.context) if is_valid else None
                 if context is not None:
@@ -539,18 +553,18 @@ class Raft:
         if self.leadership is not None:
             self._note(notes.SteppedDown(self.term, reason))
         self._set_term(term)
-        self._set_role(Role.FOLLOWER)
+        self._set_role(ElectionRole.FOLLOWER)
         if leader is not None:
             self._timer.contact = self._now
         self._set_leader(leader)
         self._note(notes.BecameFollower(term, leader))
 
     def _start_election(self) -> None:
-        self._set_role(Role.PRE_CANDIDATE)
+        self._set_role(ElectionRole.PRE_CANDIDATE)
         # Other pre-candidates get a vote only if this member has no leader.
         self._set_leader(None)
         self._note(notes.BecamePreCandidate(self.term))
-        self._ballot = Ballot(Term(self.term + 1), is_pre_vote=True)
+        self._ballot = VoteTally(Term(self.term + 1), is_pre_vote=True)
         request = self._ballot.request(self.log, self.commit)
         for voter in self._other_voters():
             self._out.send(voter, request)
@@ -559,19 +573,19 @@ class Raft:
     def _become_candidate(self, *, force: bool) -> None:
         self._set_term(Term(self.term + 1))
         self.vote = self.id
-        self._set_role(Role.CANDIDATE)
+        self._set_role(ElectionRole.CANDIDATE)
         self._set_leader(None)
         self._note(notes.BecameCandidate(self.term))
-        self._ballot = Ballot(self.term, is_pre_vote=False)
+        self._ballot = VoteTally(self.term, is_pre_vote=False)
         # The candidate's own vote counts once it is durable. No other vote is requested before
         # that.
-        self._writes.promise(self.id, VoteAnswer(self.term, granted=True))
+        self._writes.promise(self.id, VoteResponse(self.term, granted=True))
         request = self._ballot.request(self.log, self.commit, force=force)
         for voter in self._other_voters():
             self._writes.promise(voter, request)
 
     def _become_leader(self) -> None:
-        self._set_role(Role.LEADER)
+        self._set_role(ElectionRole.LEADER)
         # Start with the committed configuration, so that members removed by a later one learn
         # of it.
         committed, *_ = self.log.configurations(self.commit)
@@ -595,7 +609,7 @@ class Raft:
             self.term, self.vote = term, NO_VOTE
             self._note(notes.TermChanged(term))
 
-    def _set_role(self, role: Role) -> None:
+    def _set_role(self, role: ElectionRole) -> None:
         self.role = role
         self._ballot = None
         self.leadership = None
@@ -613,11 +627,11 @@ class Raft:
 
         Return False if this member is the leader itself, or hears another one of this term.
         """
-        if self.role is Role.LEADER:
+        if self.role is ElectionRole.LEADER:
             return False
         if self.leader not in (None, sender) and self.hears_leader(self._now):
             return False
-        if self.role is not Role.FOLLOWER:
+        if self.role is not ElectionRole.FOLLOWER:
             self._become_follower(self.term, sender, "")
         if sender != self.leader:
             self._set_leader(sender)
@@ -633,10 +647,10 @@ class Raft:
             and not self._writes.is_stalled(self._now)
         )
 
-    def _receive_vote_request(self, request: PreVote | Vote, sender: NodeId) -> None:
+    def _receive_vote_request(self, request: PreVoteRequest | VoteRequest, sender: NodeId) -> None:
         self._commit_if_matching(request.commit, request.commit_term, sender)
         state = HardState(self.term, self.vote, self.commit)
-        answer = answer_to(
+        answer = vote_response(
             request,
             sender,
             state,
@@ -644,13 +658,13 @@ class Raft:
             log=self.log,
             sync_time=self._writes.sync_time,
         )
-        if answer.granted and isinstance(answer, VoteAnswer):
+        if answer.granted and isinstance(answer, VoteResponse):
             self.vote = sender
             self._timer.vote_granted(self._now)
             self._note(notes.VoteGranted(self.term, sender))
         self._writes.promise(sender, answer)
 
-    def _receive_vote_answer(self, answer: PreVoteAnswer | VoteAnswer, sender: NodeId) -> None:
+    def _receive_vote_answer(self, answer: PreVoteResponse | VoteResponse, sender: NodeId) -> None:
         if not answer.granted:
             self._commit_if_matching(answer.commit, answer.commit_term, sender)
         if self._ballot is not None and self._ballot.matches(answer):
@@ -662,17 +676,17 @@ class Raft:
         assert ballot is not None
         ballot.record(voter, granted)
         outcome = ballot.outcome(self.configuration)
-        if outcome is Outcome.WON:
+        if outcome is VoteResult.WON:
             self._voters_sync_time = ballot.sync_time
             self._adapt_timeout()
         match outcome:
-            case Outcome.WON if ballot.is_pre_vote:
+            case VoteResult.WON if ballot.is_pre_vote:
                 self._become_candidate(force=False)
-            case Outcome.WON:
+            case VoteResult.WON:
                 self._become_leader()
-            case Outcome.LOST:
+            case VoteResult.LOST:
                 self._become_follower(self.term, None, "")
-            case Outcome.PENDING:
+            case VoteResult.PENDING:
                 pass
 
     def _other_voters(self) -> list[NodeId]:
@@ -683,7 +697,7 @@ class Raft:
 
         A removed member thus learns that its removal is committed, and stops campaigning.
         """
-        if self.role is Role.LEADER or not term or self.log.term(commit) != term:
+        if self.role is ElectionRole.LEADER or not term or self.log.term(commit) != term:
             return
         if not self._may_lead(sender):
             return
@@ -693,13 +707,13 @@ class Raft:
 
     # As follower.
 
-    def _receive_append(self, message: Append, sender: NodeId) -> None:
+    def _receive_append(self, message: AppendRequest, sender: NodeId) -> None:
         last_time = self.log.last_time
         if any(is_leap(entry.time, last_time, LOG_TIME_LEAP) for entry in message.entries):
             return
         answer, cut = handle_append(self.log, message, self.commit)
         if cut is not None:
-            self._note(notes.Conflict(cut))
+            self._note(notes.LogTruncated(cut))
         self._adopt_configuration()
         commit = self.commit
         if not answer.reject and self._may_lead(sender):
@@ -720,7 +734,7 @@ class Raft:
                 self._commit_to(mark.index)
             else:
                 self._restore(mark)
-        self._writes.promise(sender, AppendAnswer(self.term, self.commit))
+        self._writes.promise(sender, AppendResponse(self.term, self.commit))
 
     def _restore(self, mark: SnapshotMark) -> None:
         self.log.restore(mark)
@@ -730,7 +744,7 @@ class Raft:
 
     # As leader.
 
-    def _receive_append_answer(self, answer: AppendAnswer, sender: NodeId) -> None:
+    def _receive_append_answer(self, answer: AppendResponse, sender: NodeId) -> None:
         leadership = self.leadership
         if leadership is None:
             return
@@ -801,7 +815,9 @@ class Raft:
                 if read.requester is None:
                     self._out.reads.append(ReadReady(read.context, index))
                 else:
-                    self._out.send(read.requester, ReadIndexAnswer(self.term, read.context, index))
+                    self._out.send(
+                        read.requester, ReadIndexResponse(self.term, read.context, index)
+                    )
 
     # Committing and applying.
 
@@ -809,7 +825,7 @@ class Raft:
         if index > self.commit:
             assert index <= self.log.last_index
             self.commit = index
-            self._note(notes.Committed(index, self.term))
+            self._note(notes.CommitAdvanced(index, self.term))
 
     def _applied(self, index: Index) -> None:
         if index <= self._apply_queue.applied:
@@ -849,7 +865,7 @@ class Raft:
 
     # Durability.
 
-    def _persisted(self, token: Token) -> None:
+    def _persisted(self, token: PersistToken) -> None:
         for batch in self._writes.persisted(token, self._now):
             if batch.snapshot:
                 self._restored(batch.snapshot)
@@ -906,7 +922,7 @@ class Raft:
         if is_new:
             self._writes.stall_reported = True
             since = self._writes.oldest
-            self._note(notes.Stalled(since, self._now - since))
+            self._note(notes.DiskStalled(since, self._now - since))
         leadership = self.leadership
         if leadership is None or not self._other_voters():
             return

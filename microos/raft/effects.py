@@ -5,11 +5,18 @@ from typing import TypeAlias
 import msgspec
 
 from microos._base.types import Index, NodeId, Term
-from microos.raft.entry import Applied, Entry, Persist, Persisted, SnapshotSent, Unreachable
+from microos.raft.entry import (
+    BatchPersisted,
+    EntriesApplied,
+    PeerUnreachable,
+    PersistBatch,
+    RaftEntry,
+    SnapshotSent,
+)
 from microos.raft.messages import Message
 from microos.raft.notes import Note
 
-Event: TypeAlias = Message | Persisted | Applied | Unreachable | SnapshotSent
+Event: TypeAlias = Message | BatchPersisted | EntriesApplied | PeerUnreachable | SnapshotSent
 """Input of `Raft.receive`: a message of another member, or a report of the driver."""
 
 
@@ -20,15 +27,15 @@ class ReadReady(msgspec.Struct, frozen=True, gc=False):
     index: Index
 
 
-class Effects(msgspec.Struct):
+class RaftEffects(msgspec.Struct):
     """The output of one turn. No message here depends on the `persist` of the same turn."""
 
-    persist: Persist | None = None
-    """Write this to storage, in the order of the turns. Report `Persisted` when it is durable."""
+    persist: PersistBatch | None = None
+    """Write this to storage, in the order of the turns. Report `BatchPersisted` when it is durable."""
     messages: list[tuple[NodeId, Message]] = []
     """Send these at once."""
-    committed: tuple[Entry, ...] = ()
-    """Apply these in order, then report `Applied`. All of them are durable on this member."""
+    committed: tuple[RaftEntry, ...] = ()
+    """Apply these in order, then report `EntriesApplied`. All of them are durable on this member."""
     reads: list[ReadReady] = []
     dropped: list[int] = []
     """Contexts of reads that will get no answer. Repeat the read under a new context."""
@@ -45,7 +52,7 @@ class Effects(msgspec.Struct):
 #     change ─── on the leader ───▶ Proposed │ Dropped │ Refused
 
 
-class Proposed(msgspec.Struct, frozen=True, gc=False):
+class ProposalAppended(msgspec.Struct, frozen=True, gc=False):
     """The leader's log has the entries at `first..last`.
 
     They are committed if the entries applied at these indexes are of `term`.
@@ -56,13 +63,13 @@ class Proposed(msgspec.Struct, frozen=True, gc=False):
     last: Index
 
 
-class Forwarded(msgspec.Struct, frozen=True, gc=False):
+class ProposalForwarded(msgspec.Struct, frozen=True, gc=False):
     """The commands were sent to the leader. Their arrival is not confirmed."""
 
     leader: NodeId
 
 
-class Dropped(msgspec.Struct, frozen=True, gc=False):
+class ProposalDropped(msgspec.Struct, frozen=True, gc=False):
     """The request had no effect. Retry it, at `leader` if one is known."""
 
     reason: str
@@ -70,11 +77,11 @@ class Dropped(msgspec.Struct, frozen=True, gc=False):
     leader: NodeId | None
 
 
-class Refused(msgspec.Struct, frozen=True, gc=False):
+class ProposalRejected(msgspec.Struct, frozen=True, gc=False):
     """The configuration cannot be changed in this way now."""
 
     reason: str
     """`pending` (an earlier change is not applied yet), or a result of `configuration.refusal`."""
 
 
-Proposal: TypeAlias = Proposed | Forwarded | Dropped
+Proposal: TypeAlias = ProposalAppended | ProposalForwarded | ProposalDropped

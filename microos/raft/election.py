@@ -25,9 +25,9 @@ from enum import Enum
 from microos._base.backoff import jittered
 from microos._base.types import Index, NodeId, RandomSource, Term
 from microos.raft.entry import Configuration, HardState
-from microos.raft.log import Log
-from microos.raft.messages import PreVote, PreVoteAnswer, Vote, VoteAnswer
-from microos.raft.quorum import Outcome, joint_outcome
+from microos.raft.log import RaftLog
+from microos.raft.messages import PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse
+from microos.raft.quorum import VoteResult, joint_vote_result
 from microos.settings import RaftSettings
 
 SYNCS_PER_TIMEOUT = 8
@@ -37,7 +37,7 @@ EXTENSION_MAX = 8
 """Upper limit for the extension of E, so that a cluster elects soon after its disks recover."""
 
 
-class Role(Enum):
+class ElectionRole(Enum):
     """The role of a member in its term."""
 
     FOLLOWER = "follower"
@@ -67,7 +67,7 @@ def timeout_for(configured: float, sync_time: int) -> float:
     return timeout
 
 
-class Timer:
+class ElectionTimer:
     """The election timer of a member, and the leader lease that it respects."""
 
     def __init__(
@@ -116,10 +116,10 @@ class Timer:
 
     def ignores_votes(
         self,
-        request: PreVote | Vote,
+        request: PreVoteRequest | VoteRequest,
         *,
         term: Term,
-        role: Role,
+        role: ElectionRole,
         leader: NodeId | None,
         stalled: bool,
         now: float,
@@ -138,51 +138,51 @@ class Timer:
             stalled: Whether the disk is stalled.
             now: Own clock [s].
         """
-        if isinstance(request, Vote) and request.force:
+        if isinstance(request, VoteRequest) and request.force:
             return False
-        in_lease = leader is not None and (role is Role.LEADER or self.hears_leader(now))
+        in_lease = leader is not None and (role is ElectionRole.LEADER or self.hears_leader(now))
         held = in_lease and request.term > term
         return held or now < self._grant_after or stalled
 
 
-def answer_to(
-    request: PreVote | Vote,
+def vote_response(
+    request: PreVoteRequest | VoteRequest,
     sender: NodeId,
     state: HardState,
     *,
     leader: NodeId | None,
-    log: Log,
+    log: RaftLog,
     sync_time: int,
-) -> PreVoteAnswer | VoteAnswer:
+) -> PreVoteResponse | VoteResponse:
     """Return the answer to a vote request.
 
     The candidate's log must be at least as up-to-date as this one. Therefore every leader has all
     committed entries (§3.6.1). A pre-vote for a later term is not binding, so a vote in the current
-    term does not prevent it. The caller must record a granted `VoteAnswer` as its vote.
+    term does not prevent it. The caller must record a granted `VoteResponse` as its vote.
 
     Args:
-        request: Its term is that of `state` or, in a `PreVote`, higher.
+        request: Its term is that of `state` or, in a `PreVoteRequest`, higher.
         sender: The candidate.
         state: Own term, vote and commit index, durable or not.
         leader: Leader of this term, if known.
         log: Own log.
         sync_time: How long it takes to make a vote durable on this member [µs].
     """
-    is_pre_vote = isinstance(request, PreVote)
+    is_pre_vote = isinstance(request, PreVoteRequest)
     is_free = state.vote == sender or (not state.vote and leader is None)
     is_ahead = is_pre_vote and request.term > state.term
-    kind = PreVoteAnswer if is_pre_vote else VoteAnswer
+    kind = PreVoteResponse if is_pre_vote else VoteResponse
     if (is_free or is_ahead) and log.is_at_least(request.last_index, request.last_term):
         return kind(request.term, granted=True, sync_time=sync_time)
     return kind(state.term, False, *commit_position(log, state.commit))
 
 
-def commit_position(log: Log, commit: Index) -> tuple[Index, Term]:
+def commit_position(log: RaftLog, commit: Index) -> tuple[Index, Term]:
     """Return the commit index and its term, as sent with vote requests and refusals."""
     return commit, log.term(commit) or Term(0)
 
 
-class Ballot:
+class VoteTally:
     """The votes in one running election or pre-vote."""
 
     def __init__(self, term: Term, *, is_pre_vote: bool) -> None:
@@ -193,7 +193,9 @@ class Ballot:
         self.sync_time = 0
         """The longest sync time among the voters that granted their vote [µs]."""
 
-    def request(self, log: Log, commit: Index, *, force: bool = False) -> PreVote | Vote:
+    def request(
+        self, log: RaftLog, commit: Index, *, force: bool = False
+    ) -> PreVoteRequest | VoteRequest:
         """Return the vote request for the other voters.
 
         Args:
@@ -202,12 +204,16 @@ class Ballot:
             force: The leader requested this election. Not for a pre-vote.
         """
         if self.is_pre_vote:
-            return PreVote(self.term, log.last_index, log.last_term, *commit_position(log, commit))
-        return Vote(self.term, log.last_index, log.last_term, *commit_position(log, commit), force)
+            return PreVoteRequest(
+                self.term, log.last_index, log.last_term, *commit_position(log, commit)
+            )
+        return VoteRequest(
+            self.term, log.last_index, log.last_term, *commit_position(log, commit), force
+        )
 
-    def matches(self, answer: PreVoteAnswer | VoteAnswer) -> bool:
+    def matches(self, answer: PreVoteResponse | VoteResponse) -> bool:
         """Return whether `answer` belongs to this election."""
-        if self.is_pre_vote != isinstance(answer, PreVoteAnswer):
+        if self.is_pre_vote != isinstance(answer, PreVoteResponse):
             return False
         # A granted pre-vote carries the requested term. A grant for an earlier term does not
         # count.
@@ -217,5 +223,5 @@ class Ballot:
         """Count the first answer of `voter`. Repeated answers have no effect."""
         self.votes.setdefault(voter, granted)
 
-    def outcome(self, configuration: Configuration) -> Outcome:
-        return joint_outcome(configuration, self.votes)
+    def outcome(self, configuration: Configuration) -> VoteResult:
+        return joint_vote_result(configuration, self.votes)

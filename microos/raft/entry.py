@@ -14,7 +14,7 @@ from microos._base.codec import Decoder
 from microos._base.types import Index, NodeId, Term
 
 
-class Kind(IntEnum):
+class EntryKind(IntEnum):
     """The type of an entry's data."""
 
     COMMAND = 0
@@ -22,7 +22,7 @@ class Kind(IntEnum):
     EMPTY = 2
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RaftEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One entry of the replicated log."""
 
     term: Term
@@ -31,10 +31,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Log time [µs]: the cluster's own clock. Leaders set it, and it never decreases."""
     kind: int
     data: bytes
-    """An encoded `Command` or `Configuration`, or nothing."""
+    """An encoded `LogCommand` or `Configuration`, or nothing."""
 
 
-class Command(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LogCommand(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A command for one state machine, with its place in a client session (dissertation §6.3)."""
 
     machine: int
@@ -66,7 +66,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         return tuple(sorted({*self.voters, *self.outgoing, *self.learners, *self.learners_next}))
 
 
-class Change(msgspec.Struct, frozen=True, array_like=True):
+class ConfigurationChange(msgspec.Struct, frozen=True, array_like=True):
     """A requested change of the configuration. More than one node makes it a joint change."""
 
     add_voters: tuple[NodeId, ...] = ()
@@ -93,43 +93,43 @@ class SnapshotMark(msgspec.Struct, frozen=True, array_like=True):
     """Log time of the last covered entry [µs]."""
 
 
-class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class PersistToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Identifies one batch for storage. Numbers increase by one."""
 
     number: int
     term: Term
 
 
-class Persist(msgspec.Struct, frozen=True):
+class PersistBatch(msgspec.Struct, frozen=True):
     """One batch for storage. Batches are written in the order in which the core returns them."""
 
-    token: Token
-    entries: tuple[Entry, ...]
+    token: PersistToken
+    entries: tuple[RaftEntry, ...]
     """Entries to append. They replace everything in the stored log from their first index on."""
     hard_state: HardState | None
     snapshot: SnapshotMark | None
     """A received snapshot that replaces the log and the state.
 
-    Report the batch as `Persisted` once the state machines are restored.
+    Report the batch as `BatchPersisted` once the state machines are restored.
     """
 
 
 # Reports of the driver. It passes them to `Raft.receive`, like messages.
 
 
-class Persisted(msgspec.Struct, frozen=True, gc=False):
+class BatchPersisted(msgspec.Struct, frozen=True, gc=False):
     """The batch is durable. Reported once per token, in order."""
 
-    token: Token
+    token: PersistToken
 
 
-class Applied(msgspec.Struct, frozen=True, gc=False):
+class EntriesApplied(msgspec.Struct, frozen=True, gc=False):
     """The state machines have applied the entries up to `index`."""
 
     index: Index
 
 
-class Unreachable(msgspec.Struct, frozen=True, gc=False):
+class PeerUnreachable(msgspec.Struct, frozen=True, gc=False):
     """A message to this node could not be sent."""
 
     node: NodeId
@@ -142,7 +142,7 @@ class SnapshotSent(msgspec.Struct, frozen=True, gc=False):
     ok: bool
 
 
-class Stamp(msgspec.Struct, frozen=True, gc=False):
+class CommandStamp(msgspec.Struct, frozen=True, gc=False):
     """The position of a command in the log. `apply` may depend on nothing else but the command."""
 
     epoch: int
@@ -153,5 +153,5 @@ class Stamp(msgspec.Struct, frozen=True, gc=False):
     """Log time [µs]."""
 
 
-decode_command: Decoder[Command] = Decoder(Command)
+decode_command: Decoder[LogCommand] = Decoder(LogCommand)
 decode_configuration: Decoder[Configuration] = Decoder(Configuration)

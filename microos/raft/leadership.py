@@ -16,12 +16,12 @@ from collections.abc import Callable, Sequence
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.raft import configuration as configurations
-from microos.raft.effects import Dropped, Proposed, Refused
-from microos.raft.entry import Change, Configuration, Entry, Kind
-from microos.raft.log import Log
-from microos.raft.messages import Heartbeat
+from microos.raft.effects import ProposalAppended, ProposalDropped, ProposalRejected
+from microos.raft.entry import Configuration, ConfigurationChange, EntryKind, RaftEntry
+from microos.raft.log import RaftLog
+from microos.raft.messages import HeartbeatRequest
 from microos.raft.notes import Note
-from microos.raft.replication import Replication
+from microos.raft.replication import LogReplication
 from microos.settings import RaftSettings
 
 
@@ -31,7 +31,7 @@ class Leadership:
     def __init__(
         self,
         id: NodeId,
-        log: Log,
+        log: RaftLog,
         configuration: Configuration,
         *,
         term: Term,
@@ -45,7 +45,7 @@ class Leadership:
         self._settings = settings
         self._elected_at = now
         self._start_time = log.latest_time()
-        self.replication = Replication(
+        self.replication = LogReplication(
             id, log, configuration, term=term, settings=settings, note=note
         )
         self.heartbeat_deadline = now + settings.heartbeat_interval
@@ -64,24 +64,29 @@ class Leadership:
         change might not overlap the majority for an earlier leader's change (Ongaro, raft-dev, 10
         July 2015).
         """
-        self.pending_change = self._append(Kind.EMPTY, [b""], now).last
+        self.pending_change = self._append(EntryKind.EMPTY, [b""], now).last
 
-    def propose(self, data: Sequence[bytes], now: float) -> Proposed | Dropped:
+    def propose(self, data: Sequence[bytes], now: float) -> ProposalAppended | ProposalDropped:
         """Append commands, unless too many bytes are uncommitted or a transfer is in progress."""
         if self.transferee is not None:
-            return Dropped("transfer", self.transferee)
+            return ProposalDropped("transfer", self.transferee)
         size = sum(map(len, data))
         # The first batch is always accepted. Otherwise a batch above the limit would be refused
         # forever.
         if self.uncommitted_bytes and (
             self.uncommitted_bytes + size > self._settings.uncommitted_bytes_max
         ):
-            return Dropped("uncommitted", self._id)
-        return self._append(Kind.COMMAND, data, now)
+            return ProposalDropped("uncommitted", self._id)
+        return self._append(EntryKind.COMMAND, data, now)
 
     def change(
-        self, change: Change, configuration: Configuration, *, applied: Index, now: float
-    ) -> Proposed | Dropped | Refused:
+        self,
+        change: ConfigurationChange,
+        configuration: Configuration,
+        *,
+        applied: Index,
+        now: float,
+    ) -> ProposalAppended | ProposalDropped | ProposalRejected:
         """Append the first configuration on the way to `change`, unless a change is in progress.
 
         Args:
@@ -91,12 +96,12 @@ class Leadership:
             now: Own clock [s].
         """
         if self.transferee is not None:
-            return Dropped("transfer", self.transferee)
+            return ProposalDropped("transfer", self.transferee)
         if applied < self.pending_change:
-            return Refused("pending")
-        refusal = configurations.refusal(configuration, change)
+            return ProposalRejected("pending")
+        refusal = configurations.rejection_reason(configuration, change)
         if refusal:
-            return Refused(refusal)
+            return ProposalRejected(refusal)
         return self._append_configuration(configurations.apply_change(configuration, change), now)
 
     def leave_joint(self, configuration: Configuration, *, applied: Index, now: float) -> None:
@@ -104,22 +109,22 @@ class Leadership:
         if configuration.outgoing and applied >= self.pending_change:
             self._append_configuration(configurations.leave_joint(configuration), now)
 
-    def _append_configuration(self, configuration: Configuration, now: float) -> Proposed:
+    def _append_configuration(self, configuration: Configuration, now: float) -> ProposalAppended:
         self.pending_change = Index(self._log.last_index + 1)
-        return self._append(Kind.CONFIGURATION, [encode(configuration)], now)
+        return self._append(EntryKind.CONFIGURATION, [encode(configuration)], now)
 
-    def _append(self, kind: Kind, data: Sequence[bytes], now: float) -> Proposed:
+    def _append(self, kind: EntryKind, data: Sequence[bytes], now: float) -> ProposalAppended:
         time = max(self._log_time(now), self._log.last_time)
         first = Index(self._log.last_index + 1)
         self._log.append(
             [
-                Entry(self._term, Index(first + offset), time, int(kind), body)
+                RaftEntry(self._term, Index(first + offset), time, int(kind), body)
                 for offset, body in enumerate(data)
             ]
         )
         self.uncommitted_bytes += sum(map(len, data))
         self.replication.schedule_all()
-        return Proposed(self._term, first, self._log.last_index)
+        return ProposalAppended(self._term, first, self._log.last_index)
 
     def _log_time(self, now: float) -> int:
         """Return the current log time [µs], which advances with the leader's clock."""
@@ -127,7 +132,9 @@ class Leadership:
 
     # Heartbeats and the quorum check.
 
-    def heartbeats(self, commit: Index, round: int, now: float) -> list[tuple[NodeId, Heartbeat]]:
+    def heartbeats(
+        self, commit: Index, round: int, now: float
+    ) -> list[tuple[NodeId, HeartbeatRequest]]:
         """Return a heartbeat for each other member, and schedule the next ones.
 
         Args:
@@ -139,7 +146,7 @@ class Leadership:
         return [
             # Beyond its acknowledged index a follower may have entries that differ from the
             # leader's.
-            (node, Heartbeat(self._term, min(progress.match, commit), round))
+            (node, HeartbeatRequest(self._term, min(progress.match, commit), round))
             for node, progress in self.replication.progress.items()
             if node != self._id
         ]

@@ -26,18 +26,24 @@ from bisect import bisect_right
 from collections.abc import Sequence
 
 from microos._base.types import Index, Term
-from microos.raft.entry import Configuration, Entry, Kind, SnapshotMark, decode_configuration
+from microos.raft.entry import (
+    Configuration,
+    EntryKind,
+    RaftEntry,
+    SnapshotMark,
+    decode_configuration,
+)
 
 ENTRY_OVERHEAD = 32
 """Bytes counted for each entry in addition to its data; about what it takes in memory."""
 
 
-class Log:
+class RaftLog:
     """The entries from the snapshot to the end of the log."""
 
     def __init__(
         self,
-        entries: Sequence[Entry] = (),
+        entries: Sequence[RaftEntry] = (),
         mark: SnapshotMark | None = None,
         configuration: Configuration = Configuration(),  # noqa: B008  # Frozen.
     ) -> None:
@@ -66,7 +72,7 @@ class Log:
         self.mark = mark
         self.pending: SnapshotMark | None = None
         self._offset, self._offset_term, self._offset_time = before
-        self._entries: list[Entry] = []
+        self._entries: list[RaftEntry] = []
         self._configurations = [(mark.index, mark.configuration) if mark else (0, configuration)]
         """(index, configuration), oldest first. The first one is committed."""
         self._extend(kept)
@@ -124,7 +130,7 @@ class Log:
 
     def slice(
         self, low: Index, high: Index, *, bytes_max: int = 1 << 62, count_max: int = 1 << 62
-    ) -> tuple[Entry, ...]:
+    ) -> tuple[RaftEntry, ...]:
         """Return the entries `low..high`, both included, up to the limits but at least one.
 
         Cost:
@@ -132,11 +138,11 @@ class Log:
         """
         assert self._offset < low
         assert high <= self.last_index
-        selected: list[Entry] = []
+        selected: list[RaftEntry] = []
         size = 0
         for position in range(low - self._offset - 1, high - self._offset):
             entry = self._entries[position]
-            size += size_of(entry)
+            size += entry_size(entry)
             if selected and (size > bytes_max or len(selected) >= count_max):
                 break
             selected.append(entry)
@@ -153,7 +159,7 @@ class Log:
         """
         first = index + 1
         while first - 1 > self._offset:
-            bytes_max -= size_of(self._entries[first - self._offset - 2])
+            bytes_max -= entry_size(self._entries[first - self._offset - 2])
             if bytes_max < 0:
                 break
             first -= 1
@@ -186,11 +192,11 @@ class Log:
 
     # Changes.
 
-    def append(self, entries: Sequence[Entry]) -> None:
+    def append(self, entries: Sequence[RaftEntry]) -> None:
         """Append entries, as leader."""
         self._extend(entries)
 
-    def merge(self, entries: Sequence[Entry], commit: Index) -> Index | None:
+    def merge(self, entries: Sequence[RaftEntry], commit: Index) -> Index | None:
         """Take over the leader's entries, as follower.
 
         The log is truncated only at a real conflict. Otherwise a late or repeated message would
@@ -245,7 +251,7 @@ class Log:
 
     # Storage.
 
-    def hand_out(self) -> tuple[tuple[Entry, ...], SnapshotMark | None]:
+    def hand_out(self) -> tuple[tuple[RaftEntry, ...], SnapshotMark | None]:
         """Return the entries and the snapshot that storage lacks, and mark them as handed out."""
         entries = tuple(self._entries[self.handed - self._offset :])
         snapshot = None if self._pending_handed else self.pending
@@ -278,13 +284,13 @@ class Log:
             assert self._entries[0].index == self._offset + 1
             assert self._entries[-1].index == self.last_index
 
-    def _extend(self, entries: Sequence[Entry]) -> None:
+    def _extend(self, entries: Sequence[RaftEntry]) -> None:
         term, index = self.last_term, self.last_index
         for entry in entries:
             assert entry.index == index + 1, "a log has no gaps"
             assert entry.term >= max(term, 1), "terms never decrease along a log"
             term, index = entry.term, entry.index
-            if entry.kind == Kind.CONFIGURATION and index > self._configurations[-1][0]:
+            if entry.kind == EntryKind.CONFIGURATION and index > self._configurations[-1][0]:
                 self._configurations.append((index, decode_configuration(entry.data)))
         self._entries.extend(entries)
 
@@ -297,6 +303,6 @@ class Log:
         return index
 
 
-def size_of(entry: Entry) -> int:
+def entry_size(entry: RaftEntry) -> int:
     """Return the size of `entry` as counted by all byte limits."""
     return len(entry.data) + ENTRY_OVERHEAD

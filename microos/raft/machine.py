@@ -2,7 +2,7 @@
 
 `apply` is deterministic and never raises. It depends only on its arguments and on the
 commands applied before: not on a clock, the order of a set or the environment. An
-invalid command returns `Refused`. An exception stops the node, because a stopped
+invalid command returns `CommandRejected`. An exception stops the node, because a stopped
 replica is better than a divergent one.
 """
 
@@ -15,14 +15,14 @@ from microos._base.codec import Decoder, encode
 from microos._base.exceptions import error_from_name, public_error_name
 from microos._base.types import NodeId, SessionId
 from microos.errors import MicroosError, RemoteProtocolError
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 
 C = TypeVar("C")
 R = TypeVar("R")
 S = TypeVar("S")
 
 
-class Refused(msgspec.Struct, frozen=True, array_like=True, tag=0):
+class CommandRejected(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """The result of a command that a state machine rejects."""
 
     error: str
@@ -35,23 +35,23 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=0):
         return error_from_name(self.error, self.message, self.reason)
 
 
-def refused(error: str, reason: str, message: str) -> bytes:
-    """Return an encoded `Refused`."""
-    return encode(Refused(error, reason, message))
+def rejected(error: str, reason: str, message: str) -> bytes:
+    """Return an encoded `CommandRejected`."""
+    return encode(CommandRejected(error, reason, message))
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class CommandOutcome(msgspec.Struct, frozen=True):
     """The result and the events of one command."""
 
     result: bytes
-    """MessagePack of the state machine's own result Struct, or of `Refused`. Kept for retries."""
+    """MessagePack of the state machine's own result Struct, or of `CommandRejected`. Kept for retries."""
     events: tuple[object, ...] = ()
     """Delivered to the listeners on this node, in log order. Never stored."""
     excluded: tuple[NodeId, ...] = ()
     """The sessions of these nodes end with this command."""
 
 
-class Machine(Protocol):
+class StateMachine(Protocol):
     """One state machine of the replicated state.
 
     Its class creates an empty one without arguments.
@@ -62,13 +62,13 @@ class Machine(Protocol):
     """For people: what it stores."""
     version: int
 
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
         """Apply one command of `session`; 0 if it belongs to no session."""
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
         """Release what the ended sessions own, and return the resulting events."""
 
-    def freeze(self) -> bytes:
+    def snapshot(self) -> bytes:
         """Return the current state. Equal states give equal bytes."""
 
     def restore(self, data: bytes) -> None:
@@ -99,7 +99,7 @@ class TypedMachine(ABC, Generic[C, R, S]):
     version = 1
 
     _decode_command: Decoder[C]
-    _decode_result: Decoder[R | Refused]
+    _decode_result: Decoder[R | CommandRejected]
     _decode_state: Decoder[S]
     _empty_state: type[S]
 
@@ -107,11 +107,13 @@ class TypedMachine(ABC, Generic[C, R, S]):
         for base in vars(cls).get("__orig_bases__", ()):
             command, result, cls._empty_state = get_args(base)
             cls._decode_command = Decoder(command)
-            cls._decode_result = Decoder(result | Refused)
+            cls._decode_result = Decoder(result | CommandRejected)
             cls._decode_state = Decoder(cls._empty_state)
 
     @abstractmethod
-    def execute(self, command: C, session: SessionId, stamp: Stamp, events: list[object]) -> R:
+    def execute(
+        self, command: C, session: SessionId, stamp: CommandStamp, events: list[object]
+    ) -> R:
         """Apply a command and return its result.
 
         Args:
@@ -130,28 +132,28 @@ class TypedMachine(ABC, Generic[C, R, S]):
     def check(self) -> None:
         """Assert all invariants."""
 
-    # The `Machine` protocol.
+    # The `StateMachine` protocol.
 
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
         events: list[object] = []
         try:
             result = encode(self.execute(self._decode_command(command), session, stamp, events))
         except RemoteProtocolError:
             # Results are replicated state, so they must not quote msgspec's error message.
-            result = refused(
+            result = rejected(
                 "RejectedError",
                 "bad_request",
                 f"{self.name}: the command cannot be decoded; all nodes must run compatible "
                 "versions",
             )
         except MicroosError as error:
-            result = refused(public_error_name(error), error.reason, str(error))
-        return Outcome(result, tuple(events))
+            result = rejected(public_error_name(error), error.reason, str(error))
+        return CommandOutcome(result, tuple(events))
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
         return ()  # Most state doesn't belong to a session.
 
-    def freeze(self) -> bytes:
+    def snapshot(self) -> bytes:
         return encode(self.dump())
 
     def restore(self, data: bytes) -> None:
@@ -160,7 +162,7 @@ class TypedMachine(ABC, Generic[C, R, S]):
     # For the node that submitted a command.
 
     @classmethod
-    def decode_result(cls, data: bytes) -> R | Refused:
+    def decode_result(cls, data: bytes) -> R | CommandRejected:
         """Return the result of a command, or its rejection."""
         return cls._decode_result(data)
 
@@ -168,6 +170,6 @@ class TypedMachine(ABC, Generic[C, R, S]):
     def unwrap(cls, data: bytes) -> R:
         """Return the result of a command, or raise the error with which it was rejected."""
         result = cls._decode_result(data)
-        if isinstance(result, Refused):
+        if isinstance(result, CommandRejected):
             raise result.to_error()
         return result

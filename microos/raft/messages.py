@@ -1,20 +1,20 @@
 """The messages between the members of a Raft group.
 
 Each message is a MessagePack array `[kind, term, ...]`. The term is the sender's,
-except in a `PreVote` and its grant, where it is the term asked for. The link identifies
+except in a `PreVoteRequest` and its grant, where it is the term asked for. The link identifies
 sender and receiver. Snapshot data travels separately.
 
 | kind | message | from, to |
 |---|---|---|
-| 1, 2 | `PreVote`, `PreVoteAnswer` | pre-candidate, voters |
-| 3, 4 | `Vote`, `VoteAnswer` | candidate, voters |
-| 5, 6 | `Append`, `AppendAnswer` | leader, followers and learners |
-| 7, 8 | `Heartbeat`, `HeartbeatAnswer` | leader, followers and learners |
-| 9 | `Snapshot` | leader, a member that needs compacted entries |
+| 1, 2 | `PreVoteRequest`, `PreVoteResponse` | pre-candidate, voters |
+| 3, 4 | `VoteRequest`, `VoteResponse` | candidate, voters |
+| 5, 6 | `AppendRequest`, `AppendResponse` | leader, followers and learners |
+| 7, 8 | `HeartbeatRequest`, `HeartbeatResponse` | leader, followers and learners |
+| 9 | `InstallSnapshot` | leader, a member that needs compacted entries |
 | 10 | `TimeoutNow` | leader, target of a transfer |
 | 11 | `TransferLeader` | any member, leader |
-| 12 | `Propose` | any member, leader |
-| 13, 14 | `ReadIndex`, `ReadIndexAnswer` | any member, leader |
+| 12 | `ProposeRequest` | any member, leader |
+| 13, 14 | `ReadIndexRequest`, `ReadIndexResponse` | any member, leader |
 
 Source: Ongaro, dissertation, §3, §3.10, §6.4, §9.6; etcd-io/raft, raftpb.
 """
@@ -30,7 +30,13 @@ from microos._base.codec import Decoder
 from microos._base.types import INDEX_BITS, Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.configuration import is_valid
-from microos.raft.entry import Configuration, Entry, Kind, SnapshotMark, decode_configuration
+from microos.raft.entry import (
+    Configuration,
+    EntryKind,
+    RaftEntry,
+    SnapshotMark,
+    decode_configuration,
+)
 
 ENTRIES_MAX = 65_536
 """Maximum number of entries or commands in a received message. Sent messages obey the settings."""
@@ -46,7 +52,7 @@ _Command = Annotated[bytes, Meta(max_length=limits.COMMAND_MAX)]
 AnyNode = Annotated[NodeId, Meta(min_length=1, max_length=limits.NAME_LENGTH)]
 
 
-class _VoteRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class _BaseVoteRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     term: AnyTerm
     """The term asked for."""
     last_index: AnyIndex
@@ -60,7 +66,7 @@ class _VoteRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Term of the entry at `commit`."""
 
 
-class _VoteResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class _BaseVoteResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     term: AnyTerm
     granted: bool
     commit: AnyIndex = Index(0)
@@ -69,42 +75,42 @@ class _VoteResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """In a grant: how long the sender takes to make a vote durable [µs]."""
 
 
-class PreVote(_VoteRequest, frozen=True, tag=1):
+class PreVoteRequest(_BaseVoteRequest, frozen=True, tag=1):
     """Ask whether the receiver would grant a vote in this term.
 
     Changes no state (dissertation §9.6).
     """
 
 
-class PreVoteAnswer(_VoteResult, frozen=True, tag=2):
-    """The answer to a `PreVote`.
+class PreVoteResponse(_BaseVoteResponse, frozen=True, tag=2):
+    """The answer to a `PreVoteRequest`.
 
     A grant repeats the requested term, a refusal carries the sender's term.
     """
 
 
-class Vote(_VoteRequest, frozen=True, tag=3):
+class VoteRequest(_BaseVoteRequest, frozen=True, tag=3):
     """Request a vote in this term (RequestVote, §3.4)."""
 
     force: bool = False
     """The leader itself asked for this election, so its lease does not prevent it."""
 
 
-class VoteAnswer(_VoteResult, frozen=True, tag=4):
-    """The answer to a `Vote`, sent once the vote is durable."""
+class VoteResponse(_BaseVoteResponse, frozen=True, tag=4):
+    """The answer to a `VoteRequest`, sent once the vote is durable."""
 
 
-class Append(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
+class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     """Entries that follow the entry at `previous_index` (AppendEntries, §3.5)."""
 
     term: AnyTerm
     previous_index: AnyIndex
     previous_term: AnyTerm
     commit: AnyIndex
-    entries: Annotated[tuple[Entry, ...], Meta(max_length=ENTRIES_MAX)]
+    entries: Annotated[tuple[RaftEntry, ...], Meta(max_length=ENTRIES_MAX)]
 
 
-class AppendAnswer(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
+class AppendResponse(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     """Confirms that the log is durable up to `index`, or rejects the append.
 
     A rejection means that the sender's entry at `index` does not match the leader's.
@@ -119,7 +125,7 @@ class AppendAnswer(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False
     """Term of the entry at `hint_index`; 0 if unknown."""
 
 
-class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
+class HeartbeatRequest(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     """Confirms the leader to its followers."""
 
     term: AnyTerm
@@ -129,14 +135,14 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     """Number of the newest round of reads."""
 
 
-class HeartbeatAnswer(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
+class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     """Confirms that the receiver led when it sent `round`."""
 
     term: AnyTerm
     round: Number
 
 
-class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
+class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     """Replaces the receiver's log up to `mark`.
 
     Delivered once the snapshot data has arrived completely.
@@ -159,21 +165,21 @@ class TransferLeader(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=Fa
     to: AnyNode
 
 
-class Propose(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
+class ProposeRequest(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
     """Asks the leader to append these commands. Never forwarded again and never answered."""
 
     term: AnyTerm
     data: Annotated[tuple[_Command, ...], Meta(min_length=1, max_length=ENTRIES_MAX)]
 
 
-class ReadIndex(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
+class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
     """Asks the leader which entries the sender must apply before a linearizable read (§6.4)."""
 
     term: AnyTerm
     context: Number
 
 
-class ReadIndexAnswer(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
+class ReadIndexResponse(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
     """The index for the read of `context`."""
 
     term: AnyTerm
@@ -182,25 +188,25 @@ class ReadIndexAnswer(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=F
 
 
 Message: TypeAlias = (
-    PreVote
-    | PreVoteAnswer
-    | Vote
-    | VoteAnswer
-    | Append
-    | AppendAnswer
-    | Heartbeat
-    | HeartbeatAnswer
-    | Snapshot
+    PreVoteRequest
+    | PreVoteResponse
+    | VoteRequest
+    | VoteResponse
+    | AppendRequest
+    | AppendResponse
+    | HeartbeatRequest
+    | HeartbeatResponse
+    | InstallSnapshot
     | TimeoutNow
     | TransferLeader
-    | Propose
-    | ReadIndex
-    | ReadIndexAnswer
+    | ProposeRequest
+    | ReadIndexRequest
+    | ReadIndexResponse
 )
 
 
 def split_commands(data: Sequence[bytes], bytes_max: int) -> Iterator[tuple[bytes, ...]]:
-    """Split encoded commands into batches, one for each `Propose`.
+    """Split encoded commands into batches, one for each `ProposeRequest`.
 
     Args:
         data: At least one command.
@@ -218,7 +224,7 @@ def split_commands(data: Sequence[bytes], bytes_max: int) -> Iterator[tuple[byte
     yield tuple(batch)
 
 
-class MessageDecoder(Decoder[Message]):
+class RaftMessageDecoder(Decoder[Message]):
     """Decodes one message and rejects messages that no correct member sends."""
 
     def __init__(self) -> None:
@@ -234,14 +240,14 @@ class MessageDecoder(Decoder[Message]):
                 position.
         """
         message = super().__call__(data)
-        if isinstance(message, Append):
+        if isinstance(message, AppendRequest):
             _check_append(message)
-        elif isinstance(message, Snapshot):
+        elif isinstance(message, InstallSnapshot):
             check_mark(message)
         return message
 
 
-def _check_append(message: Append) -> None:
+def _check_append(message: AppendRequest) -> None:
     index, term = message.previous_index, message.previous_term
     if (index == 0) != (term == 0):
         raise RemoteProtocolError(
@@ -261,13 +267,13 @@ def _check_append(message: Append) -> None:
                 f"found time {entry.time} and {len(entry.data)} bytes"
             )
         term = entry.term
-        if entry.kind == Kind.CONFIGURATION:
+        if entry.kind == EntryKind.CONFIGURATION:
             _check_configuration(decode_configuration(entry.data))
-        elif entry.kind not in (Kind.COMMAND, Kind.EMPTY):
+        elif entry.kind not in (EntryKind.COMMAND, EntryKind.EMPTY):
             raise RemoteProtocolError(f"expected an entry of kind 0..2, found {entry.kind}")
 
 
-def check_mark(message: Snapshot) -> None:
+def check_mark(message: InstallSnapshot) -> None:
     """Raise a RemoteProtocolError if no log can have a snapshot at this position."""
     mark = message.mark
     is_possible = (
@@ -304,5 +310,5 @@ def unpack_epoch(frame: bytes) -> tuple[int, memoryview]:
     return int.from_bytes(frame[:4], "big"), memoryview(frame)[4:]
 
 
-decode_message: Decoder[Message] = MessageDecoder()
+decode_message: Decoder[Message] = RaftMessageDecoder()
 """Decodes one message. `codec.encode` is the inverse."""

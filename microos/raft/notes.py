@@ -57,19 +57,19 @@ class VoteGranted(msgspec.Struct, frozen=True):
     to: NodeId
 
 
-class Committed(msgspec.Struct, frozen=True):
+class CommitAdvanced(msgspec.Struct, frozen=True):
     index: Index
     term: Term
     """Term of the member, not of the entry."""
 
 
-class Conflict(msgspec.Struct, frozen=True):
+class LogTruncated(msgspec.Struct, frozen=True):
     """The log was truncated from `index` on. The removed entries were never committed."""
 
     index: Index
 
 
-class ProbeStarted(msgspec.Struct, frozen=True):
+class FollowerProbeStarted(msgspec.Struct, frozen=True):
     """The leader must find out where a follower's log matches its own."""
 
     node: NodeId
@@ -89,7 +89,7 @@ class SnapshotRestored(msgspec.Struct, frozen=True):
     index: Index
 
 
-class Compacted(msgspec.Struct, frozen=True):
+class LogCompacted(msgspec.Struct, frozen=True):
     """The log now begins at `first`."""
 
     first: Index
@@ -110,7 +110,7 @@ class ReadConfirmed(msgspec.Struct, frozen=True):
     count: int
 
 
-class Stalled(msgspec.Struct, frozen=True):
+class DiskStalled(msgspec.Struct, frozen=True):
     """A write is not durable `age` seconds after it was handed to storage."""
 
     _logged_as = ("warning", "stalled")
@@ -134,14 +134,14 @@ Note: TypeAlias = (
     | TermChanged
     | LeaderChanged
     | VoteGranted
-    | Committed
-    | Conflict
-    | ProbeStarted
+    | CommitAdvanced
+    | LogTruncated
+    | FollowerProbeStarted
     | SnapshotStarted
     | SnapshotRestored
-    | Compacted
+    | LogCompacted
     | ConfigurationChanged
     | ReadConfirmed
-    | Stalled
+    | DiskStalled
     | LateWake
 )

@@ -18,15 +18,15 @@ from collections import deque
 from typing import NamedTuple
 
 from microos._base.types import Index, NodeId, Term
-from microos.raft.entry import HardState, Persist, Token
-from microos.raft.log import Log
+from microos.raft.entry import HardState, PersistBatch, PersistToken
+from microos.raft.log import RaftLog
 from microos.raft.messages import Message
 
-SYNCS_KEPT = 3
+SYNC_SAMPLES = 3
 """The sync time is the shortest of this many syncs, so a single slow sync does not change it."""
 
 
-class Batch(NamedTuple):
+class InflightBatch(NamedTuple):
     """A batch in progress, and the log state that it confirms once it is durable."""
 
     number: int
@@ -49,12 +49,12 @@ class PendingWrites:
         """
         self.handed = hard_state
         """The state that was last handed to storage."""
-        self.batches: deque[Batch] = deque()
+        self.batches: deque[InflightBatch] = deque()
         self.stall_reported = False
         """Whether the current stall has been reported."""
         self.stall_after = stall_after
         """A disk counts as stalled after a batch has been in progress for this long [s]."""
-        self._sync_times: deque[float] = deque(maxlen=SYNCS_KEPT)
+        self._sync_times: deque[float] = deque(maxlen=SYNC_SAMPLES)
         self._number = 0
         self._new_promises: list[tuple[NodeId, Message]] = []
         self._held_messages: deque[tuple[int, NodeId, Message]] = deque()
@@ -71,7 +71,7 @@ class PendingWrites:
         """Whether this turn has made a promise."""
         return bool(self._new_promises)
 
-    def hand_out(self, state: HardState, log: Log, now: float) -> Persist | None:
+    def hand_out(self, state: HardState, log: RaftLog, now: float) -> PersistBatch | None:
         """Return the changes of `log` and `state` as one batch, or None if none must be durable."""
         entries, snapshot = log.hand_out()
         voted = (state.term, state.vote) != (self.handed.term, self.handed.vote)
@@ -83,7 +83,7 @@ class PendingWrites:
         # Each batch confirms the whole log in the current term. So the next batch confirms what
         # an overwritten or earlier batch no longer can (the ABA race of etcd-io/raft).
         self.batches.append(
-            Batch(
+            InflightBatch(
                 self._number,
                 state.term,
                 log.last_index,
@@ -92,8 +92,8 @@ class PendingWrites:
                 now,
             )
         )
-        return Persist(
-            token=Token(self._number, state.term),
+        return PersistBatch(
+            token=PersistToken(self._number, state.term),
             entries=entries,
             hard_state=state if changed else None,
             snapshot=snapshot,
@@ -120,16 +120,16 @@ class PendingWrites:
         self._held_messages.extend((newest, node, message) for node, message in promises)
         return []
 
-    def persisted(self, token: Token, now: float) -> list[Batch]:
+    def persisted(self, token: PersistToken, now: float) -> list[InflightBatch]:
         """Remove and return the batches that are durable by `token`."""
-        durable: list[Batch] = []
+        durable: list[InflightBatch] = []
         while self.batches and self.batches[0].number <= token.number:
             durable.append(self.batches.popleft())
         self._sync_times.extend(now - batch.since for batch in durable)
         self.stall_reported = self.stall_reported and self.is_stalled(now)
         return durable
 
-    def released(self, token: Token) -> list[tuple[NodeId, Message]]:
+    def released(self, token: PersistToken) -> list[tuple[NodeId, Message]]:
         """Remove and return the messages that were waiting for `token`."""
         released: list[tuple[NodeId, Message]] = []
         while self._held_messages and self._held_messages[0][0] <= token.number:

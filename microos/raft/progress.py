@@ -27,7 +27,7 @@ from enum import Enum
 from microos._base.types import Index
 
 
-class State(Enum):
+class ProgressState(Enum):
     """How the leader sends entries to a follower."""
 
     PROBE = "probe"
@@ -35,7 +35,7 @@ class State(Enum):
     SNAPSHOT = "snapshot"
 
 
-class Window:
+class Inflights:
     """The unacknowledged appends to one follower, oldest first, as (last index, bytes)."""
 
     def __init__(self, count_max: int, bytes_max: int) -> None:
@@ -68,13 +68,13 @@ class Window:
         self.bytes = 0
 
 
-class Progress:
+class FollowerProgress:
     """The leader's view of one follower."""
 
-    def __init__(self, next: Index, *, window: Window, active: bool = False) -> None:
+    def __init__(self, next: Index, *, window: Inflights, active: bool = False) -> None:
         self.match = Index(0)
         self.next = next
-        self.state = State.PROBE
+        self.state = ProgressState.PROBE
         self.paused = False
         """Send nothing until the follower answers anything."""
         self.active = active
@@ -87,7 +87,7 @@ class Progress:
 
     @property
     def is_paused(self) -> bool:
-        return self.paused or self.state is State.SNAPSHOT
+        return self.paused or self.state is ProgressState.SNAPSHOT
 
     # Answers.
 
@@ -107,9 +107,9 @@ class Progress:
             rejected: The previous index of the rejected append.
             hint: The last entry at which both logs may match.
         """
-        if self.state is State.SNAPSHOT:
+        if self.state is ProgressState.SNAPSHOT:
             return False
-        if self.state is State.REPLICATE:
+        if self.state is ProgressState.REPLICATE:
             # The rejection is older than an acknowledgement.
             if rejected <= self.match:
                 return False
@@ -130,16 +130,18 @@ class Progress:
     # States.
 
     def become_probe(self) -> None:
-        after = max(self.match, self.snapshot) if self.state is State.SNAPSHOT else self.match
-        self._reset(State.PROBE)
+        after = (
+            max(self.match, self.snapshot) if self.state is ProgressState.SNAPSHOT else self.match
+        )
+        self._reset(ProgressState.PROBE)
         self._move_next(Index(after + 1))
 
     def become_replicate(self) -> None:
-        self._reset(State.REPLICATE)
+        self._reset(ProgressState.REPLICATE)
         self.next = Index(self.match + 1)
 
     def become_snapshot(self, index: Index) -> None:
-        self._reset(State.SNAPSHOT)
+        self._reset(ProgressState.SNAPSHOT)
         self.snapshot = index
         self.next = max(Index(index + 1), Index(self.match + 1))
         self.sent_commit = index
@@ -148,7 +150,7 @@ class Progress:
 
     def sent(self, last: Index, count: int, size: int, commit: Index) -> None:
         """Record that an append of `count` entries up to `last` was sent."""
-        if self.state is State.REPLICATE:
+        if self.state is ProgressState.REPLICATE:
             if count:
                 self.next = Index(last + 1)
                 self.window.add(last, size)
@@ -156,7 +158,7 @@ class Progress:
             # them, losing all messages of a window would block the follower forever.
             self.paused = self.window.full
         else:
-            assert self.state is State.PROBE
+            assert self.state is ProgressState.PROBE
             self.paused = True
         self.sent_commit = commit
 
@@ -166,10 +168,10 @@ class Progress:
 
     def check(self) -> None:
         assert 0 <= self.match < self.next
-        assert (self.snapshot != 0) == (self.state is State.SNAPSHOT)
-        assert self.state is State.REPLICATE or not len(self.window)
+        assert (self.snapshot != 0) == (self.state is ProgressState.SNAPSHOT)
+        assert self.state is ProgressState.REPLICATE or not len(self.window)
 
-    def _reset(self, state: State) -> None:
+    def _reset(self, state: ProgressState) -> None:
         self.state = state
         self.paused = False
         self.snapshot = Index(0)

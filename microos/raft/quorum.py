@@ -26,7 +26,7 @@ EVERYTHING = 1 << 62
 """The value reached by an empty set of voters."""
 
 
-class Outcome(Enum):
+class VoteResult(Enum):
     """The state of an election."""
 
     PENDING = "pending"
@@ -39,7 +39,7 @@ def majority(count: int) -> int:
     return count // 2 + 1
 
 
-def outcome(voters: Sequence[NodeId], votes: Mapping[NodeId, bool]) -> Outcome:
+def vote_result(voters: Sequence[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
     """Return the state of the election among one set of voters.
 
     Args:
@@ -47,18 +47,18 @@ def outcome(voters: Sequence[NodeId], votes: Mapping[NodeId, bool]) -> Outcome:
         votes: Answers so far. Answers of other nodes are ignored.
     """
     if not voters:
-        return Outcome.WON
+        return VoteResult.WON
     wanted = majority(len(voters))
     granted = sum(votes.get(voter) is True for voter in voters)
     refused = sum(votes.get(voter) is False for voter in voters)
     if granted >= wanted:
-        return Outcome.WON
+        return VoteResult.WON
     if len(voters) - refused < wanted:
-        return Outcome.LOST
-    return Outcome.PENDING
+        return VoteResult.LOST
+    return VoteResult.PENDING
 
 
-def reached(voters: Sequence[NodeId], values: Mapping[NodeId, int]) -> int:
+def quorum_index(voters: Sequence[NodeId], values: Mapping[NodeId, int]) -> int:
     """Return the largest value that a majority has reached. Voters without a value count as 0.
 
     Cost:
@@ -70,23 +70,23 @@ def reached(voters: Sequence[NodeId], values: Mapping[NodeId, int]) -> int:
     return ordered[majority(len(voters)) - 1]
 
 
-def joint_outcome(configuration: Configuration, votes: Mapping[NodeId, bool]) -> Outcome:
+def joint_vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> VoteResult:
     """Return the state of the election: won if both sets have won, lost if either has lost."""
-    halves = (outcome(configuration.voters, votes), outcome(configuration.outgoing, votes))
-    if Outcome.LOST in halves:
-        return Outcome.LOST
-    return Outcome.WON if halves == (Outcome.WON, Outcome.WON) else Outcome.PENDING
+    halves = (vote_result(configuration.voters, votes), vote_result(configuration.outgoing, votes))
+    if VoteResult.LOST in halves:
+        return VoteResult.LOST
+    return VoteResult.WON if halves == (VoteResult.WON, VoteResult.WON) else VoteResult.PENDING
 
 
-def joint_reached(configuration: Configuration, values: Mapping[NodeId, int]) -> int:
+def joint_quorum_index(configuration: Configuration, values: Mapping[NodeId, int]) -> int:
     """Return the largest value that a majority of both sets has reached."""
     return min(
-        reached(configuration.voters, values),
-        reached(configuration.outgoing, values),
+        quorum_index(configuration.voters, values),
+        quorum_index(configuration.outgoing, values),
     )
 
 
-def tolerated(configuration: Configuration, live: Container[NodeId]) -> int:
+def failure_tolerance(configuration: Configuration, live: Container[NodeId]) -> int:
     """Return how many of the `live` voters may fail before the group loses its quorum.
 
     A negative number says how many voters must return first.

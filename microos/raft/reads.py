@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from microos._base.types import Index, NodeId
 from microos.raft.entry import Configuration
-from microos.raft.quorum import joint_reached
+from microos.raft.quorum import joint_quorum_index
 
 READS_MAX = 65_536
 """Maximum number of waiting reads per member.
@@ -37,27 +37,27 @@ Further reads are dropped, as on a change of leader.
 """
 
 
-class Read(NamedTuple):
+class LinearizableRead(NamedTuple):
     """A read request. `requester` is None if it was made on this member."""
 
     requester: NodeId | None
     context: int
 
 
-class _Round(NamedTuple):
+class _ReadRound(NamedTuple):
     number: int
     commit: Index
-    reads: tuple[Read, ...]
+    reads: tuple[LinearizableRead, ...]
 
 
-class Reads:
+class ReadIndexQueue:
     """The reads of one member. A leader confirms them in rounds, other members ask the leader."""
 
     def __init__(self, nonce: int) -> None:
         self.round = 0
         """Number of the newest round sent. It increases across terms."""
-        self._waiting: list[Read] = []
-        self._rounds: deque[_Round] = deque()
+        self._waiting: list[LinearizableRead] = []
+        self._rounds: deque[_ReadRound] = deque()
         self._reads_in_rounds = 0
         self._echoed: dict[NodeId, int] = {}
         self._number = nonce
@@ -73,7 +73,7 @@ class Reads:
 
     # As leader.
 
-    def wait(self, read: Read) -> bool:
+    def wait(self, read: LinearizableRead) -> bool:
         """Add `read` to the next round. Return False if too many reads are waiting."""
         if len(self) >= READS_MAX:
             return False
@@ -84,7 +84,7 @@ class Reads:
         """Start a round for all waiting reads, and return the number to send."""
         assert self._waiting
         self.round += 1
-        self._rounds.append(_Round(self.round, commit, tuple(self._waiting)))
+        self._rounds.append(_ReadRound(self.round, commit, tuple(self._waiting)))
         self._reads_in_rounds += len(self._waiting)
         self._waiting.clear()
         return self.round
@@ -97,12 +97,14 @@ class Reads:
         if self._echoed.get(node, 0) < number <= self.round:
             self._echoed[node] = number
 
-    def confirmed(self, configuration: Configuration) -> list[tuple[int, Index, tuple[Read, ...]]]:
+    def confirmed(
+        self, configuration: Configuration
+    ) -> list[tuple[int, Index, tuple[LinearizableRead, ...]]]:
         """Remove and return the rounds that a majority has answered, as (number, index, reads)."""
         if not self._rounds:
             return []
-        reached = joint_reached(configuration, self._echoed)
-        done: list[tuple[int, Index, tuple[Read, ...]]] = []
+        reached = joint_quorum_index(configuration, self._echoed)
+        done: list[tuple[int, Index, tuple[LinearizableRead, ...]]] = []
         while self._rounds and self._rounds[0].number <= reached:
             done.append(self._rounds.popleft())
             self._reads_in_rounds -= len(done[-1][2])

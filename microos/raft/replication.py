@@ -20,12 +20,12 @@ from collections.abc import Callable
 
 from microos._base.types import Index, NodeId, Term
 from microos.raft.configuration import voters
-from microos.raft.entry import Configuration, Entry
-from microos.raft.log import Log, size_of
-from microos.raft.messages import Append, AppendAnswer, Snapshot
-from microos.raft.notes import Note, ProbeStarted, SnapshotStarted
-from microos.raft.progress import Progress, State, Window
-from microos.raft.quorum import Outcome, joint_outcome, joint_reached
+from microos.raft.entry import Configuration, RaftEntry
+from microos.raft.log import RaftLog, entry_size
+from microos.raft.messages import AppendRequest, AppendResponse, InstallSnapshot
+from microos.raft.notes import FollowerProbeStarted, Note, SnapshotStarted
+from microos.raft.progress import FollowerProgress, Inflights, ProgressState
+from microos.raft.quorum import VoteResult, joint_quorum_index, joint_vote_result
 from microos.settings import RaftSettings
 
 APPEND_BYTES_MAX = 64 * 1024
@@ -36,13 +36,13 @@ INFLIGHT_BYTES_MAX = 8 * 1024 * 1024
 """Bytes of unacknowledged appends per follower. The largest entry must fit."""
 
 
-class Replication:
+class LogReplication:
     """The state of all followers during one leader's term."""
 
     def __init__(
         self,
         id: NodeId,
-        log: Log,
+        log: RaftLog,
         configuration: Configuration,
         *,
         term: Term,
@@ -57,7 +57,7 @@ class Replication:
         self._scheduled: dict[NodeId, bool] = {}
         self._removed: tuple[NodeId, ...] = ()
         """Followers whose removal was committed at the last call of `forget_removed`."""
-        self.progress: dict[NodeId, Progress] = {}
+        self.progress: dict[NodeId, FollowerProgress] = {}
         self.set_configuration(configuration, active=False)
         self.acknowledge_own()
 
@@ -73,9 +73,9 @@ class Replication:
         is_first = not self.progress
         for node in configuration.members():
             if node not in self.progress:
-                self.progress[node] = Progress(
+                self.progress[node] = FollowerProgress(
                     Index(self._log.last_index + 1 if is_first else max(self._log.last_index, 1)),
-                    window=Window(self._settings.inflight_max, INFLIGHT_BYTES_MAX),
+                    window=Inflights(self._settings.inflight_max, INFLIGHT_BYTES_MAX),
                     active=active,
                 )
                 self.schedule(node, empty=True)
@@ -114,9 +114,9 @@ class Replication:
         """Whether any follower is to receive a message this turn."""
         return bool(self._scheduled)
 
-    def appends(self, commit: Index) -> list[tuple[NodeId, Append | Snapshot]]:
+    def appends(self, commit: Index) -> list[tuple[NodeId, AppendRequest | InstallSnapshot]]:
         """Return this turn's messages to followers, and count them as sent."""
-        out: list[tuple[NodeId, Append | Snapshot]] = []
+        out: list[tuple[NodeId, AppendRequest | InstallSnapshot]] = []
         for node, empty in self._scheduled.items():
             message = self._next_message(node, commit, empty=empty)
             while message is not None:
@@ -127,7 +127,7 @@ class Replication:
 
     def _next_message(
         self, node: NodeId, commit: Index, *, empty: bool
-    ) -> Append | Snapshot | None:
+    ) -> AppendRequest | InstallSnapshot | None:
         progress = self.progress[node]
         if progress.is_paused or (not empty and progress.next > self._log.last_index):
             return None
@@ -136,7 +136,7 @@ class Replication:
         if previous_term is None:
             return self._snapshot_message(node, progress)
 
-        entries: tuple[Entry, ...] = ()
+        entries: tuple[RaftEntry, ...] = ()
         if progress.next <= self._log.last_index and not progress.window.full:
             entries = self._log.slice(
                 progress.next,
@@ -146,26 +146,26 @@ class Replication:
             )
         if not entries and not empty:
             return None
-        if not entries and progress.state is State.PROBE:
+        if not entries and progress.state is ProgressState.PROBE:
             # A follower does not answer an append that only brings a commit index, and the leader
             # needs the answer to a probe.
             commit = Index(0)
-        size = sum(map(size_of, entries))
+        size = sum(map(entry_size, entries))
         progress.sent(Index(previous + len(entries)), len(entries), size, commit)
-        return Append(self._term, previous, previous_term, commit, entries)
+        return AppendRequest(self._term, previous, previous_term, commit, entries)
 
-    def _snapshot_message(self, node: NodeId, progress: Progress) -> Snapshot | None:
+    def _snapshot_message(self, node: NodeId, progress: FollowerProgress) -> InstallSnapshot | None:
         mark = self._log.mark
         # An unresponsive follower would not receive the data.
         if mark is None or not progress.active:
             return None
         progress.become_snapshot(mark.index)
         self._note(SnapshotStarted(node, mark.index))
-        return Snapshot(self._term, mark)
+        return InstallSnapshot(self._term, mark)
 
     # Answers.
 
-    def append_answered(self, node: NodeId, answer: AppendAnswer, commit: Index) -> bool:
+    def append_answered(self, node: NodeId, answer: AppendResponse, commit: Index) -> bool:
         """Process a follower's answer. Return whether the commit index may increase."""
         progress = self.progress.get(node)
         if progress is None:
@@ -179,26 +179,28 @@ class Replication:
             return False
         # The answer to a probe starts replication even if it acknowledges nothing new.
         is_new = progress.acknowledge(answer.index)
-        if not is_new and not (progress.state is State.PROBE and answer.index == progress.match):
+        if not is_new and not (
+            progress.state is ProgressState.PROBE and answer.index == progress.match
+        ):
             return False
-        if progress.state is State.REPLICATE:
+        if progress.state is ProgressState.REPLICATE:
             progress.window.free(answer.index)
             progress.paused = False
-        elif progress.state is State.PROBE or progress.match + 1 >= self._log.first_index:
+        elif progress.state is ProgressState.PROBE or progress.match + 1 >= self._log.first_index:
             progress.become_replicate()
         empty = progress.can_move_commit(commit)
         if empty or progress.next <= self._log.last_index:
             self.schedule(node, empty=empty)
         return True
 
-    def _rejected(self, node: NodeId, progress: Progress, answer: AppendAnswer) -> None:
+    def _rejected(self, node: NodeId, progress: FollowerProgress, answer: AppendResponse) -> None:
         hint = answer.hint_index
         if answer.hint_term:
             hint, _ = self._log.newest_not_above(hint, answer.hint_term)
-        replicated = progress.state is State.REPLICATE
+        replicated = progress.state is ProgressState.REPLICATE
         if progress.reject(answer.index, hint):
             if replicated:
-                self._note(ProbeStarted(node, progress.next))
+                self._note(FollowerProbeStarted(node, progress.next))
             self.schedule(node, empty=True)
 
     def heartbeat_answered(self, node: NodeId) -> None:
@@ -208,26 +210,26 @@ class Replication:
             return
         progress.active = True
         progress.paused = False
-        if progress.match < self._log.last_index or progress.state is State.PROBE:
+        if progress.match < self._log.last_index or progress.state is ProgressState.PROBE:
             self.schedule(node, empty=True)
 
     def unreachable(self, node: NodeId) -> None:
         """Return to probing `node`, because the messages in progress are probably lost."""
         progress = self.progress.get(node)
-        if progress is not None and progress.state is State.REPLICATE:
+        if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
-            self._note(ProbeStarted(node, progress.next))
+            self._note(FollowerProbeStarted(node, progress.next))
 
     def snapshot_sent(self, node: NodeId, ok: bool) -> None:
         """Record the end of a snapshot transfer. The next append waits for an answer."""
         progress = self.progress.get(node)
-        if progress is None or progress.state is not State.SNAPSHOT:
+        if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
         if not ok:
             progress.snapshot = Index(0)
         progress.become_probe()
         progress.paused = True
-        self._note(ProbeStarted(node, progress.next))
+        self._note(FollowerProbeStarted(node, progress.next))
 
     # Decisions over all followers.
 
@@ -240,7 +242,7 @@ class Replication:
     def committed(self, configuration: Configuration) -> Index | None:
         """Return the largest index that a majority has, or None if its term is an earlier one."""
         match = {node: progress.match for node, progress in self.progress.items()}
-        index = Index(joint_reached(configuration, match))
+        index = Index(joint_quorum_index(configuration, match))
         return index if self._log.term(index) == self._term else None
 
     def quorum_answered(self, configuration: Configuration) -> bool:
@@ -250,7 +252,7 @@ class Replication:
         }
         for progress in self.progress.values():
             progress.active = False
-        return joint_outcome(configuration, votes) is Outcome.WON
+        return joint_vote_result(configuration, votes) is VoteResult.WON
 
     def has_everything(self, node: NodeId) -> bool:
         progress = self.progress.get(node)
@@ -274,7 +276,9 @@ class Replication:
                 assert progress.match <= self._log.stable
 
 
-def handle_append(log: Log, append: Append, commit: Index) -> tuple[AppendAnswer, Index | None]:
+def handle_append(
+    log: RaftLog, append: AppendRequest, commit: Index
+) -> tuple[AppendResponse, Index | None]:
     """Append a leader's entries to a follower's log.
 
     Args:
@@ -291,12 +295,12 @@ def handle_append(log: Log, append: Append, commit: Index) -> tuple[AppendAnswer
     if append.previous_index < commit:
         # A late or repeated message. Committed entries are equal on all members, so no
         # comparison is needed.
-        return AppendAnswer(append.term, commit), None
+        return AppendResponse(append.term, commit), None
     if log.term(append.previous_index) == append.previous_term:
         cut = log.merge(append.entries, commit)
-        return AppendAnswer(append.term, Index(append.previous_index + len(append.entries))), cut
+        return AppendResponse(append.term, Index(append.previous_index + len(append.entries))), cut
     hint, term = log.newest_not_above(append.previous_index, append.previous_term)
-    rejected = AppendAnswer(
+    rejected = AppendResponse(
         append.term, append.previous_index, reject=True, hint_index=hint, hint_term=term
     )
     return rejected, None

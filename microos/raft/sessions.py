@@ -2,7 +2,7 @@
 
 A session is the registration of a client in the log. Its id is derived from the
 position of its opening in the log, so ids are never reused. A session ends in one of
-three ways: by `Close`, by the leader's `Expire`, or when a new process of the same node has
+three ways: by `CloseSession`, by the leader's `ExpireSessions`, or when a new process of the same node has
 proved that the old one has ended. All replicas agree on each end.
 
     session is   sequence is     outcome
@@ -27,8 +27,8 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.types import BootId, NodeId, SessionId, pack_position
 from microos.errors import RemoteProtocolError
-from microos.raft.entry import Command, Stamp, decode_command
-from microos.raft.machine import Refused, refused
+from microos.raft.entry import CommandStamp, LogCommand, decode_command
+from microos.raft.machine import CommandRejected, rejected
 
 CLUSTER_VERSION = 1
 """The newest feature level that this version supports.
@@ -41,7 +41,7 @@ checks `kernel.log.level`.
 # Commands of machine 0.
 
 
-class Open(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Opens a session. The only command without exactly-once guarantee."""
 
     ttl: float
@@ -52,19 +52,19 @@ class Open(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Sessions of earlier processes of `node` that have certainly ended. They end at once."""
 
 
-class Close(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Ends a session at the client's request."""
 
     session: SessionId
 
 
-class Expire(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Ends sessions that sent no keep-alive for longer than their ttl, as the leader decided."""
 
     sessions: tuple[SessionId, ...]
 
 
-class Checkpoint(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class CheckpointSession(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Records the remaining ttl of a silent session for the next leader."""
 
     session: SessionId
@@ -82,14 +82,16 @@ class RaiseClusterVersion(msgspec.Struct, frozen=True, array_like=True, tag=5):
     level: Annotated[int, msgspec.Meta(ge=1)]
 
 
-SystemCommand = Open | Close | Expire | Checkpoint | RaiseClusterVersion
+SystemCommand = (
+    OpenSession | CloseSession | ExpireSessions | CheckpointSession | RaiseClusterVersion
+)
 decode_system_command: Decoder[SystemCommand] = Decoder(SystemCommand)
 
 
 def is_reserved(data: bytes) -> bool:
     """Return whether only the leader itself may append this encoded command.
 
-    `Expire` and `Checkpoint` follow from the deadlines that the leader has measured, `RaiseClusterVersion`
+    `ExpireSessions` and `CheckpointSession` follow from the deadlines that the leader has measured, `RaiseClusterVersion`
     from the versions of all members.
     """
     try:
@@ -97,7 +99,8 @@ def is_reserved(data: bytes) -> bool:
         if command.machine:
             return False
         return isinstance(
-            decode_system_command(command.body), Expire | Checkpoint | RaiseClusterVersion
+            decode_system_command(command.body),
+            ExpireSessions | CheckpointSession | RaiseClusterVersion,
         )
     except RemoteProtocolError:
         return False
@@ -106,23 +109,23 @@ def is_reserved(data: bytes) -> bool:
 # Their results.
 
 
-class Opened(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class OpenSessionResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
     session: SessionId
 
 
-class Ended(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class EndSessionsResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The sessions that this command ended, sorted. Sessions that had ended before are missing."""
 
     sessions: tuple[SessionId, ...]
 
 
-class Checkpointed(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class CheckpointResult(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Whether the session exists."""
 
     known: bool
 
 
-SystemResult = Refused | Opened | Ended | Checkpointed
+SystemResult = CommandRejected | OpenSessionResult | EndSessionsResult | CheckpointResult
 decode_system_result: Decoder[SystemResult] = Decoder(SystemResult)
 
 # Events for the listeners of machine 0 on this node.
@@ -154,14 +157,14 @@ class SessionEnded(msgspec.Struct, frozen=True):
     session: SessionId
 
 
-class _Session(msgspec.Struct):
+class _SessionState(msgspec.Struct):
     answered: int = 0
     """The client has received the results of all sequence numbers up to this one."""
     kept: dict[int, bytes] = msgspec.field(default_factory=dict)
     """Results by sequence number, all above `answered`; at most `limits.SESSION_WINDOW`."""
 
 
-class FrozenSession(msgspec.Struct, frozen=True, array_like=True):
+class SessionSnapshot(msgspec.Struct, frozen=True, array_like=True):
     """One session in a snapshot."""
 
     session: SessionId
@@ -170,18 +173,18 @@ class FrozenSession(msgspec.Struct, frozen=True, array_like=True):
     kept: tuple[tuple[int, bytes], ...]
 
 
-class Sessions:
+class SessionTable:
     """All sessions of the cluster, with the kept results of each."""
 
     def __init__(self) -> None:
-        self._sessions: dict[SessionId, _Session] = {}
+        self._sessions: dict[SessionId, _SessionState] = {}
         self._infos: dict[SessionId, SessionInfo] = {}
         self.infos: Mapping[SessionId, SessionInfo] = MappingProxyType(self._infos)
         """All sessions in the order of their opening, as a live view."""
 
     # Exactly once.
 
-    def admit(self, command: Command) -> bytes | None:
+    def admit(self, command: LogCommand) -> bytes | None:
         """Return the answer to a command that must not be applied, or None if it is new.
 
         Cost: O(results newly answered).
@@ -195,7 +198,7 @@ class Sessions:
             for sequence in [s for s in record.kept if s <= command.answered]:
                 del record.kept[sequence]
         if command.sequence <= record.answered:
-            return refused(
+            return rejected(
                 "RejectedError",
                 "answered",
                 f"expected a sequence above {record.answered}, because earlier commands are "
@@ -206,7 +209,7 @@ class Sessions:
             return kept
         if len(record.kept) >= limits.SESSION_WINDOW:
             # Uncertain instead of overloaded: a later copy of this command may be accepted.
-            return refused(
+            return rejected(
                 "UncertainError",
                 "window",
                 f"expected at most {limits.SESSION_WINDOW} unanswered commands of one session; "
@@ -214,7 +217,7 @@ class Sessions:
             )
         return None
 
-    def keep(self, command: Command, result: bytes) -> bytes:
+    def keep(self, command: LogCommand, result: bytes) -> bytes:
         """Keep the result of an applied command, and return the answer for the client."""
         session = SessionId(command.session)
         record = self._sessions.get(session)
@@ -223,7 +226,7 @@ class Sessions:
         assert command.sequence > record.answered
         assert command.sequence not in record.kept
         if len(result) > limits.CACHED_RESULT_MAX:
-            result = refused(
+            result = rejected(
                 "UncertainError",
                 "size",
                 f"the command was applied, but its result of {len(result)} bytes exceeds the "
@@ -241,10 +244,12 @@ class Sessions:
 
     # Commands of machine 0. Each returns (result, events); ended sessions are in the result.
 
-    def open(self, command: Open, stamp: Stamp) -> tuple[SystemResult, tuple[object, ...]]:
+    def open(
+        self, command: OpenSession, stamp: CommandStamp
+    ) -> tuple[SystemResult, tuple[object, ...]]:
         """Open a session, and end those of the node's earlier processes."""
         if not (0.0 < command.ttl <= limits.SESSION_TTL_MAX and command.node and command.boot):
-            return Refused(
+            return CommandRejected(
                 "RejectedError",
                 "bad_request",
                 f"expected a ttl of at most {limits.SESSION_TTL_MAX:g} s, a node and its boot; "
@@ -256,7 +261,7 @@ class Sessions:
             if session in self._infos and self._infos[session].node == command.node
         ]
         if len(self._sessions) >= limits.SESSIONS_MAX:
-            return Refused(
+            return CommandRejected(
                 "OverloadedError",
                 "queue_full",
                 f"expected at most {limits.SESSIONS_MAX} sessions; try again once some have ended",
@@ -264,25 +269,27 @@ class Sessions:
         session = SessionId(pack_position(stamp.epoch, stamp.index))
         info = SessionInfo(command.ttl, command.node, command.boot)
         self._infos[session] = info
-        self._sessions[session] = _Session()
-        return Opened(session), (*ended, SessionOpened(session, info))
+        self._sessions[session] = _SessionState()
+        return OpenSessionResult(session), (*ended, SessionOpened(session, info))
 
     def end(self, sessions: tuple[SessionId, ...]) -> tuple[SystemResult, tuple[object, ...]]:
         """End those of the given sessions that still exist."""
         known = sorted({session for session in sessions if session in self._sessions})
-        return Ended(tuple(known)), tuple(self._end(session) for session in known)
+        return EndSessionsResult(tuple(known)), tuple(self._end(session) for session in known)
 
-    def checkpoint(self, command: Checkpoint) -> tuple[SystemResult, tuple[object, ...]]:
+    def checkpoint(self, command: CheckpointSession) -> tuple[SystemResult, tuple[object, ...]]:
         """Set or clear the remaining ttl of a session."""
         info = self._infos.get(command.session)
         if info is None:
-            return Checkpointed(False), ()
+            return CheckpointResult(False), ()
         remaining = command.remaining
         if remaining is not None and not (isfinite(remaining) and 0 <= remaining <= info.ttl):
-            return Refused("RejectedError", "bad_request", "expected 0 <= remaining <= ttl"), ()
+            return CommandRejected(
+                "RejectedError", "bad_request", "expected 0 <= remaining <= ttl"
+            ), ()
         info = msgspec.structs.replace(info, checkpoint=remaining)
         self._infos[command.session] = info
-        return Checkpointed(True), (SessionChanged(command.session),)
+        return CheckpointResult(True), (SessionChanged(command.session),)
 
     def _end(self, session: SessionId) -> SessionEnded:
         del self._sessions[session], self._infos[session]
@@ -290,15 +297,15 @@ class Sessions:
 
     # Snapshots and invariants.
 
-    def freeze(self) -> tuple[FrozenSession, ...]:
+    def snapshot(self) -> tuple[SessionSnapshot, ...]:
         return tuple(
-            FrozenSession(
+            SessionSnapshot(
                 session, self._infos[session], record.answered, tuple(record.kept.items())
             )
             for session, record in self._sessions.items()
         )
 
-    def restore(self, frozen: tuple[FrozenSession, ...]) -> None:
+    def restore(self, frozen: tuple[SessionSnapshot, ...]) -> None:
         """Replace all sessions by those of a snapshot.
 
         Raises:
@@ -311,7 +318,7 @@ class Sessions:
         self._infos.clear()
         for session in frozen:
             self._infos[session.session] = session.info
-            self._sessions[session.session] = _Session(session.answered, dict(session.kept))
+            self._sessions[session.session] = _SessionState(session.answered, dict(session.kept))
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(sessions and kept results)."""
@@ -323,7 +330,7 @@ class Sessions:
 
 
 def _expired(session: SessionId) -> bytes:
-    return refused(
+    return rejected(
         "UncertainError",
         "session_expired",
         f"session {session:#x} has ended; the command may or may not have been applied",

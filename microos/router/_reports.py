@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import health_of, name_hash
-from microos.gossip.members import Member
+from microos.gossip.members import GossipMember
 from microos.router._pick import Candidate
 
 REPORTERS_MIN = 2
@@ -55,7 +55,7 @@ class FailureReports:
 
     # The reports of others.
 
-    def read(self, members: Sequence[Member]) -> None:
+    def read(self, members: Sequence[GossipMember]) -> None:
         """Replace the reports of other nodes.
 
         Args:

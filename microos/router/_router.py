@@ -23,7 +23,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import advert_of
 from microos.discovery._discovery import Discovery
 from microos.errors import LimitError, UnavailableError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.router._call import Caller
 from microos.router._choice import Choice
 from microos.router._explain import Ranked, rank
@@ -232,7 +232,9 @@ class Router(Handle):
         while len(self._known) > limits.ROUTER_SERVICES:
             del self._known[next(iter(self._known))]
         # Every live node may be a caller. Simulations show no harm from ten times too many.
-        alive = [member for member in self._kernel.members.all() if member.state is State.ALIVE]
+        alive = [
+            member for member in self._kernel.members.all() if member.state is MemberState.ALIVE
+        ]
         self._callers = max(1, len(alive))
         if self._zone:
             zones = [advert_of(member).zone for member in alive]

@@ -33,7 +33,7 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos.config._config import Config
 from microos.errors import MicroosError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.router._router import Router
 from microos.router._split import Outcomes
 
@@ -141,7 +141,7 @@ class Routes(Handle):
     def _decides(self) -> bool:
         """Return whether this node compares the versions."""
         members = self._kernel.members.all()
-        alive = [m.node for m in members if m.state is State.ALIVE and not m.is_client]
+        alive = [m.node for m in members if m.state is MemberState.ALIVE and not m.is_client]
         return min(alive, default="") == self._kernel.node
 
     async def _answer(self, call: IncomingCall) -> bytes:

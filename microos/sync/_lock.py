@@ -49,7 +49,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.raft.composite import Restored
+from microos.raft.composite import MachineRestored
 from microos.settings import SyncSettings
 from microos.sync._machine import LockMachine
 from microos.sync._messages import (
@@ -272,7 +272,7 @@ class Sync(Handle):
                 lock._on_granted(event.token)
             case LockLost() if lock := self._locks.get((event.session, event.owner)):
                 lock._on_revoked()
-            case Restored():
+            case MachineRestored():
                 for lock in list(self._locks.values()):
                     lock._refresh(self._machine)
                 for name in self._watches:

@@ -36,7 +36,7 @@ import msgspec
 from microos._base import limits
 from microos._base.types import FencingToken, SessionId, pack_position
 from microos.errors import LimitError, OverloadedError, RejectedError
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.sync._messages import (
     AcquireCancelled,
@@ -114,7 +114,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         """Token of the latest grant of any lock."""
 
     def execute(
-        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
         """Apply one command. Cost: O(owners of the lock), or O(waiters) to repeat `AcquireLock`."""
         for text in (command.namespace, command.name):
@@ -134,7 +134,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
                 return self._cancel(session, command, stamp, events)
 
     def _acquire(
-        self, session: SessionId, body: AcquireLock, stamp: Stamp, events: list[object]
+        self, session: SessionId, body: AcquireLock, stamp: CommandStamp, events: list[object]
     ) -> Result:
         key, me = (body.namespace, body.name), (session, body.owner)
         lock = self._locks.get(key) or _LockState()
@@ -166,7 +166,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         return LockAcquired(self._last_token)
 
     def _release(
-        self, session: SessionId, body: ReleaseLock, stamp: Stamp, events: list[object]
+        self, session: SessionId, body: ReleaseLock, stamp: CommandStamp, events: list[object]
     ) -> Result:
         key, me = (body.namespace, body.name), (session, body.owner)
         lock = self._locks.get(key)
@@ -176,7 +176,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         return LockReleased(True)
 
     def _cancel(
-        self, session: SessionId, body: CancelAcquire, stamp: Stamp, events: list[object]
+        self, session: SessionId, body: CancelAcquire, stamp: CommandStamp, events: list[object]
     ) -> Result:
         key, me = (body.namespace, body.name), (session, body.owner)
         lock = self._locks.get(key)
@@ -191,7 +191,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             self._grant(key, stamp, events)  # The next waiters may share the lock.
         return AcquireCancelled(False)
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
         """Remove these sessions from all locks, then grant the locks to the next waiters.
 
         Cost: O(locks and queue places of these sessions).
@@ -215,13 +215,13 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
 
     # Changes of the owners.
 
-    def _free(self, key: _Key, me: _Owner, stamp: Stamp, events: list[object]) -> None:
+    def _free(self, key: _Key, me: _Owner, stamp: CommandStamp, events: list[object]) -> None:
         owner = self._locks[key].owners.pop(me)
         events.append(LockFreed(*key, *me, FencingToken(owner.number)))
         self._forget(key, me)
         self._grant(key, stamp, events)
 
-    def _grant(self, key: _Key, stamp: Stamp, events: list[object]) -> None:
+    def _grant(self, key: _Key, stamp: CommandStamp, events: list[object]) -> None:
         """Grant a lock to its next waiters while there is room. Delete its record if it is free.
 
         Cost: O(owners).
@@ -240,7 +240,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         if not lock.owners:
             del self._locks[key]
 
-    def _next_token(self, stamp: Stamp) -> FencingToken:
+    def _next_token(self, stamp: CommandStamp) -> FencingToken:
         # The token exceeds the index by at most the number of waiters. Each waiter had a separate
         # entry, so the tokens cannot outrun the log.
         token = max(pack_position(stamp.epoch, stamp.index), self._last_token + 1)

@@ -37,7 +37,7 @@ from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.span import Span
 from microos._telemetry.span_recorder import OWN, OpenSpan
 from microos.errors import MicroosError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.kv._kv import Kv
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import TraceSettings
@@ -322,7 +322,7 @@ class Traces(Handle):
     def _owners_of(self, trace: str) -> list[NodeId]:
         """Return the live owners of a trace. The first one stores it."""
         row = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
-        alive = {m.node for m in self._kernel.members.all() if m.state is State.ALIVE}
+        alive = {m.node for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
         return [owner.node for owner in row if owner.node in alive]
 
     def _requests(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:

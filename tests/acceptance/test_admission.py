@@ -23,8 +23,8 @@ from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.local_node import open_local_node
 from microos._cluster.membership.ring_membership import STATE_RING, RingAdvert
 from microos._net.certificates import CONTROL
-from microos._net.handshake import CHUNK, Bye, Connection, link_frame
-from microos._net.tls import Tls
+from microos._net.handshake import CHUNK, Bye, HandshakeConnection, link_frame
+from microos._net.tls import TlsContext
 from microos._net.wire import FLAG_CONTROL, pack_preface
 from microos._security.join_token import parse_token
 from microos._security.keyring import Keyring, format_key
@@ -41,9 +41,9 @@ from microos.errors import (
 )
 from microos.gossip.broadcast import pack
 from microos.gossip.messages import UserState
-from microos.gossip.state import proven_part
-from microos.raft.entry import Command
-from microos.raft.sessions import Close
+from microos.gossip.state import signed_part
+from microos.raft.entry import LogCommand
+from microos.raft.sessions import CloseSession
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import Calls, Work
@@ -676,7 +676,7 @@ def test_a_certificate_ends_with_the_key_that_has_signed_it() -> None:
 
 async def dial_as(
     cluster: Cluster, node: str, thief: int, flags: int = 0, *, traffic: Keyring | None = None
-) -> Connection:
+) -> HandshakeConnection:
     """Connect to n1 as `node`, with the keys that a member has.
 
     Args:
@@ -684,7 +684,7 @@ async def dial_as(
     """
     members = cluster[thief]._kernel.admission
     assert members is not None
-    tls = Tls(
+    tls = TlsContext(
         traffic or members.keys.traffic,
         label="shop",
         name="",
@@ -693,7 +693,7 @@ async def dial_as(
         private=members.keys.credentials.private,
     )
     stream = await cluster.outside_host().dial(parse_address(cluster[1].address))
-    connection = Connection(stream)
+    connection = HandshakeConnection(stream)
     await connection.seal(tls.dial(), SystemClock())
     await connection.stream.send_all(pack_preface(label_hash("shop"), flags))
     return connection
@@ -746,7 +746,7 @@ def test_no_member_can_pose_as_another() -> None:
         me = honest.members.gossip.core._state
         alive = replace(me.alive_of(me.me), incarnation=Incarnation(me.me.incarnation + 5), port=1)
         assert thief.admission is not None
-        signed = replace(alive, proof=thief.admission.keys.sign(proven_part(alive)))
+        signed = replace(alive, proof=thief.admission.keys.sign(signed_part(alive)))
         leave = encode(RingAdvert(participate=False, departure="leave"))
         state = UserState(honest.local.boot, STATE_RING, 99, leave, signed.proof)
         to = parse_address(cluster[1].address)
@@ -765,7 +765,7 @@ def test_no_member_can_pose_as_another() -> None:
             own = next(id for id, info in sessions if info.node == thief.node)
             others = [id for id, info in sessions if info.node == cluster[1].id]
             commands = [
-                encode(Command(0, id, 1000 + number, 0, encode(Close(other))))
+                encode(LogCommand(0, id, 1000 + number, 0, encode(CloseSession(other))))
                 for other in others
                 for number, id in enumerate((own, other))
             ]

@@ -13,7 +13,7 @@ import trio
 
 import microos
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._net.links import Links
+from microos._net.links import LinkManager
 from microos._node.node import Node
 from microos._security.access import acting_as
 from microos._security.keyring import Keyring, format_key
@@ -146,13 +146,13 @@ def hashes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def frames(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Return a counter of the frames that links send from now on, by channel."""
     sent: Counter[str] = Counter()
-    original = Links.send_each
+    original = LinkManager.send_each
 
-    def send_each(self: Links, node: Any, channel: Any, bodies: Any, **options: Any) -> int:
+    def send_each(self: LinkManager, node: Any, channel: Any, bodies: Any, **options: Any) -> int:
         sent[channel.name] += len(bodies)
         return original(self, node, channel, bodies, **options)
 
-    monkeypatch.setattr(Links, "send_each", send_each)
+    monkeypatch.setattr(LinkManager, "send_each", send_each)
     return sent
 
 
@@ -564,9 +564,9 @@ def encodings(secret: bytes) -> set[bytes]:
 def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyPatch) -> None:
     """Search all bytes of a scenario. The account `billing` is public, so it must be found."""
     sent: list[bytes] = []
-    original, seal = Links.send_each, Keyring.seal
+    original, seal = LinkManager.send_each, Keyring.seal
 
-    def send_each(self: Links, node: Any, channel: Any, bodies: Any, **options: Any) -> int:
+    def send_each(self: LinkManager, node: Any, channel: Any, bodies: Any, **options: Any) -> int:
         sent.extend(bodies)
         return original(self, node, channel, bodies, **options)
 
@@ -574,7 +574,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
         sent.append(arguments[-1])
         return seal(self, *arguments)
 
-    monkeypatch.setattr(Links, "send_each", send_each)
+    monkeypatch.setattr(LinkManager, "send_each", send_each)
     monkeypatch.setattr(Keyring, "seal", seal_datagram)
     places: dict[str, bytes] = {}
     secrets: list[str] = ["correct horse", "battery staple", format_key(b"a" * 32)]

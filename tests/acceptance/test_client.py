@@ -19,9 +19,9 @@ from microos._cluster.consensus.feed import FeedEntries, FeedSnapshotChunk
 from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.streamer import StateStreamer
-from microos.gossip.members import State, listed_members
-from microos.raft.composite import Machines
-from microos.raft.entry import Entry, Kind
+from microos.gossip.members import MemberState, listed_members
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import EntryKind, RaftEntry
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
@@ -176,11 +176,11 @@ def absurd(
 ) -> Iterator[FeedSnapshotChunk | FeedEntries]:
     """Yield what a faulty member sends to a client."""
     machines = group.machines
-    *chunks, last = machines.freeze()
+    *chunks, last = machines.snapshot()
 
     def entry(offset: int, time: int) -> FeedEntries:
         index = Index(machines.applied + offset)
-        return FeedEntries(NodeId(""), (Entry(Term(1), index, time, Kind.COMMAND, b"x"),))
+        return FeedEntries(NodeId(""), (RaftEntry(Term(1), index, time, EntryKind.COMMAND, b"x"),))
 
     if kind == "entries first":
         yield entry(1, 1 << 60)
@@ -222,7 +222,7 @@ def record_copies(monkeypatch: pytest.MonkeyPatch, copies: list[Index]) -> None:
     """Add the index of each copy of the state that is made for clients from now on."""
 
     class Snapshot(streamer._SharedSnapshot):
-        def __init__(self, machines: Machines, members_only: Collection[int]) -> None:
+        def __init__(self, machines: CompositeMachine, members_only: Collection[int]) -> None:
             super().__init__(machines, members_only)
             copies.append(self.index)
 
@@ -382,14 +382,14 @@ def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
         await cluster.stop(4)
         cluster.crash(5)
 
-        def states(number: int) -> dict[str, State]:
+        def states(number: int) -> dict[str, MemberState]:
             return {member.node: member.state for member in cluster[number].members()}
 
         wanted = {
-            stopped.id: State.LEFT,
-            crashed.id: State.DEAD,
-            client.id: State.LEFT,
-            dead_client.id: State.DEAD,
+            stopped.id: MemberState.LEFT,
+            crashed.id: MemberState.DEAD,
+            client.id: MemberState.LEFT,
+            dead_client.id: MemberState.DEAD,
         }
         for number in (0, 3):
             await cluster.wait_until(lambda n=number: states(n).items() >= wanted.items(), 30.0)  # type: ignore[misc]

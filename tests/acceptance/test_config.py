@@ -306,7 +306,7 @@ def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -
                 for number in range(1000):
                     nursery.start_soon(config.set, f"d{number}", [value, "x" * 1000])
 
-        state = config._machine.freeze()
+        state = config._machine.snapshot()
         assert len(config.audit(limit=20_000)) == limits.AUDIT_RECORDS_MAX
         assert sum(map(len, cluster.machines[0].platter.seen().values())) <= 3 * len(state)
         cluster.crash(1)
@@ -314,7 +314,7 @@ def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -
         begun = time.process_time()
         await cluster.ready(within=5.0)
         took = time.process_time() - begun
-        assert cluster[1].config._machine.freeze() == state
+        assert cluster[1].config._machine.snapshot() == state
         # The processor time of both nodes. Only a gross slowdown fails.
         print(f"a new node catches up in {took:.2f} s of 5 s")
         assert took < 50.0

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -95,7 +95,7 @@ def is_complete(cluster: Cluster) -> bool:
     """Return whether every running node sees exactly the running nodes alive."""
     running = sorted(m.name for m in cluster.machines if m.running)
     return all(
-        sorted(m.name for m in node.members() if m.state == State.ALIVE) == running
+        sorted(m.name for m in node.members() if m.state == MemberState.ALIVE) == running
         for node in cluster.nodes
     ) and len(cluster.nodes) == len(running)
 
@@ -184,7 +184,7 @@ def test_watch_reports_a_crashed_and_a_left_instance_once_each(silent: bool) -> 
         assert seen == [("n1", "n2"), ("n2",), ()]
         for node in cluster.nodes:
             states = {m.name: m.state for m in node.members()}
-            assert (states["n1"], states["n2"]) == (State.DEAD, State.LEFT)
+            assert (states["n1"], states["n2"]) == (MemberState.DEAD, MemberState.LEFT)
 
     run_cluster(scenario, 5, seed=20 + silent)
 

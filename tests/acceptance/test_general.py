@@ -14,7 +14,7 @@ from microos._base.hashing import label_hash
 from microos._base.types import parse_address
 from microos._net import wire
 from microos.errors import LeaseLostError
-from microos.gossip.notes import Died, Suspected
+from microos.gossip.notes import MemberDied, MemberSuspected
 from microos.raft.notes import BecameLeader
 from microos.settings import Settings
 from tests.admin.messages import Request
@@ -62,7 +62,11 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
         assert [node.statistics().raft_term for node in cluster.nodes] == terms
         for node, members in zip(cluster.nodes, before, strict=True):
             assert {m.node: (m.state, m.incarnation) for m in node.members()} == members
-        wrong = [n for n in cluster.notes if isinstance(n.what, Died | Suspected | BecameLeader)]
+        wrong = [
+            n
+            for n in cluster.notes
+            if isinstance(n.what, MemberDied | MemberSuspected | BecameLeader)
+        ]
         assert [n for n in wrong if n.at > begun] == []
 
     run_cluster(scenario, seed=6)

@@ -15,7 +15,7 @@ from microos._admin.client import Client
 from microos._base import limits
 from microos._base.types import Address, parse_address
 from microos._net.links import FOREIGN_INTERVAL
-from microos._net.notes import Foreign
+from microos._net.notes import ForeignTraffic
 from microos._net.wire import Datagram
 from microos._security.keyring import format_key
 from microos.errors import SettingsError, UnauthorizedError
@@ -116,12 +116,12 @@ def test_clusters_with_different_labels_or_keys_never_merge(
     for number in range(6):
         noted: dict[str, float] = {}
         for note in cluster.notes:
-            if note.node == number and isinstance(note.what, Foreign):
+            if note.node == number and isinstance(note.what, ForeignTraffic):
                 before = noted.get(note.what.source.host, -FOREIGN_INTERVAL)
                 # Allow a tenth of a second for clock drift.
                 assert note.at - before >= FOREIGN_INTERVAL - 0.1
                 noted[note.what.source.host] = note.at
-    assert any(isinstance(note.what, Foreign) for note in cluster.notes)
+    assert any(isinstance(note.what, ForeignTraffic) for note in cluster.notes)
 
 
 REFUSED = "wrong_cluster plain sealed unauthenticated unknown_key forged"
@@ -226,7 +226,7 @@ def test_replayed_and_unauthenticated_packets_are_dropped_and_counted() -> None:
         assert counted["datagrams.forged"] == len(packets)
         assert counted["datagrams.unknown_key"] == len(packets)
         assert [m.state for m in node.members()] == [m.state for m in members]
-        noted = [n for n in cluster.notes if n.node == 0 and isinstance(n.what, Foreign)]
+        noted = [n for n in cluster.notes if n.node == 0 and isinstance(n.what, ForeignTraffic)]
         assert len(noted) == 1
 
     run_cluster(scenario, 3, seed=10, settings=sealed())

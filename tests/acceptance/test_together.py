@@ -14,7 +14,7 @@ import trio
 from microos._node.node import Node
 from microos._security.keyring import format_key
 from microos.errors import MicroosError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
@@ -80,7 +80,7 @@ async def smoke(cluster: Cluster, machines: list[int], phase: str) -> None:
     serving = {f"n{machine}" for machine in machines if machine in (2, 4)}
 
     def is_seen(machine: int) -> bool:
-        alive = {m.name for m in cluster[machine].members() if m.state is State.ALIVE}
+        alive = {m.name for m in cluster[machine].members() if m.state is MemberState.ALIVE}
         return alive == expected and names(cluster, machine) == serving
 
     bounds = cluster.bounds

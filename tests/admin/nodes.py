@@ -30,10 +30,10 @@ from microos._base.types import (
 from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
 from microos._net.handshake import Hello
-from microos._net.links import Links
-from microos._net.network import Listener, Network
+from microos._net.links import LinkManager
+from microos._net.network import Network, StreamListener
 from microos._net.system import LocalListener
-from microos._net.tls import Tls
+from microos._net.tls import TlsContext
 from microos._security.access import Authorizer
 from microos._security.keyring import Keyring
 from microos.config._config import ConfigItem
@@ -50,8 +50,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.event._transient import Message
-from microos.gossip.members import Member as GossipMember
-from microos.gossip.members import State as MemberState
+from microos.gossip.members import GossipMember, MemberState
 from microos.kv._bucket import Item, Level
 from microos.kv._kv import KvStatistics
 from microos.log._logs import FoundLines
@@ -451,11 +450,11 @@ async def serving(
     me = Hello(NodeId("f" * 32), BootId(1), "a", listener.address, label)
     sealer = None
     if key is not None:
-        sealer = Tls(
+        sealer = TlsContext(
             Keyring((key,), label), label=label, name="a", node=me.node, entropy=os.urandom
         )
     errors: list[Exception] = []
-    links = Links(
+    links = LinkManager(
         lambda: me,
         label=label_hash(label),
         clock=SystemClock(),
@@ -470,7 +469,7 @@ async def serving(
         admit=lambda hello, key: "",
         sealer=sealer,
     )
-    listeners: list[Listener] = [listener]
+    listeners: list[StreamListener] = [listener]
     if has_socket:
         listeners.append(LocalListener(label, str(listener.address), None))
     try:

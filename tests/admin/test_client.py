@@ -199,7 +199,7 @@ def test_a_missing_answer_is_uncertain_only_for_changes(
 @pytest.mark.parametrize(
     "answer",
     [
-        wire.HTTP_ANSWER,
+        wire.HTTP_RESPONSE,
         b"\x00" * 100,
         wire.pack_frame(Channel.CONTROL, b"\xc1"),
         wire.pack_frame(Channel.CONTROL, encode(Answer(1, None, 0, b"\x02")))[:-1] + b"\xff",

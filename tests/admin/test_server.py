@@ -18,7 +18,7 @@ from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.hashing import label_hash
 from microos._net import wire
-from microos._net.network import Stream
+from microos._net.network import ByteStream
 from microos._net.wire import FrameReader
 from microos._security.access import Identity
 from microos.config._config import ConfigItem
@@ -33,7 +33,7 @@ from tests.net.rules import PlainRules
 class RawClient:
     """A client that sends and receives single messages."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: ByteStream) -> None:
         self.stream = stream
         self._reader = FrameReader()
         self._assembler = MessageAssembler()

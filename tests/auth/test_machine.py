@@ -43,8 +43,8 @@ from microos.auth._messages import (
     StoredAccount,
     UpdateAccount,
 )
-from microos.raft.entry import Stamp
-from microos.raft.machine import Refused
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandRejected
 
 ABOUT = AuditContext(0, "ann", "n0")
 NAMES = ("ann", "web", "billing")
@@ -65,23 +65,23 @@ class Log:
         self.index = 0
         self.now = 0
 
-    def do(self, command: AuthCommand | bytes) -> AuthResult | Refused:
+    def do(self, command: AuthCommand | bytes) -> AuthResult | CommandRejected:
         body = command if isinstance(command, bytes) else encode(command)
         self.index += 1
-        stamp = Stamp(1, Index(self.index), Term(1), self.now * SECOND)
+        stamp = CommandStamp(1, Index(self.index), Term(1), self.now * SECOND)
         outcome = self.machine.apply(SessionId(1), body, stamp)
         self.machine.check()
         if self.index % 5 == 0:
-            frozen = self.machine.freeze()
+            frozen = self.machine.snapshot()
             self.machine = AuthMachine()
             self.machine.restore(frozen)
             self.machine.check()
-            assert self.machine.freeze() == frozen
+            assert self.machine.snapshot() == frozen
         return AuthMachine.decode_result(outcome.result)
 
     def authorize(
         self, number: int, client: str, user: str, *, age: int = 0
-    ) -> AuthResult | Refused:
+    ) -> AuthResult | CommandRejected:
         """Issue a code for a user, as a node does that has missed `age` changes."""
         valid_from = self.machine.accounts.get(user, StoredAccount(user)).valid_from - age
         code = AuthorizationCode(secret(number), client, user, ("read",), "https://x", "challenge")
@@ -128,7 +128,7 @@ class Model:
     def create(self, one: int, two: int) -> None:
         name = NAMES[one % 3]
         answer = self.log.do(CreateAccount(ABOUT, StoredAccount(name)))
-        assert isinstance(answer, Refused) == (name in self.disabled)
+        assert isinstance(answer, CommandRejected) == (name in self.disabled)
         if name not in self.disabled:
             self.disabled[name] = False
             self.end_all(name)  # Codes of a client that did not exist.
@@ -149,7 +149,7 @@ class Model:
             if disabled:
                 self.end_all(name)
         else:
-            assert answer is None or isinstance(answer, Refused)
+            assert answer is None or isinstance(answer, CommandRejected)
 
     def delete(self, one: int, two: int) -> None:
         name = NAMES[one % 3]
@@ -211,9 +211,9 @@ class Model:
         answer = self.log.do(RefreshLogin(ABOUT, sender, id, secret(used), secret(next)))
         login = self.logins.get(id)
         if login is None or sender != client:
-            assert isinstance(answer, Refused)
+            assert isinstance(answer, CommandRejected)
         elif login.token != used and not self.is_repetition(login, used):
-            assert isinstance(answer, Refused)
+            assert isinstance(answer, CommandRejected)
             assert [*self.log.machine.login_audit][-1].action == "end login"
             del self.logins[id]
         elif self.is_active(login.client, login.user):
@@ -321,7 +321,11 @@ def test_a_faulty_member_that_repeats_ids_breaks_no_invariant() -> None:
     for name in ("web", "ann"):
         log.do(CreateAccount(ABOUT, StoredAccount(name)))
     log.do(RevokeAccess(ABOUT, "ended"))
-    for code, login, kind in ((1, "one", LoginGranted), (2, "one", Refused), (3, "ended", Refused)):
+    for code, login, kind in (
+        (1, "one", LoginGranted),
+        (2, "one", CommandRejected),
+        (3, "ended", CommandRejected),
+    ):
         log.authorize(code, "web", "ann")
         found = log.do(
             ExchangeCode(ABOUT, secret(code), "web", "https://x", "challenge", login, secret(9))

@@ -19,8 +19,8 @@ from microos._base.types import Address, BootId, NodeId
 from microos._cli.daemon import main
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import DiagnosticConverter
-from microos.gossip.members import State
-from microos.gossip.notes import Died, Joined, Refuted, Updated
+from microos.gossip.members import MemberState
+from microos.gossip.notes import MemberDied, MemberJoined, MemberRefuted, MemberUpdated
 from microos.log._formats import ConsoleFormatter, EcsFormatter, record_of_node
 from microos.log._output import LogOutput, StandardStream
 from microos.settings import Settings
@@ -120,11 +120,11 @@ def close(output: LogOutput) -> None:
     output.destination.close()
 
 
-JOINED = Joined(NodeId("f1"), 'a b="c"\n', Address("::1", 7))
+JOINED = MemberJoined(NodeId("f1"), 'a b="c"\n', Address("::1", 7))
 
 
 def test_names_of_other_nodes_cannot_forge_log_lines() -> None:
-    died = Died(NodeId("f1"), BootId(3), refused=True)
+    died = MemberDied(NodeId("f1"), BootId(3), refused=True)
 
     lines = formatted(ConsoleFormatter(has_colors=False, has_date=True), JOINED, died)
 
@@ -150,7 +150,7 @@ def test_text_lines_start_with_the_utc_date_and_time() -> None:
 
 
 def test_the_json_log_has_one_object_per_line() -> None:
-    lines = formatted(EcsFormatter({}), JOINED, Refuted(NodeId("f1"), State.DEAD))
+    lines = formatted(EcsFormatter({}), JOINED, MemberRefuted(NodeId("f1"), MemberState.DEAD))
 
     common = {
         "@timestamp": "2026-01-02T03:04:05.678Z",
@@ -175,7 +175,7 @@ def test_notes_that_do_not_matter_to_operators_are_not_logged() -> None:
     class Unknown(msgspec.Struct):
         pass
 
-    assert formatted(EcsFormatter({}), Updated(NodeId("f1")), Unknown()) == []
+    assert formatted(EcsFormatter({}), MemberUpdated(NodeId("f1")), Unknown()) == []
 
 
 def test_lines_lost_to_a_full_disk_are_counted() -> None:

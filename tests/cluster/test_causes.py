@@ -19,7 +19,7 @@ from microos._cluster.notes import (
     NodeReady,
     OtherClusterRejected,
 )
-from microos._net.notes import SameIdentity
+from microos._net.notes import DuplicateNodeId
 from microos._node.open import open_in_runtime
 from microos._telemetry.log_record import record_of
 from microos.errors import NoQuorumError, StorageError
@@ -270,10 +270,10 @@ def test_of_two_processes_with_one_id_the_later_one_ends(seed: int) -> None:
         assert f"the process at {original.ip}:{PORT} has the identity of this node" in said[0]
         await cluster.ready()
         await cluster[number].config.set("orders", 1)
-        conflicts = {n.node: n.what for n in cluster.notes if isinstance(n.what, SameIdentity)}
+        conflicts = {n.node: n.what for n in cluster.notes if isinstance(n.what, DuplicateNodeId)}
         assert conflicts == {
-            number: SameIdentity(Address(copied.ip, PORT), is_older=False),
-            4: SameIdentity(Address(original.ip, PORT), is_older=True),
+            number: DuplicateNodeId(Address(copied.ip, PORT), is_older=False),
+            4: DuplicateNodeId(Address(original.ip, PORT), is_older=True),
         }
 
     run_cluster(scenario, 5, seed=seed, first=4)

@@ -41,12 +41,12 @@ from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 from microos.event._store import ReadEventsRequest as EventRequest
 from microos.event._transient import ENDPOINT as MESSAGES
 from microos.event._transient import MessageEnvelope
-from microos.gossip.messages import Alive, LinkMessage, Sender
+from microos.gossip.messages import AliveUpdate, GossipSender, LinkMessage
 from microos.metrics._history import HistoryQuery as LogQuery
 from microos.raft import bootstrap
-from microos.raft.entry import Command, Configuration, SnapshotMark
-from microos.raft.messages import Message, Propose, Snapshot, pack_for_epoch
-from microos.raft.sessions import Expire
+from microos.raft.entry import Configuration, LogCommand, SnapshotMark
+from microos.raft.messages import InstallSnapshot, Message, ProposeRequest, pack_for_epoch
+from microos.raft.sessions import ExpireSessions
 from microos.ring.core import RingChanged
 from microos.ring.messages import AnyRequest, Many
 from microos.ring.planner import Report
@@ -65,7 +65,7 @@ BODIES: list[Any] = [
     AnyRequest,
     Many,
     Report,
-    Command,
+    LogCommand,
     PullRequest,
     EventRequest,
     LogQuery,
@@ -91,15 +91,15 @@ def test_a_member_cannot_end_the_session_of_another_one() -> None:
             sessions = tuple(group.machines.sessions())
             assert sessions
 
-            command = encode(Command(0, 0, 1, 0, encode(Expire(sessions))))
+            command = encode(LogCommand(0, 0, 1, 0, encode(ExpireSessions(sessions))))
             deadline = faulty.runtime.clock.now() + 1.0
             with pytest.raises(RejectedError):
                 await faulty.calls.attempt(leader.node, SUBMIT, command, deadline)
             most = (1 << 64) - 1  # The owner's next commands would be refused as repetitions.
-            foreign = encode(Command(1, sessions[0], most, most - 1, b""))
+            foreign = encode(LogCommand(1, sessions[0], most, most - 1, b""))
             with pytest.raises(RejectedError, match="session"):
                 await faulty.calls.attempt(leader.node, SUBMIT, foreign, deadline)
-            proposal = pack_for_epoch(1, encode(Propose(Term(1), (command,))))
+            proposal = pack_for_epoch(1, encode(ProposeRequest(Term(1), (command,))))
             with pytest.raises(RemoteProtocolError):
                 leader.transport._frame(Channel.RAFT, faulty.node, faulty.local.boot, proposal)
 
@@ -133,7 +133,7 @@ def test_only_a_voter_can_end_an_epoch_that_works() -> None:
 
         # It claims to have begun the next epoch, with the others as voters.
         claim = encode(
-            bootstrap.Cluster(cluster[0]._kernel.local.files.identity.cluster, 2, voters)
+            bootstrap.InitialCluster(cluster[0]._kernel.local.files.identity.cluster, 2, voters)
         )
 
         async def confirm(call: IncomingCall) -> bytes:
@@ -175,13 +175,13 @@ def test_a_follower_refuses_a_snapshot_that_it_cannot_restore(fault: str) -> Non
         machines, term = group.machines, group.consensus.raft.term
         configuration = Configuration() if fault == "configuration" else machines.configuration
         mark = SnapshotMark(Index(machines.applied + 100), term, configuration, machines.time)
-        chunks = [b"x"] if fault == "chunks" else machines.freeze()
+        chunks = [b"x"] if fault == "chunks" else machines.snapshot()
         if fault == "state":
             mark = replace(mark, index=machines.applied)
             invalid = encode((ConfigMachine.number, ConfigMachine.version, b"nonsense"))
-            chunks = [*machines.freeze(without=[ConfigMachine.number]), invalid]
+            chunks = [*machines.snapshot(without=[ConfigMachine.number]), invalid]
         data = encode_snapshot(mark, chunks)
-        offer = SnapshotOffer(7, Snapshot(term, mark), len(data), xxh3(data))
+        offer = SnapshotOffer(7, InstallSnapshot(term, mark), len(data), xxh3(data))
         with pytest.raises(RemoteProtocolError):
             for message in (offer, SnapshotPiece(7, 0, data)):
                 follower._kernel.transport._frame(
@@ -201,10 +201,12 @@ def test_changes_of_many_invented_members_are_passed_on_together() -> None:
         kernel = cluster[0]._kernel
         changes: list[None] = []
         kernel.members.on_change(lambda: changes.append(None))
-        sender = Sender(BootId(7), Address("10.0.0.99", 1))
+        sender = GossipSender(BootId(7), Address("10.0.0.99", 1))
         for n in range(2 * MANY_MEMBERS):
             node, name = NodeId(f"{n:032x}"), f"invented{n}"
-            alive = Alive(node, BootId(n + 100), Incarnation(1), name, "10.1.1.1", n, {}, 0, 0, b"")
+            alive = AliveUpdate(
+                node, BootId(n + 100), Incarnation(1), name, "10.1.1.1", n, {}, 0, 0, b""
+            )
             kernel.members.gossip.ask(lambda g, now, alive=alive: g.receive(alive, sender, now))  # type: ignore[misc]
         assert len(changes) <= MANY_MEMBERS
         await cluster.sleep(2 * CHANGE_INTERVAL)

@@ -18,15 +18,15 @@ from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.requests import PendingCommand
 from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.notes import LogQuarantined, StorageFailed
-from microos._net.notes import Foreign
+from microos._net.notes import ForeignTraffic
 from microos._node.open import open_in_runtime
 from microos.config._config import ConfigItem
 from microos.config._machine import ConfigMachine
 from microos.config._messages import PutDocument
 from microos.errors import LeaseLostError, LimitError, MicroosError, UnavailableError
 from microos.gossip import members
-from microos.gossip.notes import Died
-from microos.raft.entry import Command
+from microos.gossip.notes import MemberDied
+from microos.raft.entry import LogCommand
 from microos.raft.notes import SnapshotRestored
 from microos.ring.notes import EpochProposed
 from microos.settings import RaftSettings, Settings
@@ -333,7 +333,7 @@ def test_a_node_with_another_label_never_joins_and_both_sides_count_it() -> None
         seeds = [cluster[number].statistics().counters for number in range(3)]
         assert sum(counters["links.wrong_cluster"] for counters in seeds) > 0
         # Each attempt is counted; one per minute is reported.
-        noted = [n for n in cluster.notes if isinstance(n.what, Foreign) and n.node < 3]
+        noted = [n for n in cluster.notes if isinstance(n.what, ForeignTraffic) and n.node < 3]
         assert 0 < len(noted) <= 3
 
     run_cluster(scenario, 4, seed=10, first=3)
@@ -391,9 +391,9 @@ def test_leaving_nodes_are_never_declared_dead_and_the_last_one_keeps_working(se
         )
         await cluster[stays].config.set("ledger", 3)
         states = {m.name: m.state for m in cluster[stays].members()}
-        assert states.pop(f"n{stays}") == members.State.ALIVE
-        assert set(states.values()) == {members.State.LEFT}
-        assert not [n for n in cluster.notes if isinstance(n.what, Died)]
+        assert states.pop(f"n{stays}") == members.MemberState.ALIVE
+        assert set(states.values()) == {members.MemberState.LEFT}
+        assert not [n for n in cluster.notes if isinstance(n.what, MemberDied)]
 
     run_cluster(scenario, 3, seed=seed)
 
@@ -491,7 +491,7 @@ def test_the_end_of_the_block_leaves_the_cluster_unless_a_task_of_the_node_has_f
 
         cluster.start_soon(partial(machine.begin(cluster.hub).run, live))
         await cluster.wait_until(lambda: len(took) == 2, 60.0, "the block has ended")
-        state = members.State.DEAD if fails else members.State.LEFT
+        state = members.MemberState.DEAD if fails else members.MemberState.LEFT
         await cluster.wait_until(
             lambda: all(
                 [m.state for m in node.members() if m.name == "n3"] == [state]
@@ -569,7 +569,7 @@ def test_a_member_that_repeats_a_command_of_a_session_is_refused() -> None:
         faulty = cluster[(leader + 1) % 3]._kernel
         session = await faulty.log.session(10.0, timeout=5.0)
         body = encode(PutDocument("default", "name", encode(1)))
-        command = encode(Command(ConfigMachine.number, session.id, 1000, 0, body))
+        command = encode(LogCommand(ConfigMachine.number, session.id, 1000, 0, body))
         outcomes: list[str] = []
 
         async def send() -> None:

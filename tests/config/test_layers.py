@@ -177,7 +177,7 @@ async def test_a_secret_is_in_clear_only_for_programs_with_the_cluster_secret(
     ):
         seen.append(await invoke(node, verb, **dict[str, Any](arguments)))
     assert "hunter2" not in repr(seen)
-    assert b"hunter2" not in config._machine.freeze()
+    assert b"hunter2" not in config._machine.snapshot()
     assert b"hunter2" not in msgspec.msgpack.encode(config.read("db", secrets="sealed"))
     with pytest.raises(RejectedError, match="would store in clear"):
         await config.value("db", dict[str, Any]).update(lambda value: value)

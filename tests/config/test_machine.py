@@ -22,8 +22,8 @@ from microos.config._messages import (
     PutDocument,
 )
 from microos.errors import RemoteProtocolError
-from microos.raft.entry import Stamp
-from microos.raft.machine import Refused
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandRejected
 
 
 class Log:
@@ -34,27 +34,29 @@ class Log:
         self.index = 0
         self.events: list[object] = []
 
-    def do(self, command: ConfigCommand) -> DocumentWritten | Refused:
+    def do(self, command: ConfigCommand) -> DocumentWritten | CommandRejected:
         return self.raw(encode(command))
 
-    def raw(self, command: bytes) -> DocumentWritten | Refused:
+    def raw(self, command: bytes) -> DocumentWritten | CommandRejected:
         self.index += 1
-        stamp = Stamp(1, Index(self.index), Term(1), 0)
+        stamp = CommandStamp(1, Index(self.index), Term(1), 0)
         outcome = self.machine.apply(SessionId(1), command, stamp)
         self.events += outcome.events
         return ConfigMachine.decode_result(outcome.result)
 
     def put(
         self, value: Any, if_version: int | None = None, name: str = "d"
-    ) -> DocumentWritten | Refused:
+    ) -> DocumentWritten | CommandRejected:
         return self.do(PutDocument("", name, encode(value), if_version, "ann", self.index))
 
     def patch(
         self, path: str, value: Any, if_version: int | None = None
-    ) -> DocumentWritten | Refused:
+    ) -> DocumentWritten | CommandRejected:
         return self.do(PatchDocument("", "d", tuple(path.split(".")), encode(value), if_version))
 
-    def delete(self, path: str = "", if_version: int | None = None) -> DocumentWritten | Refused:
+    def delete(
+        self, path: str = "", if_version: int | None = None
+    ) -> DocumentWritten | CommandRejected:
         return self.do(DeleteDocument("", "d", tuple(path.split(".")) if path else (), if_version))
 
     def value(self) -> Any:
@@ -66,8 +68,8 @@ def written(log: Log, version: int) -> DocumentWritten:
     return DocumentWritten(Version(version), Revision(pack_position(1, log.index)))
 
 
-def reason(answer: DocumentWritten | Refused) -> str:
-    assert isinstance(answer, Refused)
+def reason(answer: DocumentWritten | CommandRejected) -> str:
+    assert isinstance(answer, CommandRejected)
     return answer.reason
 
 
@@ -90,7 +92,7 @@ def test_a_conflict_names_the_required_and_the_current_version() -> None:
 
     answer = log.put({"a": 3}, if_version=1)
 
-    assert isinstance(answer, Refused)
+    assert isinstance(answer, CommandRejected)
     assert (answer.error, answer.reason) == ("ConflictError", "version")
     assert "config document 'd' is at version 2, not 1; read it again" in answer.message
     assert log.value() == {"a": 2}
@@ -139,11 +141,11 @@ def test_deleting_a_missing_document_or_field_changes_nothing() -> None:
     log.put({"a": 1})
     assert log.delete("b.c") == DocumentWritten(Version(1), Revision(pack_position(1, 2)))
     log.delete()
-    before = log.machine.freeze()
+    before = log.machine.snapshot()
 
     assert log.delete() == DocumentWritten(Version(2), Revision(pack_position(1, 4)))
 
-    assert log.machine.freeze() == before
+    assert log.machine.snapshot() == before
     assert len(log.events) == 2
 
 
@@ -154,7 +156,7 @@ def test_the_checksum_does_not_depend_on_the_encoding_that_was_put() -> None:
     other.do(PutDocument("", "d", b"\xde\x00\x02\xd9\x01a\xcd\x00\x01\xa1b\x02"))
 
     assert one.machine.get("", "d") == other.machine.get("", "d")
-    assert one.machine.freeze() == other.machine.freeze()
+    assert one.machine.snapshot() == other.machine.snapshot()
 
 
 @pytest.mark.parametrize(
@@ -208,11 +210,11 @@ def test_a_field_of_a_value_that_is_not_a_map_cannot_be_set(value: Any, kind: st
     log.put({"a": value})
     field = log.patch("a.b", 1)
 
-    assert isinstance(whole, Refused)
+    assert isinstance(whole, CommandRejected)
     assert (
         whole.message == f"config 'd' is {kind}, so 'd.a.b' cannot be set; set 'd' to a map first"
     )
-    assert isinstance(field, Refused)
+    assert isinstance(field, CommandRejected)
     assert field.message.startswith(f"config 'd.a' is {kind}, so 'd.a.b' cannot be set")
 
 
@@ -290,7 +292,7 @@ def test_an_altered_audit_record_is_detected_and_named(monkeypatch: pytest.Monke
         pack_position(1, n) for n in (3, 4, 5)
     ]
 
-    state = msgspec.msgpack.decode(log.machine.freeze())
+    state = msgspec.msgpack.decode(log.machine.snapshot())
     state[1][1][1][2] = "eve"
 
     with pytest.raises(RemoteProtocolError, match=f"{pack_position(1, 4):#x}"):
@@ -321,14 +323,14 @@ def test_a_machine_restored_from_a_snapshot_behaves_like_the_original(
     log, restored = Log(), Log()
     for n, command in enumerate(commands):
         if n == cut:
-            restored.machine.restore(log.machine.freeze())
+            restored.machine.restore(log.machine.snapshot())
             restored.index = log.index
         answer = log.raw(command)
         log.machine.check()
         if n >= cut:
             assert restored.raw(command) == answer
     if cut < len(commands):
-        assert restored.machine.freeze() == log.machine.freeze()
+        assert restored.machine.snapshot() == log.machine.snapshot()
         restored.machine.check()
     for name in ("d", "e"):
         versions = [

@@ -22,7 +22,7 @@ from microos._security.keyring import Keyring
 from microos.config._config import Config, ConfigItem
 from microos.config._machine import ConfigMachine
 from microos.errors import RejectedError
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 from microos.settings import Settings
 from tests.spans import new_recorder
 
@@ -73,7 +73,7 @@ class OneNode:
         self, machine: int, command: bytes, *, timeout: float, **options: Any
     ) -> bytes:
         self._index += 1
-        stamp = Stamp(1, Index(self._index), Term(1), 0)
+        stamp = CommandStamp(1, Index(self._index), Term(1), 0)
         return self._machine.apply(SessionId(1), command, stamp).result
 
 

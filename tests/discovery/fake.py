@@ -8,19 +8,19 @@ from typing import Any, cast
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos._cluster.kernel import Kernel
 from microos.discovery._discovery import Discovery
-from microos.gossip.members import Member, State
+from microos.gossip.members import GossipMember, MemberState
 from microos.settings import Settings
 
 
 def member(
     node: str,
-    state: State = State.ALIVE,
+    state: MemberState = MemberState.ALIVE,
     *,
     record: bytes = b"",
     since: float = 0.0,
     is_refused: bool = False,
-) -> Member:
-    return Member(
+) -> GossipMember:
+    return GossipMember(
         node=NodeId(node),
         boot=BootId(1),
         name=node,
@@ -47,7 +47,7 @@ class Members:
             clock=SimpleNamespace(now=lambda: self.time, wall=lambda: self.time)
         )
         self.settings = Settings()
-        self._members: dict[str, Member] = {}
+        self._members: dict[str, GossipMember] = {}
         # This object plays all the parts of the kernel.
         self.members = self.telemetry = self
         self.discovery = Discovery(cast(Kernel, self))
@@ -60,12 +60,12 @@ class Members:
     def may_announce(self, node: str, service: str) -> bool:
         return True
 
-    def all(self) -> list[Member]:
+    def all(self) -> list[GossipMember]:
         return [*self._members.values()]
 
     def announce(self, record: bytes) -> None:
         self.set_record("a", record)
 
-    def set_record(self, node: str, record: bytes, state: State = State.ALIVE) -> None:
+    def set_record(self, node: str, record: bytes, state: MemberState = MemberState.ALIVE) -> None:
         self._members[node] = member(node, state, record=record)
         self._on_change()

@@ -11,7 +11,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos.discovery._record import ServiceRecord, decode_record
 from microos.errors import LimitError, RemoteProtocolError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from tests.discovery.fake import Members
 
 SCHEMA: dict[str, Any] = {"arguments": {"type": "array"}, "returns": {"type": "null"}, "$defs": {}}
@@ -45,12 +45,12 @@ def test_each_reader_gets_its_own_copy_of_a_schema() -> None:
 
 def test_schema_comes_from_the_first_alive_instance() -> None:
     members = Members()
-    members.set_record("b", record(schema=b'{"of":"b"}'), State.SUSPECT)
+    members.set_record("b", record(schema=b'{"of":"b"}'), MemberState.SUSPECT)
     members.set_record("d", record(schema=b'{"of":"d"}'))
     members.set_record("c", record(schema=b'{"of":"c"}'))
 
     assert members.discovery.schema("shop", "place") == {"of": "c"}
-    members.set_record("c", b"", State.DEAD)
+    members.set_record("c", b"", MemberState.DEAD)
     assert members.discovery.schema("shop", "place") == {"of": "d"}
 
 

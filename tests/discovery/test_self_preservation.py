@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from microos.discovery._self_preservation import KEPT_MAX, Guard
-from microos.gossip.members import Member, State
+from microos.gossip.members import GossipMember, MemberState
 from microos.settings import GossipSettings
 from tests.discovery.fake import member
 
@@ -14,9 +14,9 @@ LATER = 100.0
 """Longer than any suspicion timeout [s]."""
 
 
-def members(states: str, *, since: float = 0.0, refused: bool = False) -> list[Member]:
+def members(states: str, *, since: float = 0.0, refused: bool = False) -> list[GossipMember]:
     """Return members that are alive (a), suspect (s) or dead (d)."""
-    kinds = {"a": State.ALIVE, "s": State.SUSPECT, "d": State.DEAD}
+    kinds = {"a": MemberState.ALIVE, "s": MemberState.SUSPECT, "d": MemberState.DEAD}
     return [
         member(f"n{number}", kinds[state], since=since, is_refused=refused)
         for number, state in enumerate(states)

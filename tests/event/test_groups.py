@@ -26,14 +26,14 @@ from microos.event._group_machine import (
     PartitionProgress,
 )
 from microos.event._record import PARTITIONS, StoredEvent, key_hash
-from microos.raft.entry import Stamp
-from microos.raft.machine import Refused
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandRejected
 
 GROUP = "g"
 EVENTS = 300
 KEYS = 25
 ATTEMPTS = 8
-STAMP = Stamp(1, Index(1), Term(1), 0)
+STAMP = CommandStamp(1, Index(1), Term(1), 0)
 
 
 class Handler(msgspec.Struct, frozen=True):
@@ -324,14 +324,14 @@ def test_partition_without_room_misses_no_events_while_others_are_read() -> None
 def test_member_with_other_topics_joins_only_an_empty_group() -> None:
     machine = GroupMachine()
 
-    def join(session: int, *patterns: str) -> GroupCommandApplied | Refused:
+    def join(session: int, *patterns: str) -> GroupCommandApplied | CommandRejected:
         command = encode(JoinGroup(GROUP, 1, 0, patterns=patterns))
         return GroupMachine.decode_result(machine.apply(SessionId(session), command, STAMP).result)
 
     assert join(1, "order.placed", "order.paid") == GroupCommandApplied()
     assert join(2, "order.paid", "order.placed") == GroupCommandApplied()
     refused = join(3, "order.placed")
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, CommandRejected)
     assert "'g' has members with other topics: order.paid, order.placed" in refused.message
     machine.ended((SessionId(1), SessionId(2)), STAMP)
     assert join(3, "order.placed") == GroupCommandApplied()

@@ -13,8 +13,8 @@ from microos._base.types import Index, SessionId, Term, pack_position
 from microos.event._ids import BLOCK_DURATION, WINDOW, IdWindow, IdWindowSnapshot
 from microos.event._machine import EventMachine, PublishEvents, PublishResult, Result, SetRetention
 from microos.event._record import EventRecord
-from microos.raft.entry import Stamp
-from microos.raft.machine import Refused
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandRejected
 
 RECORD = EventRecord("order.placed", "", "", 0, "shop", b"\xc0")
 
@@ -31,14 +31,14 @@ class Log:
         """Log time [µs]."""
         self._index = 0
 
-    def apply(self, command: PublishEvents | SetRetention) -> Result | Refused:
+    def apply(self, command: PublishEvents | SetRetention) -> Result | CommandRejected:
         self._index += 1
-        stamp = Stamp(1, Index(self._index), Term(1), self.time)
+        stamp = CommandStamp(1, Index(self._index), Term(1), self.time)
         outcome = self.machine.apply(SessionId(1), encode(command), stamp)
         self.machine.check()
         return EventMachine.decode_result(outcome.result)
 
-    def publish(self, **fields: object) -> Result | Refused:
+    def publish(self, **fields: object) -> Result | CommandRejected:
         return self.apply(PublishEvents((encode(msgspec.structs.replace(RECORD, **fields)),)))
 
 
@@ -59,7 +59,7 @@ def test_ids_are_found_for_ten_minutes_also_after_a_snapshot() -> None:
         time += random.choice((0, 1000, WINDOW // 1000))
         window.forget(time)
         if position % 1000 == 0:
-            window = IdWindow(decode(encode(window.freeze())))
+            window = IdWindow(decode(encode(window.snapshot())))
             window.check()
         id = f"{random.randrange(3000)}"
         found, before = window.find("order", id), known.get(id)
@@ -80,7 +80,7 @@ def test_full_topic_accepts_the_repetition_of_an_event() -> None:
     log.apply(SetRetention(quotas={RECORD.topic: size}))
     assert log.publish(id="a") == PublishResult((FIRST + 1,))
     assert log.publish(id="a") == PublishResult((FIRST + 1,), (0,))
-    assert isinstance(log.publish(id="b"), Refused)
+    assert isinstance(log.publish(id="b"), CommandRejected)
 
 
 @pytest.mark.parametrize(
@@ -94,5 +94,5 @@ def test_full_topic_accepts_the_repetition_of_an_event() -> None:
 )
 def test_event_that_readers_could_not_decode_is_refused(fields: dict[str, object]) -> None:
     log = Log()
-    assert isinstance(log.publish(**fields), Refused)
+    assert isinstance(log.publish(**fields), CommandRejected)
     assert log.machine.last == 0

@@ -18,16 +18,16 @@ from microos._base.codec import encode
 from microos._base.limits import DATAGRAM_HEADER, DATAGRAM_TRAILER
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip
-from microos.gossip.members import LocalMember, Member, MemberFile, State
+from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState
 from microos.gossip.messages import (
-    Dialled,
-    LinkLost,
+    DialCompleted,
+    GossipSender,
+    LinkClosed,
     LinkMessage,
-    Sender,
     decode_datagram,
     decode_link,
 )
-from microos.gossip.outbox import Dial, Effects
+from microos.gossip.outbox import DialRequest, GossipEffects
 from microos.settings import GossipSettings
 
 N = TypeVar("N")
@@ -131,7 +131,7 @@ class Simulation:
                 and not host_down
                 and self._can_reach(process, other)
             ):
-                lost = LinkLost(process.me.node, process.me.boot, clean=False)
+                lost = LinkClosed(process.me.node, process.me.boot, clean=False)
                 self._deliver_later(0.001, other, lost, None)
 
     def restart(self, process: Process, *, seeds: Iterable[int] = (0,)) -> Process:
@@ -221,7 +221,7 @@ class Simulation:
 
         self._schedule(max(deadline, self.now), wake)
 
-    def _perform(self, process: Process, effects: Effects) -> None:
+    def _perform(self, process: Process, effects: GossipEffects) -> None:
         if effects.persist is not None:
             process.remembered = effects.persist
         for to, payload in effects.datagrams:
@@ -239,7 +239,7 @@ class Simulation:
     def _datagram(self, source: Process, to: Address, payload: bytes) -> None:
         if self._random.random() < self.loss:
             return
-        sender = Sender(source.me.boot, source.me.address)
+        sender = GossipSender(source.me.boot, source.me.address)
 
         def deliver() -> None:
             target = self._listening(to)
@@ -264,35 +264,35 @@ class Simulation:
         if target is None or not target.running or not self._can_reach(source, target):
             return
         self._link(source, target)
-        sender = Sender(source.me.boot, source.me.address, source.me.node)
+        sender = GossipSender(source.me.boot, source.me.address, source.me.node)
         # The constant delay keeps messages of a link in order.
         self._deliver_later(0.001, target, decoded, sender)
 
-    def _dial(self, source: Process, dial: Dial) -> None:
+    def _dial(self, source: Process, dial: DialRequest) -> None:
         target = self._listening(dial.address)
         cut = dial.address in self._down_hosts or any(
             p.me.address == dial.address and not self._can_reach(source, p)
             for p in self.processes.values()
         )
         if cut or (target is not None and target.paused):
-            answer = Dialled(dial.address, None, None, "timeout")
+            answer = DialCompleted(dial.address, None, None, "timeout")
             self._deliver_later(dial.timeout, source, answer, None)
         elif target is None:
-            answer = Dialled(dial.address, None, None, "refused")
+            answer = DialCompleted(dial.address, None, None, "refused")
             self._deliver_later(0.001, source, answer, None)
         else:
             if target is not source:
                 self._link(source, target)
             me = target.me
-            answer = Dialled(dial.address, me.node, me.boot, "ok")
+            answer = DialCompleted(dial.address, me.node, me.boot, "ok")
             self._deliver_later(0.002, source, answer, None)
 
     def _deliver_later(
         self,
         delay: float,
         target: Process,
-        message: Dialled | LinkLost | LinkMessage,
-        sender: Sender | None,
+        message: DialCompleted | LinkClosed | LinkMessage,
+        sender: GossipSender | None,
     ) -> None:
         def deliver() -> None:
             if not target.running:
@@ -332,15 +332,15 @@ def address(index: int) -> Address:
 
 def alive(process: Process) -> list[NodeId]:
     """Return the members that a process lists as alive, without suspects."""
-    return [m.node for m in process.core.members() if m.state is State.ALIVE]
+    return [m.node for m in process.core.members() if m.state is MemberState.ALIVE]
 
 
 def present(process: Process) -> list[NodeId]:
     """Return the members that a process lists as alive or suspect."""
-    return [m.node for m in process.core.members() if m.state <= State.SUSPECT]
+    return [m.node for m in process.core.members() if m.state <= MemberState.SUSPECT]
 
 
-def member(process: Process, other: Process) -> Member:
+def member(process: Process, other: Process) -> GossipMember:
     """Return the member `other` as `process` sees it."""
     return next(m for m in process.core.members() if m.node == other.me.node)
 
@@ -350,7 +350,7 @@ def facts(process: Process) -> list[object]:
     return [
         (m.node, m.boot, m.incarnation, m.address, m.labels, m.record, m.states)
         for m in process.core.members()
-        if m.state <= State.SUSPECT
+        if m.state <= MemberState.SUSPECT
     ]
 
 

@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.codec import encode
-from microos.gossip.broadcast import Queue, pack, retransmit_limit
+from microos.gossip.broadcast import BroadcastQueue, pack, retransmit_limit
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ def test_retransmit_limit_is_three_times_the_bit_length_of_the_size(
 
 
 def test_newer_update_of_a_subject_replaces_the_older() -> None:
-    queue = Queue()
+    queue = BroadcastQueue()
 
     queue.put(("member", "a"), b"old")
     queue.put(("member", "a"), b"newer")
@@ -39,7 +39,7 @@ def test_newer_update_of_a_subject_replaces_the_older() -> None:
 
 
 def test_item_with_the_fewest_sends_goes_first() -> None:
-    queue = Queue()
+    queue = BroadcastQueue()
     queue.put(("member", "a"), b"often")
     queue.fill(100, count=10, limit=9, copies=3)
 
@@ -51,7 +51,7 @@ def test_item_with_the_fewest_sends_goes_first() -> None:
 
 
 def test_largest_item_that_fits_goes_first() -> None:
-    queue = Queue()
+    queue = BroadcastQueue()
     for size in (10, 30, 20):
         queue.put(("member", str(size)), bytes(size))
 
@@ -60,7 +60,7 @@ def test_largest_item_that_fits_goes_first() -> None:
 
 
 def test_replacing_an_item_resets_its_sends() -> None:
-    queue = Queue()
+    queue = BroadcastQueue()
     queue.put(("member", "a"), b"1")
     queue.fill(10, count=1, limit=3, copies=2)
 
@@ -79,7 +79,7 @@ def test_replacing_an_item_resets_its_sends() -> None:
 def test_packets_never_overflow_and_no_item_outlives_its_limit(
     sizes: list[int], rooms: list[int], limit: int
 ) -> None:
-    queue = Queue()
+    queue = BroadcastQueue()
     sends: dict[bytes, int] = {}
     for number, size in enumerate(sizes):
         data = bytes([number]) * size

@@ -3,7 +3,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import NodeId
-from microos.gossip.digest import Digest, Repairs, hash_of
+from microos.gossip.digest import RepairScheduler, TableDigest, member_hash
 
 
 @pytest.mark.prop
@@ -14,11 +14,11 @@ from microos.gossip.digest import Digest, Repairs, hash_of
 def test_digest_is_independent_of_the_order_of_changes(
     changes: list[tuple[str, int]], random: object
 ) -> None:
-    walked, fresh = Digest(), Digest()
+    walked, fresh = TableDigest(), TableDigest()
     table: dict[str, int] = {}
 
     for node, version in changes:
-        old, new = table.get(node, 0), hash_of((node, version)) if version else 0
+        old, new = table.get(node, 0), member_hash((node, version)) if version else 0
         walked.replace(NodeId(node), old, new)
         table[node] = new
     for node in sorted(table, reverse=True):
@@ -27,8 +27,8 @@ def test_digest_is_independent_of_the_order_of_changes(
     assert (walked.total, walked.count, walked.buckets) == (fresh.total, fresh.count, fresh.buckets)
 
 
-def repairs() -> Repairs:
-    return Repairs(interval=1.0, tick=0.2)
+def repairs() -> RepairScheduler:
+    return RepairScheduler(interval=1.0, tick=0.2)
 
 
 def test_single_difference_starts_no_repair() -> None:

@@ -10,31 +10,31 @@ from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.errors import LimitError, RejectedError
 from microos.gossip import notes
 from microos.gossip.core import Gossip
-from microos.gossip.members import LocalMember, Member, MemberFile, SavedMember, State
+from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState, SavedMember
 from microos.gossip.messages import (
-    Ack,
-    Alive,
+    AliveUpdate,
     DatagramMessage,
-    Dead,
     DeadNotice,
-    Dialled,
-    Evidence,
-    Left,
-    LinkLost,
-    Nack,
+    DeadUpdate,
+    DialCompleted,
+    EvidenceKind,
+    GossipSender,
+    JoinRejection,
+    LeftUpdate,
+    LinkClosed,
     NackReason,
     Ping,
+    PingAck,
+    PingNack,
     PingReq,
     PushPull,
     Record,
-    Refuse,
-    Sender,
-    Suspect,
+    SuspectUpdate,
     UserState,
     decode_datagram,
 )
-from microos.gossip.outbox import Effects
-from microos.gossip.reconnect import Answer
+from microos.gossip.outbox import GossipEffects
+from microos.gossip.reconnect import JoinOutcome
 from microos.settings import GossipSettings
 
 ME = LocalMember(NodeId("me"), BootId(1), "me", Address("10.0.0.1", 1), {})
@@ -56,14 +56,14 @@ def address(node: str) -> Address:
     return Address("10.0.0.2", ord(node[0]))
 
 
-def sender(node: str, *, boot: int | None = None, link: bool = False) -> Sender:
-    return Sender(BootId(boot or ord(node[0])), address(node), NodeId(node) if link else None)
+def sender(node: str, *, boot: int | None = None, link: bool = False) -> GossipSender:
+    return GossipSender(BootId(boot or ord(node[0])), address(node), NodeId(node) if link else None)
 
 
 def alive(
     node: str, incarnation: int = 10, *, boot: int | None = None, port: int | None = None
-) -> Alive:
-    return Alive(
+) -> AliveUpdate:
+    return AliveUpdate(
         NodeId(node),
         BootId(boot or ord(node[0])),
         Incarnation(incarnation),
@@ -77,16 +77,16 @@ def alive(
     )
 
 
-def suspect(node: str, incarnation: int, by: str) -> Suspect:
-    return Suspect(NodeId(node), Incarnation(incarnation), NodeId(by), Evidence.SILENCE)
+def suspect(node: str, incarnation: int, by: str) -> SuspectUpdate:
+    return SuspectUpdate(NodeId(node), Incarnation(incarnation), NodeId(by), EvidenceKind.SILENCE)
 
 
-def dead(node: str, incarnation: int) -> Dead:
-    return Dead(NodeId(node), Incarnation(incarnation), (), Evidence.REFUSED, 0.0)
+def dead(node: str, incarnation: int) -> DeadUpdate:
+    return DeadUpdate(NodeId(node), Incarnation(incarnation), (), EvidenceKind.REFUSED, 0.0)
 
 
-def left(node: str, incarnation: int) -> Left:
-    return Left(NodeId(node), Incarnation(incarnation), 0.0)
+def left(node: str, incarnation: int) -> LeftUpdate:
+    return LeftUpdate(NodeId(node), Incarnation(incarnation), 0.0)
 
 
 def user_state(node: str, kind: int, version: int) -> UserState:
@@ -101,7 +101,7 @@ def core_with(*others: str) -> Gossip:
     return node
 
 
-def run(node: Gossip, until: float) -> list[Effects]:
+def run(node: Gossip, until: float) -> list[GossipEffects]:
     """Run all timers up to `until`; return the effects of each step."""
     found = [node.take()]
     while node.deadline <= until:
@@ -111,7 +111,7 @@ def run(node: Gossip, until: float) -> list[Effects]:
     return found
 
 
-def sent_messages(effects: Effects, to: str | None = None) -> list[DatagramMessage]:
+def sent_messages(effects: GossipEffects, to: str | None = None) -> list[DatagramMessage]:
     return [
         message
         for where, payload in effects.datagrams
@@ -120,7 +120,7 @@ def sent_messages(effects: Effects, to: str | None = None) -> list[DatagramMessa
     ]
 
 
-def state(node: Gossip, other: str) -> Member:
+def state(node: Gossip, other: str) -> GossipMember:
     return next(member for member in node.members() if member.node == other)
 
 
@@ -131,9 +131,9 @@ def test_accusation_is_refuted_directly_to_the_accuser() -> None:
     effects = node.take()
 
     answer = sent_messages(effects, to="a")[0]
-    assert isinstance(answer, Alive)
+    assert isinstance(answer, AliveUpdate)
     assert answer.incarnation == WALL + 1
-    assert notes.Accused(NodeId("a"), Incarnation(WALL + 1)) in effects.notes
+    assert notes.SelfAccused(NodeId("a"), Incarnation(WALL + 1)) in effects.notes
     assert node.score == 1
 
 
@@ -159,7 +159,7 @@ def test_ack_contains_the_digest() -> None:
 
     node.receive(Ping(5, ME.boot, Incarnation(1), 0, 0, 0, 0), sender("a"), 0.1)
 
-    [ack] = [m for m in sent_messages(node.take(), to="a") if isinstance(m, Ack)]
+    [ack] = [m for m in sent_messages(node.take(), to="a") if isinstance(m, PingAck)]
     assert (ack.seq, ack.count) == (5, 2)
 
 
@@ -169,8 +169,8 @@ def test_ping_for_another_process_is_answered_with_nack_and_alive() -> None:
     node.receive(Ping(5, BootId(99), Incarnation(1), 0, 0, 0, 0), sender("a"), 0.1)
 
     nack, own_alive = sent_messages(node.take(), to="a")[:2]
-    assert nack == Nack(5, NackReason.NOT_ME)
-    assert isinstance(own_alive, Alive)
+    assert nack == PingNack(5, NackReason.NOT_ME)
+    assert isinstance(own_alive, AliveUpdate)
     assert own_alive.node == ME.node
 
 
@@ -184,7 +184,7 @@ def probe_of(node: Gossip, other: str, until: float) -> tuple[Ping, float]:
                 if isinstance(message, Ping) and where == address(other):
                     return message, now
                 if isinstance(message, Ping):
-                    ack = Ack(message.seq, Incarnation(1), 0, 0, 0, 0)
+                    ack = PingAck(message.seq, Incarnation(1), 0, 0, 0, 0)
                     node.receive(ack, sender(chr(where.port)), now)
     raise AssertionError("no probe")
 
@@ -196,21 +196,23 @@ def test_silent_member_becomes_suspect_and_then_dead() -> None:
     effects = run(node, 8.0)
 
     observed = [note for step in effects for note in step.notes]
-    assert [type(n) for n in observed if isinstance(n, notes.Suspected | notes.Died)] == [
-        notes.Suspected,
-        notes.Died,
+    assert [
+        type(n) for n in observed if isinstance(n, notes.MemberSuspected | notes.MemberDied)
+    ] == [
+        notes.MemberSuspected,
+        notes.MemberDied,
     ]
-    assert state(node, "a").state is State.DEAD
+    assert state(node, "a").state is MemberState.DEAD
 
 
 def test_ack_from_an_unrelated_process_does_not_end_a_probe() -> None:
     node = core_with("a", "b")
     ping, now = probe_of(node, "a", 4.0)
 
-    node.receive(Ack(ping.seq, Incarnation(1), 0, 0, 0, 0), sender("b"), now + 0.1)
+    node.receive(PingAck(ping.seq, Incarnation(1), 0, 0, 0, 0), sender("b"), now + 0.1)
     run(node, now + 1.1)
 
-    assert state(node, "a").state is State.SUSPECT
+    assert state(node, "a").state is MemberState.SUSPECT
 
 
 def test_ack_from_a_relay_ends_a_probe() -> None:
@@ -220,11 +222,11 @@ def test_ack_from_a_relay_ends_a_probe() -> None:
         m for e in run(node, now + 0.55) for m in sent_messages(e, to="b") if isinstance(m, PingReq)
     ]
 
-    node.receive(Ack(ping.seq, Incarnation(1), 0, 0, 0, 0), sender("b"), now + 0.6)
+    node.receive(PingAck(ping.seq, Incarnation(1), 0, 0, 0, 0), sender("b"), now + 0.6)
     run(node, now + 1.05)
 
     assert [request.target for request in asked] == [BootId(ord("a"))]
-    assert state(node, "a").state is State.ALIVE
+    assert state(node, "a").state is MemberState.ALIVE
 
 
 def test_relay_probes_the_target_and_forwards_its_ack() -> None:
@@ -232,9 +234,9 @@ def test_relay_probes_the_target_and_forwards_its_ack() -> None:
 
     node.receive(PingReq(77, BootId(ord("b")), "10.0.0.2", ord("b"), 500), sender("a"), 0.02)
     [ping] = [m for m in sent_messages(node.take(), to="b") if isinstance(m, Ping)]
-    node.receive(Ack(ping.seq, Incarnation(1), 0, 0, 0, 0), sender("b"), 0.03)
+    node.receive(PingAck(ping.seq, Incarnation(1), 0, 0, 0, 0), sender("b"), 0.03)
 
-    assert [m.seq for m in sent_messages(node.take(), to="a") if isinstance(m, Ack)] == [77]
+    assert [m.seq for m in sent_messages(node.take(), to="a") if isinstance(m, PingAck)] == [77]
 
 
 def test_relay_sends_a_nack_in_time_if_the_target_is_silent() -> None:
@@ -243,7 +245,7 @@ def test_relay_sends_a_nack_in_time_if_the_target_is_silent() -> None:
     node.receive(PingReq(77, BootId(ord("b")), "10.0.0.2", ord("b"), 500), sender("a"), 0.02)
     sent = [m for effects in run(node, 0.43) for m in sent_messages(effects, to="a")]
 
-    assert Nack(77, NackReason.SILENCE) in sent
+    assert PingNack(77, NackReason.SILENCE) in sent
 
 
 def test_probe_of_the_old_process_does_not_accuse_the_new_one() -> None:
@@ -253,8 +255,8 @@ def test_probe_of_the_old_process_does_not_accuse_the_new_one() -> None:
     node.receive(alive("a", 20, boot=500), sender("a", boot=500), now + 0.1)
     observed = [n for effects in run(node, now + 0.95) for n in effects.notes]
 
-    assert notes.Restarted(NodeId("a"), BootId(ord("a")), BootId(500)) in observed
-    assert state(node, "a").state is State.ALIVE
+    assert notes.MemberRestarted(NodeId("a"), BootId(ord("a")), BootId(500)) in observed
+    assert state(node, "a").state is MemberState.ALIVE
 
 
 def test_new_address_of_a_member_is_accepted_at_once() -> None:
@@ -262,13 +264,13 @@ def test_new_address_of_a_member_is_accepted_at_once() -> None:
 
     node.receive(alive("a", 11, port=9), sender("a"), 0.1)
 
-    moved = notes.Moved(NodeId("a"), address("a"), Address("10.0.0.2", 9))
+    moved = notes.MemberMoved(NodeId("a"), address("a"), Address("10.0.0.2", 9))
     assert moved in node.take().notes
     assert state(node, "a").address.port == 9
 
 
-def refuse_dial(node: Gossip, other: str, now: float) -> Effects:
-    node.receive(Dialled(address(other), None, None, "refused"), None, now)
+def refuse_dial(node: Gossip, other: str, now: float) -> GossipEffects:
+    node.receive(DialCompleted(address(other), None, None, "refused"), None, now)
     node.check()
     return node.take()
 
@@ -276,14 +278,14 @@ def refuse_dial(node: Gossip, other: str, now: float) -> Effects:
 def test_in_a_cluster_of_two_refused_dials_prove_a_death_within_a_quarter_second() -> None:
     node = core_with("a")
 
-    node.receive(LinkLost(NodeId("a"), BootId(ord("a")), False), None, 0.1)
+    node.receive(LinkClosed(NodeId("a"), BootId(ord("a")), False), None, 0.1)
     assert [dial.address for dial in node.take().dials] == [address("a")]
     refuse_dial(node, "a", 0.101)
     assert [dial.address for e in run(node, 0.152) for dial in e.dials] == [address("a")]
     refuse_dial(node, "a", 0.153)
     observed = [note for effects in run(node, 0.36) for note in effects.notes]
 
-    assert notes.Died(NodeId("a"), BootId(ord("a")), True) in observed
+    assert notes.MemberDied(NodeId("a"), BootId(ord("a")), True) in observed
 
 
 def test_in_a_cluster_of_three_one_accuser_cannot_prove_a_death() -> None:
@@ -293,13 +295,13 @@ def test_in_a_cluster_of_three_one_accuser_cannot_prove_a_death() -> None:
         refuse_dial(node, "a", now)
     run(node, 0.9)
 
-    assert state(node, "a").state is State.SUSPECT
+    assert state(node, "a").state is MemberState.SUSPECT
 
 
 def test_link_closed_with_a_goodbye_is_no_evidence() -> None:
     node = core_with("a")
 
-    node.receive(LinkLost(NodeId("a"), BootId(ord("a")), True), None, 0.1)
+    node.receive(LinkClosed(NodeId("a"), BootId(ord("a")), True), None, 0.1)
 
     assert node.take().dials == ()
 
@@ -308,10 +310,10 @@ def test_answered_dial_ends_the_investigation() -> None:
     node = core_with("a")
     refuse_dial(node, "a", 0.1)
 
-    node.receive(Dialled(address("a"), NodeId("a"), BootId(ord("a")), "ok"), None, 0.15)
+    node.receive(DialCompleted(address("a"), NodeId("a"), BootId(ord("a")), "ok"), None, 0.15)
     refuse_dial(node, "a", 0.2)
 
-    assert state(node, "a").state is State.ALIVE
+    assert state(node, "a").state is MemberState.ALIVE
 
 
 def test_join_is_answered_with_the_whole_table() -> None:
@@ -321,17 +323,17 @@ def test_join_is_answered_with_the_whole_table() -> None:
 
     [answer] = [m for to, m in node.take().streams if isinstance(m, PushPull) and to == "c"]
     assert not answer.wants
-    assert {r.node for r in answer.records if isinstance(r, Alive)} == {"me", "a", "b", "c"}
+    assert {r.node for r in answer.records if isinstance(r, AliveUpdate)} == {"me", "a", "b", "c"}
 
 
 def test_join_with_a_name_in_use_is_refused() -> None:
     node = core_with("a")
-    twin = Alive(NodeId("x"), BootId(9), Incarnation(5), "a", "10.0.0.2", 9, {}, 0, 0, b"")
+    twin = AliveUpdate(NodeId("x"), BootId(9), Incarnation(5), "a", "10.0.0.2", 9, {}, 0, 0, b"")
 
     node.receive(PushPull(0, True, True, [twin]), sender("x", boot=9, link=True), 0.1)
 
     effects = node.take()
-    assert (NodeId("x"), Refuse("name", "10.0.0.2", ord("a"))) in effects.streams
+    assert (NodeId("x"), JoinRejection("name", "10.0.0.2", ord("a"))) in effects.streams
     assert [member.node for member in node.members()] == ["a", "me"]
 
 
@@ -339,19 +341,19 @@ def test_refused_join_is_noted_once_with_the_seed_that_refused() -> None:
     node = core()
     seed = address("a")
     node.join([seed], 0.0)
-    refused: list[notes.Refused] = []
+    refused: list[notes.JoinRejected] = []
 
     for attempt in range(3):
         now = 10.0 * attempt
         run(node, now)
-        node.receive(Dialled(seed, NodeId("a"), BootId(9), "ok"), None, now)
-        refuse = Refuse("name", "10.0.0.2", ord("b"))
+        node.receive(DialCompleted(seed, NodeId("a"), BootId(9), "ok"), None, now)
+        refuse = JoinRejection("name", "10.0.0.2", ord("b"))
         node.receive(refuse, sender("a", boot=9, link=True), now)
-        refused += [note for note in node.take().notes if isinstance(note, notes.Refused)]
+        refused += [note for note in node.take().notes if isinstance(note, notes.JoinRejected)]
         [answer] = node.seeds_missing().values()
-        assert answer == Answer("rejected:name", NodeId("a"), address("b"))
+        assert answer == JoinOutcome("rejected:name", NodeId("a"), address("b"))
 
-    assert refused == [notes.Refused("name", NodeId("a"), seed)]
+    assert refused == [notes.JoinRejected("name", NodeId("a"), seed)]
 
 
 def test_messages_of_another_cluster_are_not_merged() -> None:
@@ -363,7 +365,7 @@ def test_messages_of_another_cluster_are_not_merged() -> None:
     node.receive_batch([alive("d"), ping], sender("d"), 0.1)
 
     effects = node.take()
-    assert (NodeId("c"), Refuse("other_cluster")) in effects.streams
+    assert (NodeId("c"), JoinRejection("other_cluster")) in effects.streams
     assert [member.node for member in node.members()] == ["a", "me"]
     assert len([n for n in effects.notes if isinstance(n, notes.ClusterMismatch)]) == 2
 
@@ -382,10 +384,10 @@ def test_a_wrong_cluster_is_forgotten_when_the_member_that_named_it_refuses_it()
     push = PushPull(6, False, False, [alive("c")])
     node.receive(PushPull(5, False, False, [alive("a")]), sender("a", link=True), 0.1)
 
-    node.receive(Refuse("other_cluster"), sender("c", link=True), 0.1)
+    node.receive(JoinRejection("other_cluster"), sender("c", link=True), 0.1)
     node.receive(push, sender("c", link=True), 0.1)
     assert [member.node for member in node.members()] == ["a", "me"]
-    node.receive(Refuse("other_cluster"), sender("a", link=True), 0.2)
+    node.receive(JoinRejection("other_cluster"), sender("a", link=True), 0.2)
     node.receive(push, sender("c", link=True), 0.2)
 
     assert [member.node for member in node.members()] == ["a", "c", "me"]
@@ -397,10 +399,10 @@ def test_death_reported_in_an_exchange_is_verified_by_a_probe() -> None:
     records: list[Record] = [alive("a"), dead("b", 10)]
     node.receive(PushPull(0, False, False, records), sender("a", link=True), 0.1)
     assert any(isinstance(m, Ping) for m in sent_messages(node.take(), to="b"))
-    assert state(node, "b").state is State.SUSPECT
+    assert state(node, "b").state is MemberState.SUSPECT
     run(node, 1.2)
 
-    assert state(node, "b").state is State.DEAD
+    assert state(node, "b").state is MemberState.DEAD
 
 
 def test_members_reported_dead_in_an_exchange_are_notified_first() -> None:
@@ -412,7 +414,7 @@ def test_members_reported_dead_in_an_exchange_are_notified_first() -> None:
 
     for other in "bc":
         assert DeadNotice(Incarnation(10), 2) in sent_messages(effects, to=other)
-        assert state(node, other).state is State.ALIVE
+        assert state(node, other).state is MemberState.ALIVE
 
 
 def test_dead_member_is_notified_once_a_second_and_its_accusations_are_ignored() -> None:
@@ -425,39 +427,39 @@ def test_dead_member_is_notified_once_a_second_and_its_accusations_are_ignored()
     sent = [m for m in sent_messages(node.take(), to="a") if isinstance(m, DeadNotice)]
 
     assert sent == [DeadNotice(Incarnation(10), 2)]
-    assert state(node, "b").state is State.ALIVE
+    assert state(node, "b").state is MemberState.ALIVE
     node.receive(alive("a", 11), sender("a"), 0.4)
-    assert state(node, "a").state is State.ALIVE
+    assert state(node, "a").state is MemberState.ALIVE
 
 
 def test_member_that_others_have_lost_is_first_suspected() -> None:
     node = core_with("a", "b", "c")
-    lost = Dead(NodeId("a"), Incarnation(10), (NodeId("c"),), Evidence.SILENCE, 0.0)
+    lost = DeadUpdate(NodeId("a"), Incarnation(10), (NodeId("c"),), EvidenceKind.SILENCE, 0.0)
 
     node.receive(lost, sender("b"), 0.1)
-    assert state(node, "a").state is State.SUSPECT
+    assert state(node, "a").state is MemberState.SUSPECT
 
     found = [note for effects in run(node, 30.0) for note in effects.notes]
-    assert notes.Died in map(type, found)
+    assert notes.MemberDied in map(type, found)
 
 
 def test_node_that_has_stalled_believes_in_a_death_at_once() -> None:
     node = core_with("a", "b", "c")
-    lost = Dead(NodeId("a"), Incarnation(10), (NodeId("c"),), Evidence.SILENCE, 0.0)
+    lost = DeadUpdate(NodeId("a"), Incarnation(10), (NodeId("c"),), EvidenceKind.SILENCE, 0.0)
 
     node.receive_batch([suspect("a", 10, by="c"), lost], sender("b"), 20.0)
 
-    assert state(node, "a").state is State.DEAD
+    assert state(node, "a").state is MemberState.DEAD
 
 
 def test_accusation_by_a_member_that_left_is_ignored() -> None:
     node = core_with("a", "b")
 
-    node.receive(Left(NodeId("a"), Incarnation(11), 0.0), sender("b"), 0.1)
+    node.receive(LeftUpdate(NodeId("a"), Incarnation(11), 0.0), sender("b"), 0.1)
     node.receive(suspect("b", 10, by="a"), sender("b"), 0.2)
 
-    assert state(node, "a").state is State.LEFT
-    assert state(node, "b").state is State.ALIVE
+    assert state(node, "a").state is MemberState.LEFT
+    assert state(node, "b").state is MemberState.ALIVE
 
 
 def test_leave_ends_with_its_ack_and_the_node_can_join_again() -> None:
@@ -466,13 +468,13 @@ def test_leave_ends_with_its_ack_and_the_node_can_join_again() -> None:
     node.leave(0.1)
     effects = node.take()
     [ping] = [m for m in sent_messages(effects, to="a") if isinstance(m, Ping)]
-    node.receive(Ack(ping.seq, Incarnation(1), 0, 0, 0, 0), sender("a"), 0.11)
+    node.receive(PingAck(ping.seq, Incarnation(1), 0, 0, 0, 0), sender("a"), 0.11)
 
     assert effects.persist is not None
     assert [member.node for member in effects.persist.members] == ["a"]
-    assert notes.LeaveDone(1) in node.take().notes
+    assert notes.LeaveCompleted(1) in node.take().notes
     node.join([address("a")], 0.2)
-    assert state(node, "me").state is State.ALIVE
+    assert state(node, "me").state is MemberState.ALIVE
     assert state(node, "me").incarnation == WALL + 2
     node.check()
 
@@ -483,7 +485,7 @@ def test_leave_without_ack_ends_by_timeout() -> None:
     node.leave(0.1)
     observed = [n for effects in run(node, 1.2) for n in effects.notes]
 
-    assert notes.LeaveDone(0) in observed
+    assert notes.LeaveCompleted(0) in observed
 
 
 def test_stall_causes_no_accusations() -> None:
@@ -495,9 +497,9 @@ def test_stall_causes_no_accusations() -> None:
     node.wake(60.0)
     effects = node.take()
 
-    assert [type(n) for n in effects.notes] == [notes.Stalled]
-    assert {member.state for member in node.members()} == {State.ALIVE, State.SUSPECT}
-    assert state(node, "b").state is State.SUSPECT
+    assert [type(n) for n in effects.notes] == [notes.GossipStalled]
+    assert {member.state for member in node.members()} == {MemberState.ALIVE, MemberState.SUSPECT}
+    assert state(node, "b").state is MemberState.SUSPECT
 
 
 def test_stall_postpones_pending_suspicions() -> None:
@@ -508,7 +510,7 @@ def test_stall_postpones_pending_suspicions() -> None:
     node.wake(60.0)
     run(node, 62.0)
 
-    assert state(node, "b").state is State.SUSPECT
+    assert state(node, "b").state is MemberState.SUSPECT
 
 
 def test_incarnations_are_reserved_before_they_are_used() -> None:
@@ -533,7 +535,7 @@ def test_incarnations_are_reserved_again_before_they_run_out() -> None:
 
 
 def test_members_of_the_previous_run_are_dialled_if_no_seed_answers() -> None:
-    known = SavedMember(NodeId("a"), "a", address("a"), State.DEAD)
+    known = SavedMember(NodeId("a"), "a", address("a"), MemberState.DEAD)
     node = core(MemberFile(Incarnation(5), (known,)))
 
     first, *later = run(node, 1.5)
@@ -560,7 +562,7 @@ def test_forgotten_member_is_marked_as_left() -> None:
 
     node.forget(NodeId("a"), 0.2)
 
-    assert state(node, "a").state is State.LEFT
+    assert state(node, "a").state is MemberState.LEFT
     with pytest.raises(RejectedError, match="expected another known member"):
         node.forget(NodeId("nobody"), 0.3)
 
@@ -578,7 +580,7 @@ def test_tombstones_expire() -> None:
 
     observed = [n for effects in run(node, 4.2) for n in effects.notes]
 
-    assert notes.Forgotten(NodeId("a")) in observed
+    assert notes.MemberReaped(NodeId("a")) in observed
     assert [member.node for member in node.members()] == ["me"]
 
 

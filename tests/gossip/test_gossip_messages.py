@@ -9,30 +9,30 @@ from microos._base.codec import encode
 from microos._base.types import BootId, Incarnation, NodeId
 from microos.errors import RemoteProtocolError
 from microos.gossip.messages import (
-    Ack,
-    Alive,
+    AliveUpdate,
     BucketRecords,
-    Dead,
-    Evidence,
-    Left,
+    DeadUpdate,
+    EvidenceKind,
+    LeftUpdate,
     LinkMessage,
     Ping,
+    PingAck,
     PushPull,
     Record,
     RecordPart,
-    Suspect,
+    SuspectUpdate,
     UserState,
     decode_datagram,
     decode_link,
 )
 
 A = NodeId("a" * 32)
-ALIVE = Alive(A, BootId(7), Incarnation(5), "a", "10.0.0.1", 80, {"zone": "x"}, 0, 0, b"")
+ALIVE = AliveUpdate(A, BootId(7), Incarnation(5), "a", "10.0.0.1", 80, {"zone": "x"}, 0, 0, b"")
 RECORDS: list[Record] = [
     ALIVE,
-    Suspect(A, Incarnation(5), NodeId("b"), Evidence.REFUSED),
-    Dead(A, Incarnation(5), (NodeId("b"),), Evidence.SILENCE, 1.5, "a", "10.0.0.1", 80),
-    Left(A, Incarnation(6), 0.0),
+    SuspectUpdate(A, Incarnation(5), NodeId("b"), EvidenceKind.REFUSED),
+    DeadUpdate(A, Incarnation(5), (NodeId("b"),), EvidenceKind.SILENCE, 1.5, "a", "10.0.0.1", 80),
+    LeftUpdate(A, Incarnation(6), 0.0),
     UserState(BootId(7), 3, 9, b"state"),
 ]
 
@@ -61,7 +61,7 @@ def test_ping_and_ack_are_small() -> None:
     numbers = (Incarnation(1_700_000_000_000), 0, 2**32 - 1, 2**64 - 1, 50)
 
     assert len(encode(Ping(2**62, BootId(2**64 - 1), *numbers))) <= 50
-    assert len(encode(Ack(2**62, *numbers))) <= 42
+    assert len(encode(PingAck(2**62, *numbers))) <= 42
 
 
 @pytest.mark.parametrize(

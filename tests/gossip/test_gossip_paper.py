@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip import notes
-from microos.gossip.members import Entry, State
+from microos.gossip.members import MemberEntry, MemberState
 from microos.gossip.suspicion import timeout
 from tests.gossip.network import Simulation
 
 
-def entry(incarnation: int, state: State) -> Entry:
-    return Entry(
+def entry(incarnation: int, state: MemberState) -> MemberEntry:
+    return MemberEntry(
         node=NodeId("m"),
         boot=BootId(1),
         name="m",
@@ -36,10 +36,18 @@ def entry(incarnation: int, state: State) -> Entry:
 def test_swim_4_2_order_of_updates(held: int, received: int) -> None:
     """{Alive, inc=i} overrides Suspect j and Alive j for i > j; {Suspect, inc=i} overrides
     Suspect j for i > j and Alive j for i >= j."""
-    assert entry(held, State.SUSPECT).overridden_by(received, State.ALIVE) == (received > held)
-    assert entry(held, State.ALIVE).overridden_by(received, State.ALIVE) == (received > held)
-    assert entry(held, State.SUSPECT).overridden_by(received, State.SUSPECT) == (received > held)
-    assert entry(held, State.ALIVE).overridden_by(received, State.SUSPECT) == (received >= held)
+    assert entry(held, MemberState.SUSPECT).overridden_by(received, MemberState.ALIVE) == (
+        received > held
+    )
+    assert entry(held, MemberState.ALIVE).overridden_by(received, MemberState.ALIVE) == (
+        received > held
+    )
+    assert entry(held, MemberState.SUSPECT).overridden_by(received, MemberState.SUSPECT) == (
+        received > held
+    )
+    assert entry(held, MemberState.ALIVE).overridden_by(received, MemberState.SUSPECT) == (
+        received >= held
+    )
 
 
 def test_swim_4_2_only_the_member_itself_raises_its_incarnation() -> None:
@@ -63,7 +71,7 @@ def test_swim_3_1_indirect_probes_reach_a_member_behind_one_broken_path() -> Non
     sim.sever(nodes[0], nodes[1])
     sim.run(60.0)
 
-    assert not sim.notes(notes.Died)
+    assert not sim.notes(notes.MemberDied)
     assert sim.agree()
 
 

@@ -10,40 +10,40 @@ from hypothesis import strategies as st
 from microos._base import limits
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.core import Gossip
-from microos.gossip.members import MEMBERS_MAX, LocalMember, State
+from microos.gossip.members import MEMBERS_MAX, LocalMember, MemberState
 from microos.gossip.messages import (
     PAGE_BYTES,
-    Ack,
-    Alive,
+    AliveUpdate,
+    BucketDigests,
     BucketRecords,
-    Buckets,
     DatagramMessage,
-    Dead,
     DeadNotice,
-    Dialled,
-    Digest,
-    Evidence,
-    Left,
-    LinkLost,
+    DeadUpdate,
+    DialCompleted,
+    DigestMessage,
+    EvidenceKind,
+    GossipSender,
+    JoinRejection,
+    LeftUpdate,
+    LinkClosed,
     LinkMessage,
     Message,
-    Nack,
     NackReason,
     Ping,
+    PingAck,
+    PingNack,
     PingReq,
     PushPull,
     Record,
     RecordPart,
     RecordPull,
-    Refuse,
-    Sender,
     StreamAck,
     StreamPing,
-    Suspect,
+    SuspectUpdate,
     UserState,
     decode_datagram,
 )
-from microos.gossip.notes import Accused
+from microos.gossip.notes import SelfAccused
 from microos.gossip.records import record_hash
 from microos.settings import GossipSettings
 from tests.gossip.network import Simulation, address, member, present
@@ -92,7 +92,7 @@ class RandomMessages:
             case 0:
                 brief = rng.choice([b"", b"brief"])
                 hash = rng.choice([0, 7, 8])
-                return Alive(
+                return AliveUpdate(
                     self.node(),
                     self.boot(),
                     self.incarnation(),
@@ -105,14 +105,14 @@ class RandomMessages:
                     brief,
                 )
             case 1:
-                kind = Evidence(rng.randrange(2))
-                return Suspect(self.node(), self.incarnation(), self.node(), kind)
+                kind = EvidenceKind(rng.randrange(2))
+                return SuspectUpdate(self.node(), self.incarnation(), self.node(), kind)
             case 2:
                 age = rng.choice([0.0, 5.0, 50_000.0, 1e9])
-                return Dead(self.node(), self.incarnation(), (), Evidence.SILENCE, age)
+                return DeadUpdate(self.node(), self.incarnation(), (), EvidenceKind.SILENCE, age)
             case 3:
                 age = rng.choice([0.0, 50_000.0])
-                return Left(self.node(), self.incarnation(), age, None, "x", at.host, at.port)
+                return LeftUpdate(self.node(), self.incarnation(), age, None, "x", at.host, at.port)
             case _:
                 return UserState(self.boot(), rng.randrange(64), self.number(), b"")
 
@@ -122,16 +122,16 @@ class RandomMessages:
             case 0:
                 return Ping(n(), self.boot(), self.incarnation(), n() & 255, n(), n(), n())
             case 1:
-                return Ack(self.seq(), self.incarnation(), n() & 255, n(), n(), n())
+                return PingAck(self.seq(), self.incarnation(), n() & 255, n(), n(), n())
             case 2:
-                return Nack(self.seq(), NackReason(rng.randrange(1, 3)))
+                return PingNack(self.seq(), NackReason(rng.randrange(1, 3)))
             case 3:
                 at = self.address()
                 return PingReq(n(), self.boot(), at.host, at.port, rng.choice([0, 500, n()]))
             case 4:
                 return DeadNotice(self.incarnation(), rng.choice([2, 3]))
             case 5:
-                return Digest(n(), n())
+                return DigestMessage(n(), n())
             case _:
                 return self.record()
 
@@ -142,7 +142,7 @@ class RandomMessages:
             case 0:
                 return PushPull(n(), rng.random() < 0.5, rng.random() < 0.5, records)
             case 1:
-                return Buckets(n(), tuple(n() for _ in range(16)))
+                return BucketDigests(n(), tuple(n() for _ in range(16)))
             case 2:
                 return BucketRecords(n(), n() & 0xFFFF, rng.random() < 0.5, records)
             case 3:
@@ -155,27 +155,27 @@ class RandomMessages:
             case 6:
                 return StreamAck(self.seq())
             case _:
-                return Refuse("name")
+                return JoinRejection("name")
 
     def result(self) -> Message:
         rng = self._random
         if rng.random() < 0.3:
-            return LinkLost(self.node(), self.boot(), rng.random() < 0.5)
+            return LinkClosed(self.node(), self.boot(), rng.random() < 0.5)
         outcome = rng.choice(["ok", "refused", "reset", "timeout", "failed", "rejected:label"])
         known = outcome == "ok"
         node, boot = (self.node(), self.boot()) if known else (None, None)
-        return Dialled(self.address(), node, boot, outcome)
+        return DialCompleted(self.address(), node, boot, outcome)
 
     def step(self, now: float) -> None:
         """Make one random call to the core."""
         rng, core = self._random, self._core
-        sender = Sender(self.boot(), self.address())
+        sender = GossipSender(self.boot(), self.address())
         match rng.randrange(12):
             case 0 | 1 | 2:
                 messages = [self.datagram() for _ in range(rng.randrange(1, 5))]
                 core.receive_batch(messages, sender, now)
             case 3 | 4 | 5:
-                linked = Sender(sender.boot, sender.address, self.node())
+                linked = GossipSender(sender.boot, sender.address, self.node())
                 core.receive(self.link(), linked, now)
             case 6 | 7:
                 core.receive(self.result(), None, now)
@@ -229,7 +229,7 @@ def test_members_agree_after_nonsense_about_them(seed: int) -> None:
     )
     for _ in range(60):
         target = processes[rng.randrange(3)]
-        sender = Sender(faulty.me.boot, faulty.me.address, faulty.me.node)
+        sender = GossipSender(faulty.me.boot, faulty.me.address, faulty.me.node)
         message = nonsense.of(rng.choice([DatagramMessage, LinkMessage]))
         target.core.receive(message, sender, sim.now)
         sim.do(target, lambda core, now: None)
@@ -242,8 +242,8 @@ def test_an_absurd_incarnation_does_not_exclude_a_living_member() -> None:
     sim = Simulation()
     one, two, victim = sim.cluster(3)
     sim.run(2.0)
-    dead = Dead(victim.me.node, Incarnation(MOST), (), Evidence.SILENCE, 0.0)
-    sender = Sender(BootId(7), address(99))
+    dead = DeadUpdate(victim.me.node, Incarnation(MOST), (), EvidenceKind.SILENCE, 0.0)
+    sender = GossipSender(BootId(7), address(99))
     for process in (one, two, victim):
         sim.do(process, lambda core, now: core.receive(dead, sender, now))
     sim.run_until(sim.agree, within=5.0)
@@ -256,11 +256,11 @@ def test_a_flood_of_accusations_counts_as_one() -> None:
     sim.run(2.0)
     for _ in range(100):
         known = member(victim, victim).incarnation
-        accusation = Suspect(victim.me.node, known, one.me.node, Evidence.SILENCE)
-        sender = Sender(one.me.boot, one.me.address)
+        accusation = SuspectUpdate(victim.me.node, known, one.me.node, EvidenceKind.SILENCE)
+        sender = GossipSender(one.me.boot, one.me.address)
         sim.do(victim, lambda core, now: core.receive(accusation, sender, now))  # noqa: B023
         assert member(victim, victim).incarnation == known + 1
-    assert len(sim.notes(Accused)) == 1
+    assert len(sim.notes(SelfAccused)) == 1
     sim.run_until(sim.agree, within=5.0)
 
 
@@ -268,9 +268,9 @@ def test_a_flood_of_absurd_incarnations_does_not_use_them_up() -> None:
     sim = Simulation()
     one, _, victim = sim.cluster(3)
     sim.run(2.0)
-    dead = Dead(victim.me.node, Incarnation(MOST), (), Evidence.SILENCE, 0.0)
+    dead = DeadUpdate(victim.me.node, Incarnation(MOST), (), EvidenceKind.SILENCE, 0.0)
     flood = PushPull(0, True, False, [dead] * 1000)
-    sender = Sender(BootId(7), address(99), NodeId("x"))
+    sender = GossipSender(BootId(7), address(99), NodeId("x"))
     for _ in range(10):
         for process in (one, victim):
             sim.do(process, lambda core, now: core.receive(flood, sender, now))
@@ -283,8 +283,8 @@ def test_a_second_death_that_is_older_ends_the_timers_of_the_first() -> None:
     rng, settings = random.Random(1), GossipSettings(reconnect_timeout=20.0)
     core = Gossip(ME, settings=settings, random=rng, now=0.0, wall_ms=1000)
     for incarnation, age in ((1, 0.0), (2, 19.0)):
-        dead = Dead(NodeId("x"), Incarnation(incarnation), (), Evidence.SILENCE, age)
-        core.receive(dead, Sender(BootId(7), address(99)), 0.0)
+        dead = DeadUpdate(NodeId("x"), Incarnation(incarnation), (), EvidenceKind.SILENCE, age)
+        core.receive(dead, GossipSender(BootId(7), address(99)), 0.0)
     while core.deadline < 30.0:
         core.wake(core.deadline)
     assert [member.node for member in core.members()] == [ME.node]
@@ -296,7 +296,7 @@ def test_a_flood_of_invented_user_states_is_replaced_soon() -> None:
     sim.do(victim, lambda core, now: core.set_state(3, b"real", now))
     sim.run(2.0)
     flood = PushPull(0, True, False, [UserState(victim.me.boot, 3, MOST, b"invented")] * 1000)
-    sender = Sender(BootId(7), address(99), NodeId("x"))
+    sender = GossipSender(BootId(7), address(99), NodeId("x"))
     sim.do(one, lambda core, now: core.receive(flood, sender, now))
     assert member(one, victim).states == ((3, b"invented"),)
     sim.run(5.0)
@@ -309,9 +309,9 @@ def test_an_invented_member_with_the_boot_id_of_a_new_process_does_not_exclude_i
     sim.run(2.0)
     sim.crash(victim)
     boot = sim.restart(victim).me.boot
-    invented = Alive(NodeId("x"), boot, Incarnation(1), "x", "h", 99, {}, 0, 0, b"")
+    invented = AliveUpdate(NodeId("x"), boot, Incarnation(1), "x", "h", 99, {}, 0, 0, b"")
     for process in (one, two):
-        process.core.receive(invented, Sender(BootId(7), address(99)), sim.now)
+        process.core.receive(invented, GossipSender(BootId(7), address(99)), sim.now)
     sim.run_until(sim.agree, within=20.0)
 
 
@@ -323,11 +323,11 @@ def test_a_member_invented_again_and_again_does_not_keep_out_a_new_process() -> 
     others = sim.running[:-1]
     for number in range(1, 11):
         boot, at = new.me.boot, new.me.address
-        invented = Alive(
+        invented = AliveUpdate(
             NodeId("x"), boot, Incarnation(number), "x", at.host, at.port, {}, 0, 0, b""
         )
         for process in others:
-            process.core.receive(invented, Sender(BootId(7), address(99)), sim.now)
+            process.core.receive(invented, GossipSender(BootId(7), address(99)), sim.now)
         sim.run(2.0)
         assert all(new.me.node in present(process) for process in others)
 
@@ -338,7 +338,7 @@ def test_a_member_replaces_a_user_state_that_another_node_set_in_its_name() -> N
     sim.do(victim, lambda core, now: core.set_state(3, b"real", now))
     sim.run(2.0)
     invented = UserState(victim.me.boot, 3, MOST, b"invented")
-    sim.do(one, lambda core, now: core.receive(invented, Sender(BootId(7), address(99)), now))
+    sim.do(one, lambda core, now: core.receive(invented, GossipSender(BootId(7), address(99)), now))
     sim.run(3.0)
     assert {member(process, victim).states for process in (one, two)} == {((3, b"real"),)}
 
@@ -349,14 +349,14 @@ def test_thousands_of_invented_members_do_not_displace_real_ones() -> None:
     one, two = sim.cluster(2)
     sim.run(2.0)
     records: list[Record] = [
-        Alive(NodeId(f"{n}"), BootId(n + 100), Incarnation(1), "same", "h", n, {}, 0, 0, b"")
+        AliveUpdate(NodeId(f"{n}"), BootId(n + 100), Incarnation(1), "same", "h", n, {}, 0, 0, b"")
         for n in range(2 * MEMBERS_MAX)
     ]
     push = PushPull(0, False, False, records)
-    sender = Sender(BootId(7), address(99), NodeId("x"))
+    sender = GossipSender(BootId(7), address(99), NodeId("x"))
     sim.do(one, lambda core, now: core.receive(push, sender, now))
     assert len(one.core.members()) == MEMBERS_MAX
-    assert member(one, two).state is State.ALIVE
+    assert member(one, two).state is MemberState.ALIVE
 
 
 def test_the_records_of_all_members_are_bounded() -> None:
@@ -365,10 +365,12 @@ def test_the_records_of_all_members_are_bounded() -> None:
     (one,) = sim.cluster(1)
     record = bytes(limits.RECORD_MAX)
     hash = record_hash(record)
-    sender = Sender(BootId(7), address(99), NodeId("x"))
+    sender = GossipSender(BootId(7), address(99), NodeId("x"))
     for n in range(2 * limits.RECORDS_TOTAL // limits.RECORD_MAX):
         node = NodeId(f"{n}")
-        news = Alive(node, BootId(n + 100), Incarnation(1), "n", "h", n, {}, hash, len(record), b"")
+        news = AliveUpdate(
+            node, BootId(n + 100), Incarnation(1), "n", "h", n, {}, hash, len(record), b""
+        )
         one.core.receive(news, sender, sim.now)
         one.core.wake(sim.now + 0.05)
         for offset in range(0, len(record), PAGE_BYTES):
@@ -382,10 +384,10 @@ def test_thousands_of_records_that_wait_for_memory_do_not_keep_a_node_busy() -> 
     sim = Simulation()
     sim.checked = False
     (one,) = sim.cluster(1)
-    sender = Sender(BootId(7), address(99), NodeId("x"))
+    sender = GossipSender(BootId(7), address(99), NodeId("x"))
     for n in range(MEMBERS_MAX - 1):
         boot, size = BootId(n + 100), limits.RECORD_MAX
-        news = Alive(NodeId(f"{n}"), boot, Incarnation(1), "n", "h", n, {}, 5, size, b"")
+        news = AliveUpdate(NodeId(f"{n}"), boot, Incarnation(1), "n", "h", n, {}, 5, size, b"")
         one.core.receive(news, sender, sim.now)
     begun = process_time()
     one.core.wake(sim.now + 0.05)

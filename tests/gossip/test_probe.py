@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import NodeId
-from microos.gossip.probe import RoundTrips, Schedule, ack_timeout, verdict_after
+from microos.gossip.probe import ProbeSchedule, RoundTrips, ack_timeout, verdict_after
 from microos.settings import GossipSettings
 
 LAN = GossipSettings()
@@ -53,7 +53,7 @@ def test_verdict_is_due_after_half_to_one_interval(wait: float, verdict: float) 
 @settings(max_examples=40)
 @given(size=st.integers(4, 30), seed=st.integers(0, 2**32))
 def test_every_member_is_probed_in_bounded_time(size: int, seed: int) -> None:
-    schedule = Schedule(random.Random(seed))
+    schedule = ProbeSchedule(random.Random(seed))
     others = [NodeId(f"n{k}") for k in range(size - 1)]
     last = dict.fromkeys(others, 0)
 
@@ -70,7 +70,7 @@ def test_every_member_is_probed_in_bounded_time(size: int, seed: int) -> None:
 
 
 def test_two_of_three_periods_probe_monitored_members() -> None:
-    schedule = Schedule(random.Random(1))
+    schedule = ProbeSchedule(random.Random(1))
     others = [NodeId(f"n{k}") for k in range(9)]
     schedule.refill(list(others))
 

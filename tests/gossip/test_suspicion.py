@@ -3,7 +3,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import Incarnation, NodeId
-from microos.gossip.suspicion import Suspicion, base_wait, timeout, wanted_confirmations
+from microos.gossip.suspicion import Suspicion, expected_confirmations, min_timeout, timeout
 from microos.settings import GossipSettings
 
 LAN = GossipSettings()
@@ -52,11 +52,11 @@ def test_remaining_timeout_matches_memberlist(
     ("count", "factor"), [(5, 1), (10, 1), (20, 1.30103), (50, 1.69897), (100, 2), (1000, 3)]
 )
 def test_minimum_timeout_grows_with_the_logarithm_of_the_size(count: int, factor: float) -> None:
-    assert base_wait(count, LAN) == pytest.approx(4.0 * factor, abs=1e-4)
+    assert min_timeout(count, LAN) == pytest.approx(4.0 * factor, abs=1e-4)
 
 
 def test_small_clusters_need_no_confirmations() -> None:
-    assert [wanted_confirmations(n) for n in (2, 3, 4, 5, 100)] == [0, 0, 0, 3, 3]
+    assert [expected_confirmations(n) for n in (2, 3, 4, 5, 100)] == [0, 0, 0, 3, 3]
 
 
 def test_same_accuser_counts_once() -> None:

@@ -11,10 +11,9 @@ from microos._base.types import Address, BootId, Incarnation, NodeId, Revision
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.membership.ring_ownership import NUMBER
 from microos.errors import ConflictError, RejectedError
-from microos.gossip.members import Member as GossipMember
-from microos.gossip.members import State
+from microos.gossip.members import GossipMember, MemberState
 from microos.kv._kv import Kv
-from microos.raft.machine import Refused
+from microos.raft.machine import CommandRejected
 from microos.ring.epochs import Done, Gone, Propose, RingState, apply, decode_command
 from microos.ring.placement import digest
 from microos.ring.ring import Member, Owner, Ring
@@ -33,7 +32,7 @@ class FakeKernel:
             members = (member(A, 1), member(B, 1), member(C, boot))
             command = Propose(number, members, digest=digest(members, 3))
             self.state = apply(self.state, command, Revision(number)).state
-        self.states = {A: State.ALIVE, B: State.SUSPECT, C: State.DEAD}
+        self.states = {A: MemberState.ALIVE, B: MemberState.SUSPECT, C: MemberState.DEAD}
         self.submitted: list[tuple[int, object, float]] = []
         self.answer: object = Done(Revision(3), 2, 1)
 
@@ -119,7 +118,7 @@ async def test_a_node_without_slots_is_refused() -> None:
 
 async def test_a_refusal_of_the_ring_is_raised() -> None:
     kernel = FakeKernel()
-    kernel.answer = Refused("ConflictError", "version", "look again")
+    kernel.answer = CommandRejected("ConflictError", "version", "look again")
 
     with pytest.raises(ConflictError, match="look again"):
         await kv_on(kernel).declare_gone("c")

@@ -1,4 +1,4 @@
-"""Nodes that consist only of `Links`, on an in-memory network with virtual time."""
+"""Nodes that consist only of `LinkManager`, on an in-memory network with virtual time."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from microos._base.clock import SystemClock
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._net.handshake import Hello
-from microos._net.link import Link
-from microos._net.links import Links
-from microos._net.network import Network, Stream
-from microos._net.notes import Foreign, LinkLost, LinkNote, LinkUp
-from microos._net.tls import Tls
+from microos._net.link import PeerLink
+from microos._net.links import LinkManager
+from microos._net.network import ByteStream, Network
+from microos._net.notes import ForeignTraffic, LinkLost, LinkNote, LinkUp
+from microos._net.tls import TlsContext
 from microos._net.wire import Channel
 from microos._security.keyring import Keyring
 from microos.testing._sim.memory_network import MemoryNetwork
@@ -46,12 +46,12 @@ class Node:
         self.notes: list[LinkNote] = []
         self.refuse = ""
         self.on_frame: Callable[[bytes], None] = lambda body: None
-        self.on_control: Callable[[Stream], Awaitable[None]] | None = None
+        self.on_control: Callable[[ByteStream], Awaitable[None]] | None = None
         self.errors: list[str] = []
         self.controls = 0
         """Number of control connections."""
         self.scope = trio.CancelScope()
-        self.links = Links(
+        self.links = LinkManager(
             self.hello,
             label=label_hash(label),
             clock=SystemClock(),
@@ -67,9 +67,9 @@ class Node:
             sealer=None if keyring is None else self.tls(keyring),
         )
 
-    def tls(self, keyring: Keyring) -> Tls:
+    def tls(self, keyring: Keyring) -> TlsContext:
         """Return the TLS sessions of this node."""
-        return Tls(
+        return TlsContext(
             keyring,
             label=self.label,
             name="",
@@ -93,7 +93,7 @@ class Node:
         if isinstance(error, AssertionError):
             raise error
 
-    async def _control(self, stream: Stream) -> None:
+    async def _control(self, stream: ByteStream) -> None:
         assert self.on_control is not None
         self.controls += 1
         await self.on_control(stream)
@@ -122,7 +122,7 @@ class Node:
         return len(self.links._open)
 
     @property
-    def open_links(self) -> list[Link]:
+    def open_links(self) -> list[PeerLink]:
         """The links in use, by node."""
         peers = sorted(self.links._peers.items())
         return [peer.link for _, peer in peers if peer.link is not None]
@@ -141,7 +141,7 @@ class Node:
 
     @property
     def foreign(self) -> list[str]:
-        return [note.what for note in self.notes if isinstance(note, Foreign)]
+        return [note.what for note in self.notes if isinstance(note, ForeignTraffic)]
 
 
 class Simulation:

@@ -11,8 +11,8 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.types import Address
-from microos._net.links import ACCEPT_PAUSE, FOREIGN_INTERVAL, SOURCES_MAX
-from microos._net.network import Stream
+from microos._net.links import ACCEPT_BACKOFF, FOREIGN_INTERVAL, SOURCES_MAX
+from microos._net.network import ByteStream
 from microos._net.notes import FilesExhausted
 from tests.net.nodes import Simulation, until
 
@@ -76,7 +76,7 @@ async def test_missing_descriptors_are_reported_once_and_do_not_last(
     listener = await sim.network.host("second").listen(Address("127.0.0.1", 0))
     accept, failures = listener.accept, [errno.EMFILE] * 5
 
-    async def fail_first() -> Stream:
+    async def fail_first() -> ByteStream:
         if failures:
             raise OSError(failures.pop(), "injected")
         return await accept()
@@ -89,7 +89,7 @@ async def test_missing_descriptors_are_reported_once_and_do_not_last(
         await until(lambda: node.foreign == ["http"])
         listener.close()
 
-    assert trio.current_time() >= 3 * ACCEPT_PAUSE
+    assert trio.current_time() >= 3 * ACCEPT_BACKOFF
     assert node.count("crowded") == len(silent)
     assert [type(note) for note in node.notes].count(FilesExhausted) == 1
     assert node.count("refused") == 5

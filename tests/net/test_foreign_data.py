@@ -15,11 +15,11 @@ from microos._base.codec import encode
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
-from microos._net.handshake import Bye, Hello, Probe, Use, link_frame
+from microos._net.handshake import Bye, Hello, LinkProbe, UseLink, link_frame
 from microos._net.link import CONTROL_FRAMES_MAX
 from microos._net.links import HANDSHAKE_TIMEOUT
-from microos._net.network import Stream
-from microos._net.notes import SameIdentity
+from microos._net.network import ByteStream
+from microos._net.notes import DuplicateNodeId
 from microos._net.system import SystemNetwork
 from microos._net.wire import Channel
 from tests.net.nodes import Node, Simulation, until
@@ -32,7 +32,7 @@ def hello(node: str = "s", boot: int = 7, *, label: str = "test", port: int = 7)
     return Hello(NodeId(node), BootId(boot), "s", Address("127.0.0.1", port), label)
 
 
-async def read_all(stream: Stream) -> bytes:
+async def read_all(stream: ByteStream) -> bytes:
     """Read until the connection ends or breaks."""
     data = b""
     try:
@@ -43,15 +43,15 @@ async def read_all(stream: Stream) -> bytes:
     return data
 
 
-async def outsider(sim: Simulation, node: Node, data: bytes) -> Stream:
+async def outsider(sim: Simulation, node: Node, data: bytes) -> ByteStream:
     stream = await sim.network.host("outsider").dial(node.address)
     await stream.send_all(data)
     return stream
 
 
-async def linked_outsider(sim: Simulation, node: Node, data: bytes = b"") -> Stream:
+async def linked_outsider(sim: Simulation, node: Node, data: bytes = b"") -> ByteStream:
     """Return a connection that has become a link and has sent `data`."""
-    stream = await outsider(sim, node, PREFACE + link_frame(hello()) + link_frame(Use()))
+    stream = await outsider(sim, node, PREFACE + link_frame(hello()) + link_frame(UseLink()))
     await until(lambda: len(node.ups) == 1)
     await stream.send_all(data)
     return stream
@@ -74,8 +74,8 @@ async def assert_alive(sim: Simulation, node: Node) -> None:
         (wire.pack_preface(LABEL + 1), "wrong_cluster"),
         (b"MO\x7f\x00" + PREFACE[4:], "malformed"),
         (PREFACE + b"\xff" * 12, "malformed"),
-        (PREFACE + link_frame(Use()), "malformed"),
-        (PREFACE + link_frame(Probe(1)), "malformed"),
+        (PREFACE + link_frame(UseLink()), "malformed"),
+        (PREFACE + link_frame(LinkProbe(1)), "malformed"),
         (PREFACE + wire.pack_frame(Channel.RAFT, b"vote"), "malformed"),
         (PREFACE + wire.pack_frame(Channel.LINK, b"\xc1"), "malformed"),
         (PREFACE + link_frame(hello())[:-1] + b"?", "malformed"),
@@ -130,7 +130,7 @@ async def test_http_client_receives_an_explanation(
 
     stream = await outsider(sim, node, b"GET /metrics HTTP/1.1\r\n" + b"X: y\r\n" * 100 + b"\r\n")
 
-    assert await read_all(stream) == wire.HTTP_ANSWER
+    assert await read_all(stream) == wire.HTTP_RESPONSE
 
 
 @pytest.mark.parametrize(
@@ -159,18 +159,18 @@ async def test_a_process_with_the_same_id_gets_a_hello_and_no_link(
     node = await sim.node("a", 1)
     same = hello(node="a")
 
-    stream = await outsider(sim, node, PREFACE + link_frame(same) + link_frame(Use()))
+    stream = await outsider(sim, node, PREFACE + link_frame(same) + link_frame(UseLink()))
 
     answer = PREFACE + link_frame(node.hello()) + link_frame(Bye("self"))
     assert await read_all(stream) == answer
-    assert node.notes == [SameIdentity(same.address, is_older=False)]
+    assert node.notes == [DuplicateNodeId(same.address, is_older=False)]
 
 
 @pytest.mark.parametrize(
     "frame",
     [
         b"\xff" * 12,
-        link_frame(Use()),
+        link_frame(UseLink()),
         link_frame(hello()),
         wire.pack_frame(Channel.CONTROL, b"\x90"),
         wire.pack_frame(Channel.LINK, encode([77])),
@@ -235,7 +235,7 @@ async def test_answers_to_unread_probes_are_limited(
 
     stream = await linked_outsider(sim, node)
     for number in range(100):
-        await stream.send_all(link_frame(Probe(number)) * 200)
+        await stream.send_all(link_frame(LinkProbe(number)) * 200)
     await trio.sleep(1.0)
 
     [link] = node.open_links
@@ -249,7 +249,7 @@ async def test_control_connections_reach_their_handler(
     node = await sim.node("a", 1)
     received = []
 
-    async def serve(stream: Stream) -> None:
+    async def serve(stream: ByteStream) -> None:
         received.append(await stream.receive_some(100))
         await stream.send_all(b"answer")
 
@@ -265,8 +265,8 @@ async def test_control_connections_reach_their_handler(
 def _frames() -> st.SearchStrategy[bytes]:
     messages = st.one_of(
         st.builds(hello, st.sampled_from(["s", "t", "a"]), st.integers(1, 3)),
-        st.just(Use()),
-        st.builds(Probe, st.integers(-9, 9)),
+        st.just(UseLink()),
+        st.builds(LinkProbe, st.integers(-9, 9)),
         st.just(Bye("leave")),
     ).map(link_frame)
     frames = st.builds(wire.pack_frame, st.sampled_from(list(Channel)), st.binary(min_size=1))
@@ -276,7 +276,7 @@ def _frames() -> st.SearchStrategy[bytes]:
 @settings(max_examples=60, deadline=None)
 @given(chunks=st.lists(_frames(), max_size=6), opens_link=st.booleans(), size=st.integers(1, 40))
 def test_node_survives_any_input(chunks: list[bytes], opens_link: bool, size: int) -> None:
-    opening = PREFACE + link_frame(hello()) + link_frame(Use())
+    opening = PREFACE + link_frame(hello()) + link_frame(UseLink())
     data = (opening if opens_link else b"") + b"".join(chunks)
 
     async def main() -> None:
@@ -300,7 +300,7 @@ def test_node_survives_any_input(chunks: list[bytes], opens_link: bool, size: in
 @pytest.mark.parametrize(
     ("data", "condition"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", lambda answer: answer == wire.HTTP_ANSWER),
+        (b"GET / HTTP/1.1\r\n\r\n", lambda answer: answer == wire.HTTP_RESPONSE),
         (b"\x16\x03\x01\x02\x00\x01", lambda answer: answer == b""),
     ],
 )

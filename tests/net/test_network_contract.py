@@ -1,4 +1,4 @@
-"""Tests of the `Network` and `Stream` interfaces.
+"""Tests of the `Network` and `ByteStream` interfaces.
 
 They run on real loopback sockets and on the in-memory network, each with and without TLS.
 """
@@ -14,10 +14,10 @@ import trio.testing
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import Address
-from microos._net.network import Listener, Network, Stream
+from microos._net.network import ByteStream, Network, StreamListener
 from microos._net.system import SystemNetwork
-from microos._net.tls import Tls
-from microos._net.tls_stream import Session, seal
+from microos._net.tls import TlsContext
+from microos._net.tls_stream import TlsSession, start_tls
 from microos._security.keyring import Keyring
 from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules
@@ -43,7 +43,7 @@ class Sealed:
         self.dial = network.dial
         self.listen = network.listen
         self.resolve = network.resolve
-        self.tls = Tls(
+        self.tls = TlsContext(
             Keyring((b"k" * 32,), "l"),
             label="l",
             name="n",
@@ -52,15 +52,15 @@ class Sealed:
         )
 
 
-async def _connect(network: Network) -> tuple[Listener, Stream, Stream]:
+async def _connect(network: Network) -> tuple[StreamListener, ByteStream, ByteStream]:
     listener = await network.listen(ANY)
-    ours: Stream = await network.dial(listener.address)
-    theirs: Stream = await listener.accept()
+    ours: ByteStream = await network.dial(listener.address)
+    theirs: ByteStream = await listener.accept()
     if isinstance(network, Sealed):
-        ends: list[Stream] = [ours, theirs]
+        ends: list[ByteStream] = [ours, theirs]
 
-        async def wrap(end: int, session: Session) -> None:
-            ends[end] = await seal(ends[end], session, SystemClock())
+        async def wrap(end: int, session: TlsSession) -> None:
+            ends[end] = await start_tls(ends[end], session, SystemClock())
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wrap, 0, network.tls.dial())

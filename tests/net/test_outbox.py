@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base import limits
-from microos._net.outbox import Outbox
+from microos._net.outbox import FrameQueue
 
 
 @pytest.mark.prop
@@ -14,7 +14,7 @@ from microos._net.outbox import Outbox
     size_max=st.integers(1, 200),
 )
 def test_frames_leave_in_order_urgent_first(puts: list[tuple[bytes, bool]], size_max: int) -> None:
-    outbox = Outbox()
+    outbox = FrameQueue()
     for frame, urgent in puts:
         assert outbox.put([frame], urgent=urgent)
         outbox.check()
@@ -30,7 +30,7 @@ def test_frames_leave_in_order_urgent_first(puts: list[tuple[bytes, bool]], size
 
 
 def test_outbox_is_limited_in_bytes() -> None:
-    outbox = Outbox()
+    outbox = FrameQueue()
     frame = b"x" * limits.MIB
 
     taken = sum(outbox.put([frame], urgent=True) for _ in range(20))
@@ -41,7 +41,7 @@ def test_outbox_is_limited_in_bytes() -> None:
 
 
 def test_clear_counts_drops() -> None:
-    outbox = Outbox()
+    outbox = FrameQueue()
     for _ in range(limits.LINK_OUTBOX_FRAMES + 5):
         outbox.put([b"x"], urgent=False)
 
@@ -52,7 +52,7 @@ def test_clear_counts_drops() -> None:
 
 
 def test_bulk_frames_leave_last() -> None:
-    outbox = Outbox()
+    outbox = FrameQueue()
     outbox.put([b"piece"], bulk=True)
     outbox.put([b"call"])
     outbox.put([b"append"], urgent=True)

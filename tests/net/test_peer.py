@@ -10,11 +10,11 @@ from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
 from microos._net.handshake import (
     Bye,
-    Connection,
+    HandshakeConnection,
     Hello,
     LinkMessage,
-    Probe,
-    Use,
+    LinkProbe,
+    UseLink,
     decode_link_message,
     link_frame,
 )
@@ -34,34 +34,34 @@ class ScriptedPeer:
         self.sim = sim
         self.hello = Hello(NodeId("p"), BootId(boot), "p", Address("127.0.0.1", 1), "test")
 
-    async def accept(self, node: Node) -> Connection:
-        """Let `node` dial this peer; return the connection after its `Use`."""
+    async def accept(self, node: Node) -> HandshakeConnection:
+        """Let `node` dial this peer; return the connection after its `UseLink`."""
         self._listener = await self.host.listen(Address("127.0.0.1", 0))
         self.sim.addresses[self.hello.node] = self._listener.address
         assert node.links.send(self.hello.node, Channel.RAFT, b"a reason to dial")
         connection = await self.shake_hands()
-        assert await connection.message() == Use()
+        assert await connection.message() == UseLink()
         return connection
 
-    async def shake_hands(self) -> Connection:
+    async def shake_hands(self) -> HandshakeConnection:
         """Accept the next connection and respond to its Hello."""
-        connection = Connection(await self._listener.accept())
+        connection = HandshakeConnection(await self._listener.accept())
         await connection.first_bytes()
         assert isinstance(await connection.message(), Hello)
         await connection.stream.send_all(PREFACE + link_frame(self.hello))
         return connection
 
-    async def dial(self, node: Node) -> Connection:
-        """Dial `node` and send `Use`."""
-        connection = Connection(await self.host.dial(node.address))
+    async def dial(self, node: Node) -> HandshakeConnection:
+        """Dial `node` and send `UseLink`."""
+        connection = HandshakeConnection(await self.host.dial(node.address))
         await connection.stream.send_all(PREFACE + link_frame(self.hello))
         await connection.first_bytes()
         assert isinstance(await connection.message(), Hello)
-        await connection.stream.send_all(link_frame(Use()))
+        await connection.stream.send_all(link_frame(UseLink()))
         return connection
 
 
-async def received(connection: Connection) -> list[LinkMessage | bytes]:
+async def received(connection: HandshakeConnection) -> list[LinkMessage | bytes]:
     """Return what arrives on a connection until it ends or is idle for 100 ms."""
     found: list[LinkMessage | bytes] = [body for _, body in connection.take_frames()]
     try:
@@ -124,7 +124,7 @@ async def test_smaller_boot_id_keeps_its_own_connection(
 
     node.links.send(peer.hello.node, Channel.RAFT, b"over ours")
 
-    assert await received(accepted) == [b"a reason to dial", Probe(1), b"over ours"]
+    assert await received(accepted) == [b"a reason to dial", LinkProbe(1), b"over ours"]
     assert await received(dialled) == []
 
 

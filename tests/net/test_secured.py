@@ -15,10 +15,10 @@ from microos._base.clock import SystemClock
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._net import certificates, wire
-from microos._net.handshake import Bye, Connection, Hello, Use, introduce, link_frame
+from microos._net.handshake import Bye, HandshakeConnection, Hello, UseLink, introduce, link_frame
 from microos._net.links import FOREIGN_INTERVAL, HANDSHAKE_TIMEOUT
-from microos._net.network import LOCAL, Stream
-from microos._net.tls import Tls
+from microos._net.network import LOCAL, ByteStream
+from microos._net.tls import TlsContext
 from microos._net.wire import Channel
 from microos._security.keyring import Keyring
 from tests.net.nodes import Node, Simulation, until
@@ -26,7 +26,7 @@ from tests.net.nodes import Node, Simulation, until
 A, B = b"a" * 32, b"b" * 32
 LABEL = label_hash("test")
 HELLO = Hello(NodeId("s"), BootId(7), "s", Address("127.0.0.1", 7), "test")
-OPENING = wire.pack_preface(LABEL) + link_frame(HELLO) + link_frame(Use())
+OPENING = wire.pack_preface(LABEL) + link_frame(HELLO) + link_frame(UseLink())
 CONTROL = wire.pack_preface(LABEL, wire.FLAG_CONTROL)
 
 
@@ -35,17 +35,17 @@ def keys() -> Sequence[bytes]:
     return (A,)
 
 
-def tls(node: str, *, key: bytes = A, name: str = "") -> Tls:
-    return Tls(
+def tls(node: str, *, key: bytes = A, name: str = "") -> TlsContext:
+    return TlsContext(
         Keyring((key,), "test"), label="test", name=name, node=node, entropy=lambda n: b"e" * n
     )
 
 
-async def outsider(sim: Simulation, node: Node, *, ip: str = "127.0.0.1") -> Connection:
-    return Connection(await sim.network.host("outsider", ip=ip).dial(node.address))
+async def outsider(sim: Simulation, node: Node, *, ip: str = "127.0.0.1") -> HandshakeConnection:
+    return HandshakeConnection(await sim.network.host("outsider", ip=ip).dial(node.address))
 
 
-async def read_all(stream: Stream) -> bytes:
+async def read_all(stream: ByteStream) -> bytes:
     """Read until the connection ends or breaks."""
     data = b""
     try:
@@ -159,7 +159,7 @@ async def test_dialled_node_must_match_its_certificate(
     received = []
 
     async def impersonate() -> None:
-        connection = Connection(await listener.accept())
+        connection = HandshakeConnection(await listener.accept())
         await connection.seal(tls("t").accept(), SystemClock())
         await connection.first_bytes()
         await connection.message()
@@ -196,14 +196,14 @@ async def test_plain_control_connections_must_use_the_unix_socket(
     node = await sim.node("a", 1)
     accept = node.links._handle_accepted
 
-    async def accept_from_peer(connection: Connection) -> None:
+    async def accept_from_peer(connection: HandshakeConnection) -> None:
         connection.stream.peer = peer
         await accept(connection)
 
     node.links._handle_accepted = accept_from_peer  # type: ignore[method-assign]
     connection = await outsider(sim, node)
 
-    async def serve(stream: Stream) -> None:
+    async def serve(stream: ByteStream) -> None:
         await stream.send_all(b"answer")
 
     node.on_control = serve
@@ -219,7 +219,7 @@ async def test_remote_control_connection_requires_the_secret(
 ) -> None:
     node = await sim.node("a", 1)
 
-    async def serve(stream: Stream) -> None:
+    async def serve(stream: ByteStream) -> None:
         await stream.send_all(b"answer")
 
     node.on_control = serve

@@ -21,9 +21,9 @@ from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import Address
 from microos._net import certificates
-from microos._net.network import Stream
-from microos._net.tls import ALPN, Session, Tls, _pem_file
-from microos._net.tls_stream import SealedStream, seal
+from microos._net.network import ByteStream
+from microos._net.tls import ALPN, OpenSslSession, TlsContext, _pem_file
+from microos._net.tls_stream import TlsStream, start_tls
 from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RemoteProtocolError
 from microos.testing._sim.memory_network import MemoryNetwork
@@ -32,19 +32,19 @@ from tests.net.rules import PlainRules
 A, B = b"a" * 32, b"b" * 32
 ADDRESS = Address("127.0.0.1", 7)
 
-Results = tuple[SealedStream | BaseException, SealedStream | BaseException]
+Results = tuple[TlsStream | BaseException, TlsStream | BaseException]
 
 
 def tls(
     node: str = "n1", *keys: bytes, label: str = "shop", certificate_label: str | None = None
-) -> Tls:
+) -> TlsContext:
     """Return the TLS sessions of a node.
 
     Args:
         certificate_label: The label in its certificate, if it differs from the label it expects.
     """
     numbers = iter(range(1, 1000))
-    node_tls = Tls(
+    node_tls = TlsContext(
         Keyring(keys or (A,), label),
         label=certificate_label or label,
         name="orders",
@@ -55,7 +55,7 @@ def tls(
     return node_tls
 
 
-async def streams() -> tuple[Stream, Stream]:
+async def streams() -> tuple[ByteStream, ByteStream]:
     """Return both ends of a connection with a small latency."""
     network = MemoryNetwork(PlainRules(SystemClock(), latency=0.001))
     listener = await network.host("b").listen(ADDRESS)
@@ -63,15 +63,17 @@ async def streams() -> tuple[Stream, Stream]:
     return ours, await listener.accept()
 
 
-async def handshake(dialler: Session, acceptor: Session, *, head_size: int = 0) -> Results:
+async def handshake(
+    dialler: OpenSslSession, acceptor: OpenSslSession, *, head_size: int = 0
+) -> Results:
     """Run a handshake; return the stream or the exception of each side."""
     ours, theirs = await streams()
-    results: dict[str, SealedStream | BaseException] = {}
+    results: dict[str, TlsStream | BaseException] = {}
 
-    async def run_side(name: str, stream: Stream, session: Session, size: int) -> None:
+    async def run_side(name: str, stream: ByteStream, session: OpenSslSession, size: int) -> None:
         try:
             head = await stream.receive_some(size) if size else b""
-            results[name] = await seal(stream, session, SystemClock(), head)
+            results[name] = await start_tls(stream, session, SystemClock(), head)
         except (DecryptionError, trio.BrokenResourceError) as error:
             results[name] = error
             await stream.aclose()
@@ -82,14 +84,14 @@ async def handshake(dialler: Session, acceptor: Session, *, head_size: int = 0) 
     return results["a"], results["b"]
 
 
-async def connected() -> tuple[SealedStream, SealedStream]:
+async def connected() -> tuple[TlsStream, TlsStream]:
     a, b = await handshake(tls("n1").dial(), tls("n2").accept())
-    assert isinstance(a, SealedStream)
-    assert isinstance(b, SealedStream)
+    assert isinstance(a, TlsStream)
+    assert isinstance(b, TlsStream)
     return a, b
 
 
-def reason_of(result: SealedStream | BaseException) -> str:
+def reason_of(result: TlsStream | BaseException) -> str:
     assert isinstance(result, DecryptionError), result
     return result.reason
 
@@ -100,8 +102,8 @@ def reason_of(result: SealedStream | BaseException) -> str:
 async def test_nodes_with_the_same_key_authenticate_each_other(autojump_clock: MockClock) -> None:
     a, b = await handshake(tls("n1").dial(), tls("n2").accept(), head_size=4)
 
-    assert isinstance(a, SealedStream)
-    assert isinstance(b, SealedStream)
+    assert isinstance(a, TlsStream)
+    assert isinstance(b, TlsStream)
     assert (a.node, b.node) == ("n2", "n1")
 
 
@@ -112,14 +114,14 @@ async def test_certificates_do_not_expire(
 
     a, b = await handshake(tls("n1").dial(), tls("n2").accept())
 
-    assert isinstance(a, SealedStream)
-    assert isinstance(b, SealedStream)
+    assert isinstance(a, TlsStream)
+    assert isinstance(b, TlsStream)
 
 
 async def test_command_line_is_authenticated_without_a_node_id(autojump_clock: MockClock) -> None:
     _, b = await handshake(tls(certificates.CONTROL).dial(), tls("n2").accept())
 
-    assert isinstance(b, SealedStream)
+    assert isinstance(b, TlsStream)
     assert b.node == ""
 
 
@@ -134,12 +136,12 @@ async def test_command_line_is_authenticated_without_a_node_id(autojump_clock: M
     ids=["key", "label", "name", "longer name"],
 )
 async def test_outsiders_are_rejected(
-    autojump_clock: MockClock, outsider: Callable[[], Tls]
+    autojump_clock: MockClock, outsider: Callable[[], TlsContext]
 ) -> None:
     _, at_acceptor = await handshake(outsider().dial(), tls("n2").accept())
     at_dialler, _ = await handshake(tls("n2").dial(), outsider().accept())
 
-    assert not isinstance(at_acceptor, SealedStream)
+    assert not isinstance(at_acceptor, TlsStream)
     assert reason_of(at_dialler) == "unauthenticated"
 
 
@@ -149,32 +151,32 @@ async def test_nodes_connect_during_each_step_of_key_rotation(autojump_clock: Mo
     for before, after in pairwise(rings):
         for one, other in ((before, after), (after, before), (after, after)):
             a, b = await handshake(tls("n1", *one).dial(), tls("n2", *other).accept())
-            assert isinstance(a, SealedStream)
-            assert isinstance(b, SealedStream)
+            assert isinstance(a, TlsStream)
+            assert isinstance(b, TlsStream)
     _, apart = await handshake(tls("n1", A).dial(), tls("n2", B).accept())
-    assert not isinstance(apart, SealedStream)
+    assert not isinstance(apart, TlsStream)
 
 
 async def test_replaced_keys_apply_to_the_next_handshake(autojump_clock: MockClock) -> None:
     ring = Keyring((A,), "shop")
-    changing = Tls(ring, label="shop", name="", node="n1", entropy=lambda n: b"7" * n)
+    changing = TlsContext(ring, label="shop", name="", node="n1", entropy=lambda n: b"7" * n)
     a, b = await handshake(changing.dial(), tls("n2", A, B).accept())
 
     ring.replace((B,))
     again, _ = await handshake(changing.dial(), tls("n2", B, A).accept())
     old, _ = await handshake(changing.dial(), tls("n3", A).accept())
 
-    assert isinstance(again, SealedStream)
+    assert isinstance(again, TlsStream)
     assert reason_of(old) == "unauthenticated"
-    assert isinstance(a, SealedStream)
-    assert isinstance(b, SealedStream)
+    assert isinstance(a, TlsStream)
+    assert isinstance(b, TlsStream)
     await a.send_all(b"still open")
     assert await b.receive_some(100) == b"still open"
 
 
 def unverified_session(
     server: bool, change: Callable[[ssl.SSLContext], object] = lambda _: None
-) -> Session:
+) -> OpenSslSession:
     """Return a session with a valid certificate that does not verify the peer.
 
     Args:
@@ -186,19 +188,21 @@ def unverified_session(
     context.verify_mode = ssl.CERT_NONE
     seeds = valid._keyring.authorities()
     [(id, seed)] = seeds.items()
-    uri = certificates.sealed_uri(
+    uri = certificates.encrypt_uri(
         certificates.uri_of("shop", "orders", "n1"), valid._keyring, b"n" * 12
     )
-    with _pem_file(b"".join(certificates.leaf(seed, id, uri, secret=b"l" * 32, serial=1))) as path:
+    with _pem_file(
+        b"".join(certificates.leaf_certificate(seed, id, uri, secret=b"l" * 32, serial=1))
+    ) as path:
         context.load_cert_chain(path)
     context.set_alpn_protocols([ALPN])
     change(context)
-    session = Session(context, valid._keyring, server=server, label="shop")
+    session = OpenSslSession(context, valid._keyring, server=server, label="shop")
     session.do_handshake = lambda: _handshake_without_checks(session)  # type: ignore[method-assign]
     return session
 
 
-def _handshake_without_checks(session: Session) -> bool:
+def _handshake_without_checks(session: OpenSslSession) -> bool:
     try:
         session._ssl.do_handshake()
     except ssl.SSLWantReadError:
@@ -220,8 +224,8 @@ async def test_unverified_session_connects_if_unchanged(autojump_clock: MockCloc
     _, b = await handshake(unverified_session(False), tls("n2").accept())
     a, _ = await handshake(tls("n2").dial(), unverified_session(True))
 
-    assert isinstance(b, SealedStream)
-    assert isinstance(a, SealedStream)
+    assert isinstance(b, TlsStream)
+    assert isinstance(a, TlsStream)
 
 
 @pytest.mark.parametrize("change", [at_most_tls12, without_alpn])
@@ -239,8 +243,10 @@ def with_elliptic_curve_key(context: ssl.SSLContext) -> None:
     """Use a key of another kind in a certificate that is valid apart from that."""
     keyring = Keyring((A,), "shop")
     [(id, seed)] = keyring.authorities().items()
-    uri = certificates.sealed_uri(certificates.uri_of("shop", "orders", "n1"), keyring, b"n" * 12)
-    usual = x509.load_pem_x509_certificate(certificates.leaf(seed, id, uri, secret=A, serial=1)[0])
+    uri = certificates.encrypt_uri(certificates.uri_of("shop", "orders", "n1"), keyring, b"n" * 12)
+    usual = x509.load_pem_x509_certificate(
+        certificates.leaf_certificate(seed, id, uri, secret=A, serial=1)[0]
+    )
     key = ec.generate_private_key(ec.SECP256R1())
     builder = certificates._certificate_builder(usual.subject, usual.issuer, 1)
     for extension in usual.extensions:
@@ -267,7 +273,7 @@ async def test_peer_without_certificate_is_rejected(autojump_clock: MockClock) -
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols([ALPN])
-    session = Session(context, Keyring((A,), "shop"), server=False, label="shop")
+    session = OpenSslSession(context, Keyring((A,), "shop"), server=False, label="shop")
     session.do_handshake = lambda: _handshake_without_checks(session)  # type: ignore[method-assign]
 
     _, at_acceptor = await handshake(session, tls("n2").accept())
@@ -328,8 +334,8 @@ def test_certificate_must_name_exactly_one_node_of_this_cluster(
 def test_authority_certificate_is_deterministic() -> None:
     seed = b"s" * 32
 
-    assert certificates.authority(seed, 7) == certificates.authority(seed, 7)
-    assert certificates.authority(seed, 7) != certificates.authority(b"t" * 32, 7)
+    assert certificates.ca_certificate(seed, 7) == certificates.ca_certificate(seed, 7)
+    assert certificates.ca_certificate(seed, 7) != certificates.ca_certificate(b"t" * 32, 7)
 
 
 @given(st.binary(min_size=32, max_size=32), st.integers(0, 2**64 - 1))
@@ -340,11 +346,11 @@ def test_certificates_have_a_constant_size(secret: bytes, serial: int) -> None:
     sizes = {
         len(part)
         for chance, number in ((secret, serial), (b"s" * 32, 1))
-        for part in certificates.leaf(b"s" * 32, 7, uri, secret=chance, serial=number)
+        for part in certificates.leaf_certificate(b"s" * 32, 7, uri, secret=chance, serial=number)
     }
 
     assert len(sizes) == 2
-    pem, _ = certificates.leaf(b"s" * 32, 7, uri, secret=secret, serial=serial)
+    pem, _ = certificates.leaf_certificate(b"s" * 32, 7, uri, secret=secret, serial=serial)
     assert x509.load_pem_x509_certificate(pem).serial_number == 1 << 64 | serial
 
 
@@ -360,11 +366,11 @@ def test_certificates_have_a_constant_size(secret: bytes, serial: int) -> None:
 def test_data_arrives_in_both_directions_concurrently(
     sent: list[int], answered: list[int], size: int
 ) -> None:
-    async def send(stream: SealedStream, sizes: list[int]) -> None:
+    async def send(stream: TlsStream, sizes: list[int]) -> None:
         for number, count in enumerate(sizes):
             await stream.send_all(bytes([number]) * count)
 
-    async def receive(stream: SealedStream, total: int) -> bytes:
+    async def receive(stream: TlsStream, total: int) -> bytes:
         data = b""
         while len(data) < total:
             part = await stream.receive_some(size)

@@ -180,7 +180,7 @@ def answer_to(node: Process, *sent: bytes) -> bytes:
 def test_http_request_gets_status_400(single_node: Process) -> None:
     answer = answer_to(single_node, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
 
-    assert answer == wire.HTTP_ANSWER
+    assert answer == wire.HTTP_RESPONSE
     assert counted(single_node, "http") >= 1
 
 

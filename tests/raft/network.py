@@ -18,31 +18,31 @@ from typing import NamedTuple
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.raft.core import Raft
-from microos.raft.effects import Effects, Proposed, ReadReady
-from microos.raft.election import Role
+from microos.raft.effects import ProposalAppended, RaftEffects, ReadReady
+from microos.raft.election import ElectionRole
 from microos.raft.entry import (
-    Applied,
-    Change,
+    BatchPersisted,
     Configuration,
-    Entry,
+    ConfigurationChange,
+    EntriesApplied,
+    EntryKind,
     HardState,
-    Kind,
-    Persist,
-    Persisted,
+    PersistBatch,
+    RaftEntry,
     SnapshotMark,
     SnapshotSent,
 )
-from microos.raft.log import Log
+from microos.raft.log import RaftLog
 from microos.raft.messages import (
-    AppendAnswer,
+    AppendResponse,
+    InstallSnapshot,
     Message,
-    Snapshot,
-    Vote,
-    VoteAnswer,
+    VoteRequest,
+    VoteResponse,
     decode_message,
 )
 from microos.raft.notes import BecameLeader, Note
-from microos.raft.progress import Progress
+from microos.raft.progress import FollowerProgress
 from microos.settings import RaftSettings
 
 E = 1.0
@@ -59,10 +59,12 @@ def configuration(voters: Iterable[str], learners: Iterable[str] = ()) -> Config
     )
 
 
-def entries(*terms: int, first: int = 1) -> tuple[Entry, ...]:
+def entries(*terms: int, first: int = 1) -> tuple[RaftEntry, ...]:
     """Return entries of these terms, starting at index `first`, each with different data."""
     return tuple(
-        Entry(Term(term), Index(first + at), 0, Kind.COMMAND, b"%d/%d" % (term, first + at))
+        RaftEntry(
+            Term(term), Index(first + at), 0, EntryKind.COMMAND, b"%d/%d" % (term, first + at)
+        )
         for at, term in enumerate(terms)
     )
 
@@ -82,7 +84,7 @@ def core(
     """Return a single core at time 100 whose log has entries of these terms."""
     return Raft(
         NodeId(id),
-        Log(entries(*terms), None, configuration(voters, learners)),
+        RaftLog(entries(*terms), None, configuration(voters, learners)),
         HardState(Term(term or max(terms, default=0)), NodeId(vote), Index(commit)),
         applied=Index(applied),
         settings=settings,
@@ -92,7 +94,7 @@ def core(
     )
 
 
-def follower(raft: Raft, name: str) -> Progress:
+def follower(raft: Raft, name: str) -> FollowerProgress:
     """Return a leader's view of the log of one member."""
     assert raft.leadership is not None
     return raft.leadership.replication.progress[NodeId(name)]
@@ -106,10 +108,10 @@ def drain(raft: Raft) -> list[tuple[NodeId, Message]]:
         raft.check()
         messages.extend(effects.messages)
         if effects.persist is not None:
-            raft.receive(Persisted(effects.persist.token), raft.id, 0.0)
+            raft.receive(BatchPersisted(effects.persist.token), raft.id, 0.0)
         if effects.committed:
-            raft.receive(Applied(effects.committed[-1].index), raft.id, 0.0)
-        if effects == Effects(notes=effects.notes):
+            raft.receive(EntriesApplied(effects.committed[-1].index), raft.id, 0.0)
+        if effects == RaftEffects(notes=effects.notes):
             return messages
 
 
@@ -118,14 +120,14 @@ class Platter:
     """The durable state of one member."""
 
     hard_state: HardState = field(default_factory=HardState)
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[RaftEntry] = field(default_factory=list)
     mark: SnapshotMark | None = None
 
     @property
     def last_index(self) -> int:
         return self.entries[-1].index if self.entries else self.mark.index if self.mark else 0
 
-    def write(self, persist: Persist) -> None:
+    def write(self, persist: PersistBatch) -> None:
         if persist.snapshot is not None:
             self.mark, self.entries = persist.snapshot, []
         if persist.entries:
@@ -150,8 +152,8 @@ class Member:
         self.id = id
         self.raft: Raft | None = None
         self.platter = Platter()
-        self.writing: deque[Persist] = deque()
-        self.applying: deque[Entry] = deque()
+        self.writing: deque[PersistBatch] = deque()
+        self.applying: deque[RaftEntry] = deque()
         self.machine: list[bytes] = []
         self.reads: list[ReadReady] = []
         self.dropped: list[int] = []
@@ -176,7 +178,7 @@ class Network:
         others: str = "",
         settings: RaftSettings = SETTINGS,
         seed: int = 0,
-        logs: Mapping[str, Sequence[Entry]] | None = None,
+        logs: Mapping[str, Sequence[RaftEntry]] | None = None,
         states: Mapping[str, HardState] | None = None,
     ) -> None:
         """Start all members. `others` start with an empty configuration until they are added."""
@@ -192,7 +194,7 @@ class Network:
         # State of the invariant checks.
         self.leaders: dict[Term, NodeId] = {}
         self.votes: dict[tuple[NodeId, Term], NodeId] = {}
-        self.applied: dict[Index, Entry] = {}
+        self.applied: dict[Index, RaftEntry] = {}
         self.terms: dict[NodeId, Term] = {}
         self.snapshots: dict[tuple[Index, Term], list[bytes]] = {}
         self.asked: dict[tuple[NodeId, int], Index] = {}
@@ -212,7 +214,7 @@ class Network:
     @property
     def leader(self) -> Member | None:
         """The leader of the highest term."""
-        leading = [m for m in self.running() if m.core.role is Role.LEADER]
+        leading = [m for m in self.running() if m.core.role is ElectionRole.LEADER]
         return max(leading, key=lambda m: m.core.term, default=None)
 
     # Crash and restart.
@@ -224,7 +226,7 @@ class Network:
         begin = Configuration() if member.id in self.others else self.first
         member.raft = Raft(
             member.id,
-            Log(member.platter.entries, mark, begin),
+            RaftLog(member.platter.entries, mark, begin),
             member.platter.hard_state,
             applied=mark.index if mark else Index(0),
             settings=self.settings,
@@ -246,7 +248,7 @@ class Network:
 
     # Steps.
 
-    def turn(self, member: Member) -> Effects:
+    def turn(self, member: Member) -> RaftEffects:
         """Carry out the effects of a core."""
         core = member.core
         effects = core.take()
@@ -281,7 +283,7 @@ class Network:
             member.applying.clear()
             mark = persist.snapshot
             member.machine = list(self.snapshots[mark.index, mark.term])
-        member.core.receive(Persisted(persist.token), member.id, self.now)
+        member.core.receive(BatchPersisted(persist.token), member.id, self.now)
         self.turn(member)
         return True
 
@@ -290,9 +292,9 @@ class Network:
         if not member.applying:
             return False
         entry = member.applying.popleft()
-        if entry.kind == Kind.COMMAND:
+        if entry.kind == EntryKind.COMMAND:
             member.machine.append(entry.data)
-        member.core.receive(Applied(entry.index), member.id, self.now)
+        member.core.receive(EntriesApplied(entry.index), member.id, self.now)
         self.turn(member)
         return True
 
@@ -308,7 +310,7 @@ class Network:
             to.core.receive(packet.message, packet.sender, self.now)
             self.turn(to)
         sender = self.members[packet.sender]
-        if isinstance(packet.message, Snapshot) and sender.raft is not None:
+        if isinstance(packet.message, InstallSnapshot) and sender.raft is not None:
             sender.core.receive(SnapshotSent(packet.to, arrives), packet.sender, self.now)
             self.turn(sender)
 
@@ -350,7 +352,7 @@ class Network:
     def elect(self, name: str) -> Member:
         """Elect a member, as if its timer had fired first."""
         member = self[name]
-        if member.core.role is not Role.LEADER:
+        if member.core.role is not ElectionRole.LEADER:
             for other in self.running():
                 if other is not member:
                     other.core.forget_leader(self.now)
@@ -358,7 +360,7 @@ class Network:
             member.core.campaign(self.now)
             self.turn(member)
             self.settle()
-        assert member.core.role is Role.LEADER
+        assert member.core.role is ElectionRole.LEADER
         return member
 
     def propose(self, name: str, *data: bytes) -> object:
@@ -376,7 +378,7 @@ class Network:
         remove: str = "",
     ) -> object:
         member = self[name]
-        wanted = Change(
+        wanted = ConfigurationChange(
             tuple(map(NodeId, add_voters)),
             tuple(map(NodeId, add_learners)),
             tuple(map(NodeId, remove)),
@@ -449,15 +451,21 @@ class Network:
         if not self.promise_checks:
             return
         state = member.platter.hard_state
-        if isinstance(message, Vote) or (isinstance(message, VoteAnswer) and message.granted):
-            choice = member.id if isinstance(message, Vote) else to
+        if isinstance(message, VoteRequest) or (
+            isinstance(message, VoteResponse) and message.granted
+        ):
+            choice = member.id if isinstance(message, VoteRequest) else to
             assert self.votes.setdefault((member.id, message.term), choice) == choice, "two votes"
             assert state.term >= message.term
             assert state.term > message.term or state.vote == choice, "a vote not durable"
-        if isinstance(message, AppendAnswer) and not message.reject and state.term == message.term:
+        if (
+            isinstance(message, AppendResponse)
+            and not message.reject
+            and state.term == message.term
+        ):
             assert member.platter.last_index >= message.index, "acknowledged before durable"
 
-    def _check_committed(self, member: Member, entry: Entry) -> None:
+    def _check_committed(self, member: Member, entry: RaftEntry) -> None:
         """Check that all members apply the same entry at each index, after it is durable."""
         assert self.applied.setdefault(entry.index, entry) == entry, "a committed entry changed"
         assert member.platter.last_index >= entry.index, "applied before durable"
@@ -479,6 +487,6 @@ class Network:
                     )
 
 
-def proposed(answer: object) -> Proposed:
-    assert isinstance(answer, Proposed)
+def proposed(answer: object) -> ProposalAppended:
+    assert isinstance(answer, ProposalAppended)
     return answer

@@ -10,29 +10,35 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import Index, NodeId
-from microos.raft.autopilot import MemberView, ProgressView, Transfer, View, due
+from microos.raft.autopilot import (
+    AutopilotInput,
+    LeadershipTransfer,
+    MemberHealth,
+    ReplicationStatus,
+    next_action,
+)
 from microos.raft.bootstrap import voters_for
-from microos.raft.configuration import apply_change, leave_joint, refusal
-from microos.raft.entry import Change, Configuration
+from microos.raft.configuration import apply_change, leave_joint, rejection_reason
+from microos.raft.entry import Configuration, ConfigurationChange
 
 NOW = 1000.0
 LONG_AGO = 100.0
 COMMIT = Index(5000)
-ALIVE = MemberView("alive", LONG_AGO)
-SUSPECT = MemberView("suspect", NOW - 1.0)
-DEAD = MemberView("dead", LONG_AGO)
-FRESHLY_DEAD = MemberView("dead", NOW - 1.0)
-LEFT = MemberView("left", NOW - 1.0)
-HERE = ProgressView(COMMIT, True, NOW)
-LAGGING = ProgressView(Index(1), True, NOW)
-SILENT = ProgressView(COMMIT, False, LONG_AGO)
+ALIVE = MemberHealth("alive", LONG_AGO)
+SUSPECT = MemberHealth("suspect", NOW - 1.0)
+DEAD = MemberHealth("dead", LONG_AGO)
+FRESHLY_DEAD = MemberHealth("dead", NOW - 1.0)
+LEFT = MemberHealth("left", NOW - 1.0)
+HERE = ReplicationStatus(COMMIT, True, NOW)
+LAGGING = ReplicationStatus(Index(1), True, NOW)
+SILENT = ReplicationStatus(COMMIT, False, LONG_AGO)
 
 
 def ids(names: str) -> tuple[NodeId, ...]:
     return tuple(NodeId(name) for name in names)
 
 
-def view(voters: str, learners: str = "", **members: MemberView) -> View:
+def view(voters: str, learners: str = "", **members: MemberHealth) -> AutopilotInput:
     """Return the view of leader `a`.
 
     All nodes are alive and caught up unless `members` says otherwise. A node that left still
@@ -40,7 +46,7 @@ def view(voters: str, learners: str = "", **members: MemberView) -> View:
     """
     known = {NodeId(name): ALIVE for name in voters + learners}
     known |= {NodeId(name): member for name, member in members.items()}
-    return View(
+    return AutopilotInput(
         now=NOW,
         me=NodeId("a"),
         configuration=Configuration(voters=ids(voters), learners=ids(learners)),
@@ -54,47 +60,49 @@ def view(voters: str, learners: str = "", **members: MemberView) -> View:
     )
 
 
-def change(add: str = "", learn: str = "", remove: str = "") -> Change:
-    return Change(ids(add), ids(learn), ids(remove))
+def change(add: str = "", learn: str = "", remove: str = "") -> ConfigurationChange:
+    return ConfigurationChange(ids(add), ids(learn), ids(remove))
 
 
 def test_no_change_is_due_in_a_healthy_group() -> None:
-    assert due(view("abc")) is None
-    assert due(view("abc", "d")) is None
-    assert due(view("abcde", "fg")) is None
+    assert next_action(view("abc")) is None
+    assert next_action(view("abc", "d")) is None
+    assert next_action(view("abcde", "fg")) is None
 
 
 def test_no_change_is_due_during_another_one_or_before_an_own_entry_is_committed() -> None:
     wanting = view("abc", "de")
     joint = msgspec.structs.replace(wanting.configuration, outgoing=ids("ab"))
 
-    assert due(wanting) is not None
+    assert next_action(wanting) is not None
     for blocked in (
         msgspec.structs.replace(wanting, pending=True),
         msgspec.structs.replace(wanting, own_term_committed=False),
         msgspec.structs.replace(wanting, configuration=joint),
     ):
-        assert due(blocked) is None
+        assert next_action(blocked) is None
 
 
 def test_live_nodes_that_are_not_members_become_learners() -> None:
-    assert due(view("a", e=ALIVE, d=ALIVE, f=DEAD, g=LEFT)) == change(learn="de")
+    assert next_action(view("a", e=ALIVE, d=ALIVE, f=DEAD, g=LEFT)) == change(learn="de")
 
 
 def test_a_full_group_takes_another_node_only_for_a_lost_one() -> None:
-    def full(learners: str, **members: MemberView) -> Change | Transfer | None:
-        return due(msgspec.structs.replace(view("abc", learners, **members), copies=4))
+    def full(
+        learners: str, **members: MemberHealth
+    ) -> ConfigurationChange | LeadershipTransfer | None:
+        return next_action(msgspec.structs.replace(view("abc", learners, **members), copies=4))
 
     assert full("d", e=ALIVE, f=ALIVE) is None
-    assert full("", e=ALIVE, f=MemberView("alive", LONG_AGO - 1.0)) == change(learn="f")
+    assert full("", e=ALIVE, f=MemberHealth("alive", LONG_AGO - 1.0)) == change(learn="f")
     assert full("d", d=LEFT, e=ALIVE) == change(learn="e")
     assert full("d", c=DEAD, e=ALIVE) == change(learn="e"), "a learner can then replace the voter"
-    assert full("d", d=MemberView("alive", LONG_AGO, durable=False), e=ALIVE) == change(learn="e")
+    assert full("d", d=MemberHealth("alive", LONG_AGO, durable=False), e=ALIVE) == change(learn="e")
     assert full("de") == change(remove="e")
 
 
 def test_learners_that_left_or_are_dead_for_long_are_removed() -> None:
-    assert due(view("abc", "def", d=DEAD, e=LEFT, f=FRESHLY_DEAD)) == change(remove="de")
+    assert next_action(view("abc", "def", d=DEAD, e=LEFT, f=FRESHLY_DEAD)) == change(remove="de")
 
 
 @pytest.mark.parametrize(
@@ -104,79 +112,81 @@ def test_learners_that_left_or_are_dead_for_long_are_removed() -> None:
 def test_learners_are_promoted_to_an_odd_number_of_voters(
     voters: str, learners: str, add: str
 ) -> None:
-    assert due(view(voters, learners)) == (change(add) if add else None)
+    assert next_action(view(voters, learners)) == (change(add) if add else None)
 
 
 def test_only_long_lived_learners_that_have_caught_up_are_promoted() -> None:
     lagging = view("a", "bc")
     late = {**lagging.progress, NodeId("c"): LAGGING}
 
-    assert due(msgspec.structs.replace(lagging, progress=late)) is None
-    assert due(view("a", "bc", c=MemberView("alive", NOW - 9.0))) is None
-    assert due(view("a", "bc", c=MemberView("alive", LONG_AGO, durable=False))) is None
-    assert due(msgspec.structs.replace(view("a", "bc"), healthy_since=NOW - 9.0)) is None
+    assert next_action(msgspec.structs.replace(lagging, progress=late)) is None
+    assert next_action(view("a", "bc", c=MemberHealth("alive", NOW - 9.0))) is None
+    assert next_action(view("a", "bc", c=MemberHealth("alive", LONG_AGO, durable=False))) is None
+    assert next_action(msgspec.structs.replace(view("a", "bc"), healthy_since=NOW - 9.0)) is None
 
 
 def test_a_voter_dead_for_long_is_replaced_by_a_learner() -> None:
-    assert due(view("abc", "d", c=DEAD)) == change("d", remove="c")
-    assert due(view("abc", "d", c=FRESHLY_DEAD)) is None
-    assert due(view("abc", c=DEAD)) is None
+    assert next_action(view("abc", "d", c=DEAD)) == change("d", remove="c")
+    assert next_action(view("abc", "d", c=FRESHLY_DEAD)) is None
+    assert next_action(view("abc", c=DEAD)) is None
 
 
 def test_a_voter_that_still_answers_the_leader_is_not_dead() -> None:
     heard = view("abc", "d", c=DEAD)
     progress = {**heard.progress, NodeId("c"): HERE}
 
-    assert due(msgspec.structs.replace(heard, progress=progress)) is None
+    assert next_action(msgspec.structs.replace(heard, progress=progress)) is None
 
 
 def test_two_dead_of_five_voters_are_removed_if_no_learner_can_replace_them() -> None:
-    assert due(view("abcde", e=DEAD)) is None
-    assert due(view("abcde", d=DEAD, e=DEAD)) == change(remove="de")
-    assert due(view("abcde", "f", d=DEAD, e=DEAD)) == change("f", remove="d")
+    assert next_action(view("abcde", e=DEAD)) is None
+    assert next_action(view("abcde", d=DEAD, e=DEAD)) == change(remove="de")
+    assert next_action(view("abcde", "f", d=DEAD, e=DEAD)) == change("f", remove="d")
 
 
 def test_one_dead_of_four_voters_is_removed() -> None:
     restless = msgspec.structs.replace(view("abcd", d=DEAD), healthy_since=NOW - 1.0)
 
-    assert due(restless) == change(remove="d")
+    assert next_action(restless) == change(remove="d")
 
 
 def test_a_voter_that_left_is_replaced_at_once() -> None:
     fresh = msgspec.structs.replace(view("abc", "d", c=LEFT), healthy_since=NOW - 1.0)
 
-    assert due(fresh) == change("d", remove="c")
-    assert due(view("ab", b=LEFT)) == change(remove="b")
-    assert due(view("abcde", e=LEFT)) == change(learn="d", remove="e")
+    assert next_action(fresh) == change("d", remove="c")
+    assert next_action(view("ab", b=LEFT)) == change(remove="b")
+    assert next_action(view("abcde", e=LEFT)) == change(learn="d", remove="e")
 
 
 def test_three_voters_shrink_to_one_as_nodes_leave() -> None:
-    assert due(view("abc", c=LEFT)) == change(learn="b", remove="c")
-    assert due(view("a", "b", b=LEFT)) == change(remove="b")
-    assert due(view("a")) is None
+    assert next_action(view("abc", c=LEFT)) == change(learn="b", remove="c")
+    assert next_action(view("a", "b", b=LEFT)) == change(remove="b")
+    assert next_action(view("a")) is None
 
 
 def test_a_leaving_leader_transfers_to_the_voter_with_the_longest_log() -> None:
     leaving = view("abc", a=LEFT)
-    behind = {**leaving.progress, NodeId("b"): ProgressView(Index(4999), True, NOW)}
+    behind = {**leaving.progress, NodeId("b"): ReplicationStatus(Index(4999), True, NOW)}
 
-    assert due(leaving) == Transfer(NodeId("b"))
-    assert due(msgspec.structs.replace(leaving, progress=behind)) == Transfer(NodeId("c"))
+    assert next_action(leaving) == LeadershipTransfer(NodeId("b"))
+    assert next_action(msgspec.structs.replace(leaving, progress=behind)) == LeadershipTransfer(
+        NodeId("c")
+    )
 
 
 def test_a_leader_that_cannot_reach_a_living_voter_lets_another_one_lead() -> None:
-    current = view("abc", c=MemberView("alive", LONG_AGO, linked=False))
-    assert due(current) is None  # It still answers.
+    current = view("abc", c=MemberHealth("alive", LONG_AGO, linked=False))
+    assert next_action(current) is None  # It still answers.
 
     progress = {**current.progress, NodeId("c"): SILENT}
     current = msgspec.structs.replace(current, progress=progress)
-    assert due(current) == Transfer(NodeId("b"))
-    assert due(msgspec.structs.replace(current, healthy_since=NOW - 29.0)) is None
+    assert next_action(current) == LeadershipTransfer(NodeId("b"))
+    assert next_action(msgspec.structs.replace(current, healthy_since=NOW - 29.0)) is None
 
     # The disk of `c` hangs, it is dead, or it was away itself and has just returned.
-    for member in (ALIVE, FRESHLY_DEAD, MemberView("alive", NOW - 9.0, linked=False)):
+    for member in (ALIVE, FRESHLY_DEAD, MemberHealth("alive", NOW - 9.0, linked=False)):
         members = {**current.members, NodeId("c"): member}
-        assert due(msgspec.structs.replace(current, members=members)) is None
+        assert next_action(msgspec.structs.replace(current, members=members)) is None
 
 
 @pytest.mark.parametrize(
@@ -186,98 +196,102 @@ def test_the_next_leader_is_in_the_same_region_and_each_gets_a_turn(
     leader: str, successor: str
 ) -> None:
     zones = {"a": "eu/a", "b": "us/a", "c": "eu/b", "d": "eu/c", "e": "eu/d"}
-    members = {name: MemberView("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
-    members[leader] = MemberView("left", NOW, zone=zones[leader])
+    members = {name: MemberHealth("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
+    members[leader] = MemberHealth("left", NOW, zone=zones[leader])
     current = msgspec.structs.replace(view("abcde", "", **members), me=NodeId(leader))
-    assert due(current) == Transfer(NodeId(successor))
+    assert next_action(current) == LeadershipTransfer(NodeId(successor))
 
 
 def test_a_single_voter_that_leaves_is_replaced_by_a_learner() -> None:
-    assert due(view("a", "bc", a=LEFT)) == change("b", remove="a")
-    assert due(view("a", a=LEFT)) is None
+    assert next_action(view("a", "bc", a=LEFT)) == change("b", remove="a")
+    assert next_action(view("a", a=LEFT)) is None
 
 
-STOPPED = MemberView("stopped", NOW - 1.0)
-IN_MEMORY = MemberView("alive", LONG_AGO, durable=False)
+STOPPED = MemberHealth("stopped", NOW - 1.0)
+IN_MEMORY = MemberHealth("alive", LONG_AGO, durable=False)
 
 
 def test_a_stopped_voter_keeps_its_vote_until_it_counts_as_dead() -> None:
-    assert due(view("abc", "d", c=STOPPED)) is None
-    stopped_for_long = view("abc", "d", c=MemberView("stopped", LONG_AGO))
-    assert due(stopped_for_long) is None  # The node still answers the leader.
+    assert next_action(view("abc", "d", c=STOPPED)) is None
+    stopped_for_long = view("abc", "d", c=MemberHealth("stopped", LONG_AGO))
+    assert next_action(stopped_for_long) is None  # The node still answers the leader.
     silent = {**stopped_for_long.progress, NodeId("c"): SILENT}
 
-    assert due(msgspec.structs.replace(stopped_for_long, progress=silent)) == change(
+    assert next_action(msgspec.structs.replace(stopped_for_long, progress=silent)) == change(
         "d", remove="c"
     )
 
 
 def test_a_stopped_voter_is_replaced_if_the_others_are_no_majority() -> None:
-    assert due(view("a", "b", a=STOPPED)) == change("b", learn="a")
-    assert due(view("abc", "d", b=STOPPED, c=STOPPED)) == change("d", learn="b")
-    assert due(view("abc", b=STOPPED, c=STOPPED)) is None
+    assert next_action(view("a", "b", a=STOPPED)) == change("b", learn="a")
+    assert next_action(view("abc", "d", b=STOPPED, c=STOPPED)) == change("d", learn="b")
+    assert next_action(view("abc", b=STOPPED, c=STOPPED)) is None
 
 
 def test_a_node_without_data_directory_never_replaces_one_with() -> None:
-    assert due(view("abc", "d", c=DEAD, d=IN_MEMORY)) is None
-    assert due(view("a", "bc", b=IN_MEMORY, c=IN_MEMORY)) is None
-    assert due(view("a", "b", a=STOPPED, b=IN_MEMORY)) is None
+    assert next_action(view("abc", "d", c=DEAD, d=IN_MEMORY)) is None
+    assert next_action(view("a", "bc", b=IN_MEMORY, c=IN_MEMORY)) is None
+    assert next_action(view("a", "b", a=STOPPED, b=IN_MEMORY)) is None
     # The only node with a data directory leaves for good.
-    assert due(view("a", "b", a=LEFT, b=IN_MEMORY)) == change("b", remove="a")
+    assert next_action(view("a", "b", a=LEFT, b=IN_MEMORY)) == change("b", remove="a")
 
 
 def test_votes_move_to_the_nodes_with_a_data_directory() -> None:
     current = view("abc", "def", a=IN_MEMORY, b=IN_MEMORY, c=IN_MEMORY, f=IN_MEMORY)
 
-    steps = [due(current)]
-    while (decision := due(current)) is not None:
+    steps = [next_action(current)]
+    while (decision := next_action(current)) is not None:
         steps.append(decision)
-        if isinstance(decision, Transfer):
+        if isinstance(decision, LeadershipTransfer):
             current = msgspec.structs.replace(current, me=decision.to)
         else:
             current = msgspec.structs.replace(current, configuration=after(current, decision))
 
     assert current.configuration.voters == ("d",)
-    assert Transfer(NodeId("d")) in steps
+    assert LeadershipTransfer(NodeId("d")) in steps
     alone = view("a", "b", a=IN_MEMORY)
-    assert due(alone) == change("b", learn="a")
+    assert next_action(alone) == change("b", learn="a")
 
 
 def test_other_zones_and_hosts_are_preferred_then_the_nodes_up_for_longest() -> None:
-    def at(zone: str, host: str, since: float = LONG_AGO) -> MemberView:
-        return MemberView("alive", since, zone=zone, host=host)
+    def at(zone: str, host: str, since: float = LONG_AGO) -> MemberHealth:
+        return MemberHealth("alive", since, zone=zone, host=host)
 
     a, same_zone, same_host, elsewhere = at("1", "x"), at("1", "y"), at("", "x"), at("2", "z")
     older = at("2", "z", LONG_AGO - 1.0)
 
-    grown = due(view("a", "bcde", a=a, b=same_zone, c=same_host, d=elsewhere, e=at("3", "w")))
+    grown = next_action(
+        view("a", "bcde", a=a, b=same_zone, c=same_host, d=elsewhere, e=at("3", "w"))
+    )
     assert grown == change("bcde")
     three = msgspec.structs.replace(
         view("a", "bcde", a=a, b=same_zone, c=same_host, d=elsewhere, e=older), wanted=3
     )
-    assert due(three) == change("ce")
+    assert next_action(three) == change("ce")
     hosts = view("a", "bcd", a=at("", "x"), b=at("", "x", 0.0), c=at("", "y"), d=at("", "z"))
-    assert due(msgspec.structs.replace(hosts, wanted=3)) == change("cd")
-    assert due(view("abc", "d", a=a, b=same_zone, c=at("3", "w"), d=elsewhere)) == change(
+    assert next_action(msgspec.structs.replace(hosts, wanted=3)) == change("cd")
+    assert next_action(view("abc", "d", a=a, b=same_zone, c=at("3", "w"), d=elsewhere)) == change(
         "d", learn="b"
     )
 
 
 def test_no_region_has_more_voters_than_it_must() -> None:
-    def at(zone: str) -> MemberView:
-        return MemberView("alive", LONG_AGO, zone=zone)
+    def at(zone: str) -> MemberHealth:
+        return MemberHealth("alive", LONG_AGO, zone=zone)
 
     eu = {name: at(f"eu/{name}") for name in "abcd"}
     us = {name: at("us/a") for name in "efg"}
 
-    assert due(view("abcde", "fg", **eu, **us)) == change("f", learn="b")
-    assert due(view("abcef", "dg", **eu, **us)) is None, "one of two regions must have three"
-    assert due(view("abcef", "dgh", **eu, **us, h=at("asia/a"))) == change("h", learn="b")
+    assert next_action(view("abcde", "fg", **eu, **us)) == change("f", learn="b")
+    assert next_action(view("abcef", "dg", **eu, **us)) is None, (
+        "one of two regions must have three"
+    )
+    assert next_action(view("abcef", "dgh", **eu, **us, h=at("asia/a"))) == change("h", learn="b")
 
 
 def test_a_region_without_a_copy_of_the_log_gets_one_and_then_a_voter() -> None:
     zones = {name: "eu" if name < "e" else "us" for name in "abcdefg"}
-    nodes = {name: MemberView("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
+    nodes = {name: MemberHealth("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
     current = msgspec.structs.replace(view("abc", "d", **nodes), copies=4)
 
     assert settled(current) == Configuration(voters=ids("ace"), learners=ids("f"))
@@ -285,7 +299,7 @@ def test_a_region_without_a_copy_of_the_log_gets_one_and_then_a_voter() -> None:
 
 def test_copies_of_the_log_are_spread_over_the_zones_of_a_region() -> None:
     zones = {name: "eu/a" if name < "f" else "eu/b" for name in NODES}
-    nodes = {name: MemberView("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
+    nodes = {name: MemberHealth("alive", LONG_AGO, zone=zone) for name, zone in zones.items()}
     current = msgspec.structs.replace(view("abc", "de", **nodes), copies=5, wanted=3)
 
     assert settled(current) == Configuration(voters=ids("acf"), learners=ids("bg"))
@@ -294,18 +308,18 @@ def test_copies_of_the_log_are_spread_over_the_zones_of_a_region() -> None:
 def test_a_fixed_number_of_voters_is_kept() -> None:
     three = msgspec.structs.replace(view("abcde"), wanted=3)
 
-    assert due(three) == change(learn="de")
-    assert due(msgspec.structs.replace(view("abc", "de"), wanted=3)) is None
+    assert next_action(three) == change(learn="de")
+    assert next_action(msgspec.structs.replace(view("abc", "de"), wanted=3)) is None
 
 
 def test_the_leader_never_demotes_itself() -> None:
     led_by_the_last = msgspec.structs.replace(view("abcde"), wanted=3, me=NodeId("e"))
 
-    assert due(led_by_the_last) == change(learn="cd")
+    assert next_action(led_by_the_last) == change(learn="cd")
 
 
 def test_no_change_is_due_without_a_majority() -> None:
-    assert due(view("abc", "de", b=DEAD, c=DEAD)) is None
+    assert next_action(view("abc", "de", b=DEAD, c=DEAD)) is None
 
 
 NODES = "abcdefgh"
@@ -315,7 +329,7 @@ _zones = st.sampled_from(["", "1", "2/a", "2/b"])
 
 
 @st.composite
-def views(draw: st.DrawFn, *, calm: bool = False) -> View:
+def views(draw: st.DrawFn, *, calm: bool = False) -> AutopilotInput:
     """Draw any group led by `a`. With `calm`, each node is either caught up or gone for long."""
     roles = {name: draw(st.sampled_from(["voter", "voter", "learner", "none"])) for name in NODES}
     roles["a"] = "voter"
@@ -349,22 +363,22 @@ def views(draw: st.DrawFn, *, calm: bool = False) -> View:
     )
 
 
-def after(current: View, decision: Change) -> Configuration:
-    assert refusal(current.configuration, decision) == ""
+def after(current: AutopilotInput, decision: ConfigurationChange) -> Configuration:
+    assert rejection_reason(current.configuration, decision) == ""
     return leave_joint(apply_change(current.configuration, decision))
 
 
-def settled(current: View) -> Configuration:
+def settled(current: AutopilotInput) -> Configuration:
     """Return the configuration after all changes that are due."""
     for _ in range(5):
-        decision = due(current)
-        if isinstance(decision, Change):
+        decision = next_action(current)
+        if isinstance(decision, ConfigurationChange):
             current = msgspec.structs.replace(current, configuration=after(current, decision))
-    assert due(current) is None
+    assert next_action(current) is None
     return current.configuration
 
 
-def usable(current: View, nodes: Sequence[NodeId]) -> list[NodeId]:
+def usable(current: AutopilotInput, nodes: Sequence[NodeId]) -> list[NodeId]:
     """Return the nodes that are live, caught up and not leaving."""
     return [
         node
@@ -377,14 +391,14 @@ def usable(current: View, nodes: Sequence[NodeId]) -> list[NodeId]:
 @pytest.mark.prop
 @settings(max_examples=150, deadline=None)
 @given(views())
-def test_no_change_removes_the_majority_or_the_leader(current: View) -> None:
-    decision = due(current)
+def test_no_change_removes_the_majority_or_the_leader(current: AutopilotInput) -> None:
+    decision = next_action(current)
 
     me = current.members[current.me]
-    if isinstance(decision, Transfer):
+    if isinstance(decision, LeadershipTransfer):
         assert me.state in ("stopped", "left") or not me.durable
         assert usable(current, [decision.to])
-    if isinstance(decision, Change):
+    if isinstance(decision, ConfigurationChange):
         old, new = current.configuration.voters, after(current, decision).voters
         assert new == old or 2 * len(usable(current, new)) > len(new)
         assert len(usable(current, [n for n in old if n not in new])) <= max(1, (len(old) - 1) // 2)
@@ -399,18 +413,18 @@ def test_no_change_removes_the_majority_or_the_leader(current: View) -> None:
 @pytest.mark.prop
 @settings(max_examples=100, deadline=None)
 @given(views(calm=True))
-def test_every_group_with_a_majority_converges(current: View) -> None:
+def test_every_group_with_a_majority_converges(current: AutopilotInput) -> None:
     begun = current.configuration.voters
     for _ in range(24):
-        decision = due(current)
+        decision = next_action(current)
         if decision is None:
             break
-        if isinstance(decision, Transfer):
+        if isinstance(decision, LeadershipTransfer):
             assert not current.members[current.me].durable
             current = msgspec.structs.replace(current, me=decision.to)
         else:
             current = msgspec.structs.replace(current, configuration=after(current, decision))
-    assert due(current) is None
+    assert next_action(current) is None
     if 2 * len(usable(current, begun)) <= len(begun):
         assert current.configuration.voters == begun
         return

@@ -14,20 +14,20 @@ from microos._base.types import Address, Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.bootstrap import (
     RANK_DELAY,
-    Accept,
     AcceptorsChanged,
     AcceptorsDiffer,
-    Ballot,
     Bootstrap,
+    BootstrapAccept,
+    BootstrapChosen,
     BootstrapMessage,
+    BootstrapPrepare,
+    BootstrapPromise,
+    BootstrapReject,
     BootstrapState,
-    Chosen,
-    Cluster,
-    Prepare,
-    Promise,
-    Reject,
+    InitialCluster,
+    PaxosBallot,
     decode_bootstrap_message,
-    solo,
+    single_node_cluster,
     voters_for,
 )
 from microos.raft.entry import Configuration, SnapshotMark
@@ -52,8 +52,8 @@ class Simulation:
         self.up: dict[Address, Bootstrap] = {}
         self.reachable = {acceptor: set(self.acceptors) for acceptor in self.acceptors}
         self.wire: list[tuple[Address, Address, bytes]] = []
-        self.founded: dict[Address, Cluster] = {}
-        self.accepted: dict[tuple[Ballot, bytes], set[Address]] = {}
+        self.founded: dict[Address, InitialCluster] = {}
+        self.accepted: dict[tuple[PaxosBallot, bytes], set[Address]] = {}
         self.now = 100.0
         for acceptor in self.acceptors:
             self.start(acceptor)
@@ -148,7 +148,7 @@ def test_all_nodes_of_a_healthy_network_bootstrap_one_cluster_after_quiet() -> N
 
 
 def test_the_chosen_cluster_is_the_first_snapshot_of_its_voters() -> None:
-    cluster = solo(NodeId("n"), bytes(16))
+    cluster = single_node_cluster(NodeId("n"), bytes(16))
 
     configuration = Configuration(voters=(NodeId("n"),))
 
@@ -189,7 +189,7 @@ def test_the_quiet_time_starts_when_a_majority_is_reachable() -> None:
 
 def test_a_node_that_hears_of_a_cluster_does_not_bootstrap() -> None:
     sim = Simulation(3)
-    heard = Cluster(b"x" * 16, 1)
+    heard = InitialCluster(b"x" * 16, 1)
     core = sim.up[sim.acceptors[0]]
 
     core.heard(heard, sim.now)
@@ -200,11 +200,11 @@ def test_a_node_that_hears_of_a_cluster_does_not_bootstrap() -> None:
 
 
 def test_the_voters_are_known_if_gossip_reports_the_accepted_cluster() -> None:
-    cluster = Cluster(b"x" * 16, 1, (NodeId("a"),), 7)
-    state = BootstrapState(FIVE[:3], Ballot(1, 0), Ballot(1, 0), cluster)
+    cluster = InitialCluster(b"x" * 16, 1, (NodeId("a"),), 7)
+    state = BootstrapState(FIVE[:3], PaxosBallot(1, 0), PaxosBallot(1, 0), cluster)
     core = bootstrap_of_three(FIVE[1], state)
 
-    core.heard(Cluster(cluster.id, 1), 0.0)
+    core.heard(InitialCluster(cluster.id, 1), 0.0)
 
     assert core.take().founded == cluster
 
@@ -247,33 +247,37 @@ def test_a_promise_is_persisted_with_its_message() -> None:
     sim = Simulation(3)
     core = sim.up[sim.acceptors[1]]
 
-    core.receive(Prepare(Ballot(3, 0), sim.acceptors), sim.acceptors[0], sim.now)
+    core.receive(BootstrapPrepare(PaxosBallot(3, 0), sim.acceptors), sim.acceptors[0], sim.now)
     effects = core.take()
 
     assert effects.persist is not None
-    assert effects.persist.promised == Ballot(3, 0)
-    assert [type(message) for _, message in effects.messages] == [Promise]
+    assert effects.persist.promised == PaxosBallot(3, 0)
+    assert [type(message) for _, message in effects.messages] == [BootstrapPromise]
 
 
 def test_a_lower_ballot_is_rejected_with_the_promised_ballot() -> None:
     sim = Simulation(3)
     core = sim.up[sim.acceptors[1]]
-    core.receive(Prepare(Ballot(3, 0), sim.acceptors), sim.acceptors[0], sim.now)
+    core.receive(BootstrapPrepare(PaxosBallot(3, 0), sim.acceptors), sim.acceptors[0], sim.now)
     core.take()
 
-    core.receive(Prepare(Ballot(2, 2), sim.acceptors), sim.acceptors[2], sim.now)
+    core.receive(BootstrapPrepare(PaxosBallot(2, 2), sim.acceptors), sim.acceptors[2], sim.now)
 
     ((to, answer),) = core.take().messages
     assert to == sim.acceptors[2]
-    assert isinstance(answer, Reject)
-    assert answer.promised == Ballot(3, 0)
+    assert isinstance(answer, BootstrapReject)
+    assert answer.promised == PaxosBallot(3, 0)
 
 
 def test_acceptors_with_different_lists_ignore_each_other() -> None:
     core = bootstrap_of_three(FIVE[0])
 
-    core.receive(Prepare(Ballot(1, 1), FIVE), FIVE[1], 0.0)
-    core.receive(Accept(Ballot(1, 1), 99, solo(NodeId("a"), bytes(16))), FIVE[1], 0.0)
+    core.receive(BootstrapPrepare(PaxosBallot(1, 1), FIVE), FIVE[1], 0.0)
+    core.receive(
+        BootstrapAccept(PaxosBallot(1, 1), 99, single_node_cluster(NodeId("a"), bytes(16))),
+        FIVE[1],
+        0.0,
+    )
 
     effects = core.take()
     assert effects.messages == []
@@ -282,9 +286,11 @@ def test_acceptors_with_different_lists_ignore_each_other() -> None:
 
 
 def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None:
-    cluster = solo(NodeId("a"), bytes(16))
+    cluster = single_node_cluster(NodeId("a"), bytes(16))
 
-    core = bootstrap_of_three(FIVE[0], BootstrapState(FIVE, Ballot(1, 0), Ballot(1, 0), cluster))
+    core = bootstrap_of_three(
+        FIVE[0], BootstrapState(FIVE, PaxosBallot(1, 0), PaxosBallot(1, 0), cluster)
+    )
     core.seen({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
 
     assert core.deadline == inf
@@ -295,9 +301,9 @@ def test_a_node_that_is_no_acceptor_waits_for_the_result() -> None:
     core = bootstrap_of_three(None)
     core.seen({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
     assert core.deadline == inf
-    cluster = solo(NodeId("a"), bytes(16))
+    cluster = single_node_cluster(NodeId("a"), bytes(16))
 
-    core.receive(Chosen(cluster), FIVE[0], 1.0)
+    core.receive(BootstrapChosen(cluster), FIVE[0], 1.0)
 
     assert core.take().founded == cluster
 
@@ -318,12 +324,12 @@ def test_the_number_of_voters_is_odd_and_at_most_the_number_of_nodes() -> None:
 
 
 _invalid = [
-    Chosen(Cluster(bytes(16), 1, ())),
-    Chosen(Cluster(bytes(16), 1, (NodeId("b"), NodeId("a"), NodeId("c")))),
-    Chosen(Cluster(bytes(16), 1, (NodeId("a"), NodeId("b")))),
-    Accept(Ballot(9, 2), 0, solo(NodeId("a"), bytes(16))),
-    Prepare(Ballot(9, 99), FIVE[:3]),
-    Prepare(Ballot(9, 2), FIVE[:3]),
+    BootstrapChosen(InitialCluster(bytes(16), 1, ())),
+    BootstrapChosen(InitialCluster(bytes(16), 1, (NodeId("b"), NodeId("a"), NodeId("c")))),
+    BootstrapChosen(InitialCluster(bytes(16), 1, (NodeId("a"), NodeId("b")))),
+    BootstrapAccept(PaxosBallot(9, 2), 0, single_node_cluster(NodeId("a"), bytes(16))),
+    BootstrapPrepare(PaxosBallot(9, 99), FIVE[:3]),
+    BootstrapPrepare(PaxosBallot(9, 2), FIVE[:3]),
 ]
 
 
@@ -359,7 +365,7 @@ def test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap(seed: int) -> None
     )
     for _ in range(60):
         message = decode_bootstrap_message(encode(nonsense.of(BootstrapMessage)))
-        if isinstance(message, Chosen):
+        if isinstance(message, BootstrapChosen):
             continue  # The announcement of another cluster is believed.
         acceptor = sim.random.choice(FIVE[:4])
         sim.up[acceptor].receive(message, faulty, sim.now)

@@ -10,15 +10,22 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos.errors import RemoteProtocolError
-from microos.raft.composite import Done, Machines, Restored
-from microos.raft.entry import Command, Configuration, Entry, Kind, SnapshotMark, Stamp
-from microos.raft.machine import Outcome, Refused
+from microos.raft.composite import ApplyResult, CompositeMachine, MachineRestored
+from microos.raft.entry import (
+    CommandStamp,
+    Configuration,
+    EntryKind,
+    LogCommand,
+    RaftEntry,
+    SnapshotMark,
+)
+from microos.raft.machine import CommandOutcome, CommandRejected
 from microos.raft.sessions import (
-    Close,
-    Ended,
-    Expire,
-    Open,
-    Opened,
+    CloseSession,
+    EndSessionsResult,
+    ExpireSessions,
+    OpenSession,
+    OpenSessionResult,
     SessionOpened,
     decode_system_result,
 )
@@ -37,14 +44,14 @@ class Notebook:
         self.number = number
         self.lines: list[tuple[int, bytes]] = []
 
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
         self.lines.append((session, command))
-        return Outcome(encode(len(self.lines)), (("line", command),))
+        return CommandOutcome(encode(len(self.lines)), (("line", command),))
 
-    def ended(self, sessions: tuple[SessionId, ...], stamp: Stamp) -> tuple[object, ...]:
+    def ended(self, sessions: tuple[SessionId, ...], stamp: CommandStamp) -> tuple[object, ...]:
         return tuple(("ended", session) for session in sessions)
 
-    def freeze(self) -> bytes:
+    def snapshot(self) -> bytes:
         return encode(self.lines)
 
     def restore(self, data: bytes) -> None:
@@ -59,32 +66,34 @@ class Log:
 
     def __init__(self, *machines: Notebook) -> None:
         self.notebooks = machines
-        self.machines = Machines(1, machines)
+        self.machines = CompositeMachine(1, machines)
 
-    def entry(self, data: bytes, *, time: int = 0, kind: Kind = Kind.COMMAND) -> Done:
+    def entry(
+        self, data: bytes, *, time: int = 0, kind: EntryKind = EntryKind.COMMAND
+    ) -> ApplyResult:
         index = Index(self.machines.applied + 1)
         time = max(time, self.machines.time)
-        done = self.machines.apply(Entry(Term(1), index, time, kind, data))
+        done = self.machines.apply(RaftEntry(Term(1), index, time, kind, data))
         self.machines.check()
         return done
 
     def command(
         self, session: int, sequence: int, body: bytes, *, machine: int = 7, time: int = 0
-    ) -> Done:
-        return self.entry(encode(Command(machine, session, sequence, 0, body)), time=time)
+    ) -> ApplyResult:
+        return self.entry(encode(LogCommand(machine, session, sequence, 0, body)), time=time)
 
     def open(self, boot: int = 1) -> SessionId:
-        done = self.command(0, 0, encode(Open(5.0, NODE, BootId(boot))), machine=0)
+        done = self.command(0, 0, encode(OpenSession(5.0, NODE, BootId(boot))), machine=0)
         assert done.result is not None
         result = decode_system_result(done.result)
-        assert isinstance(result, Opened)
+        assert isinstance(result, OpenSessionResult)
         return result.session
 
 
-def refusal(done: Done) -> str:
+def refusal(done: ApplyResult) -> str:
     assert done.result is not None
     result = decode_system_result(done.result)
-    assert isinstance(result, Refused)
+    assert isinstance(result, CommandRejected)
     return result.reason
 
 
@@ -102,9 +111,9 @@ def test_a_command_sent_twice_is_applied_once() -> None:
 
 
 def test_an_entry_with_an_earlier_time_does_not_turn_the_clock_back() -> None:
-    machines = Machines(1, ())
+    machines = CompositeMachine(1, ())
     for index, time in enumerate([50, 20, 60], 1):
-        machines.apply(Entry(Term(1), Index(index), time, Kind.EMPTY, b""))
+        machines.apply(RaftEntry(Term(1), Index(index), time, EntryKind.EMPTY, b""))
         assert machines.time == max(50, time)
 
 
@@ -112,7 +121,9 @@ def test_a_command_without_a_valid_session_is_refused() -> None:
     log = Log(Notebook())
 
     assert refusal(log.command(0, 1, b"x")) == "bad_request"
-    assert refusal(log.command(0, 1, encode(Close(SessionId(1))), machine=0)) == "bad_request"
+    assert (
+        refusal(log.command(0, 1, encode(CloseSession(SessionId(1))), machine=0)) == "bad_request"
+    )
     assert refusal(log.command(4711, 1, b"x")) == "session_expired"
     assert log.notebooks[0].lines == []
 
@@ -131,9 +142,9 @@ def test_the_end_of_a_session_reaches_every_machine_in_order_at_one_index() -> N
     log = Log(Notebook(9), Notebook(3))
     session = log.open()
 
-    done = log.command(0, 1, encode(Expire((session,))), machine=0)
+    done = log.command(0, 1, encode(ExpireSessions((session,))), machine=0)
 
-    assert done.result == encode(Ended((session,)))
+    assert done.result == encode(EndSessionsResult((session,)))
     assert [number for number, _ in done.events] == [0, 3, 9]
     assert log.machines.sessions() == {}
     assert refusal(log.command(session, 1, b"x")) == "session_expired"
@@ -141,9 +152,9 @@ def test_the_end_of_a_session_reaches_every_machine_in_order_at_one_index() -> N
 
 def test_the_sessions_of_an_excluded_node_end_with_the_command_that_excludes_it() -> None:
     class Members(Notebook):
-        def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+        def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
             outcome = super().apply(session, command, stamp)
-            return Outcome(outcome.result, outcome.events, (NodeId(command.decode()),))
+            return CommandOutcome(outcome.result, outcome.events, (NodeId(command.decode()),))
 
     log = Log(Members())
     first, second = log.open(), log.open(boot=2)
@@ -160,9 +171,9 @@ def test_a_session_can_close_itself() -> None:
     log = Log(Notebook())
     session = log.open()
 
-    done = log.command(session, 1, encode(Close(session)), machine=0)
+    done = log.command(session, 1, encode(CloseSession(session)), machine=0)
 
-    assert done.result == encode(Ended((session,)))
+    assert done.result == encode(EndSessionsResult((session,)))
     assert log.machines.sessions() == {}
 
 
@@ -170,7 +181,7 @@ def test_a_configuration_entry_is_kept_for_the_snapshot() -> None:
     log = Log(Notebook())
     configuration = Configuration(voters=(NODE,))
 
-    done = log.entry(encode(configuration), kind=Kind.CONFIGURATION)
+    done = log.entry(encode(configuration), kind=EntryKind.CONFIGURATION)
 
     assert done.result is None
     assert log.machines.configuration == configuration
@@ -179,7 +190,7 @@ def test_a_configuration_entry_is_kept_for_the_snapshot() -> None:
 def test_opening_a_session_emits_an_event_and_lists_the_session() -> None:
     log = Log()
 
-    done = log.command(0, 12, encode(Open(5.0, NODE, BootId(3))), machine=0)
+    done = log.command(0, 12, encode(OpenSession(5.0, NODE, BootId(3))), machine=0)
 
     ((number, event),) = done.events
     assert number == 0
@@ -195,7 +206,7 @@ def test_a_snapshot_of_several_chunks_restores_the_state() -> None:
     for sequence in range(1, 6):
         log.command(session, sequence, bytes(50_000), machine=3)
 
-    chunks = log.machines.freeze()
+    chunks = log.machines.snapshot()
     copy = Log(Notebook(3), Notebook(9))
     copy.notebooks[1].lines.append((1, b"to be forgotten"))
     copy.machines.restore(chunks)
@@ -203,17 +214,17 @@ def test_a_snapshot_of_several_chunks_restores_the_state() -> None:
     assert len(chunks) > 4
     assert max(map(len, chunks)) <= limits.SNAPSHOT_CHUNK
     assert copy.machines.digest() == log.machines.digest()
-    assert copy.machines.freeze() == chunks
-    assert copy.machines.restored()[1] == (3, Restored(log.machines.applied))
+    assert copy.machines.snapshot() == chunks
+    assert copy.machines.restored()[1] == (3, MachineRestored(log.machines.applied))
     assert copy.command(session, 5, b"again", machine=3).result == encode(5)
 
 
 def test_a_new_cluster_starts_with_the_empty_state_at_its_first_snapshot() -> None:
-    machines, other = Machines(1, []), Machines(1, [])
+    machines, other = CompositeMachine(1, []), CompositeMachine(1, [])
     mark = SnapshotMark(Index(1), Term(1), Configuration(voters=(NODE,)))
 
     machines.begin(mark)
-    other.restore(machines.freeze())
+    other.restore(machines.snapshot())
 
     assert other.applied == 1
     assert other.configuration.voters == (NODE,)
@@ -232,20 +243,20 @@ def test_a_new_cluster_starts_with_the_empty_state_at_its_first_snapshot() -> No
 )
 def test_an_invalid_snapshot_raises_a_protocol_error(chunks: list[bytes]) -> None:
     with pytest.raises(RemoteProtocolError):
-        Machines(1, [Notebook()]).restore(chunks)
+        CompositeMachine(1, [Notebook()]).restore(chunks)
 
 
 _bodies = st.one_of(
     st.binary(max_size=12),
     st.integers(1, 6).map(
-        lambda n: encode(Open(5.0, NODE, BootId(2), (SessionId(pack_position(1, n)),)))
+        lambda n: encode(OpenSession(5.0, NODE, BootId(2), (SessionId(pack_position(1, n)),)))
     ),
-    st.integers(1, 6).map(lambda n: encode(Close(SessionId(pack_position(1, n))))),
-    st.integers(1, 6).map(lambda n: encode(Expire((SessionId(pack_position(1, n)),)))),
+    st.integers(1, 6).map(lambda n: encode(CloseSession(SessionId(pack_position(1, n))))),
+    st.integers(1, 6).map(lambda n: encode(ExpireSessions((SessionId(pack_position(1, n)),)))),
 )
 _sessions = st.one_of(st.just(0), st.integers(1, 6).map(lambda n: pack_position(1, n)))
 _commands = st.builds(
-    Command,
+    LogCommand,
     st.sampled_from([0, 0, 7, 8]),
     _sessions,
     st.integers(-1, 5),
@@ -264,10 +275,10 @@ def test_a_member_restored_from_a_snapshot_equals_one_that_applied_the_whole_log
     whole.open()
     for n, body in enumerate(data):
         if n == cut:
-            late.machines.restore(whole.machines.freeze())
+            late.machines.restore(whole.machines.snapshot())
         done = whole.entry(body)
         if n >= cut:
             assert late.entry(body) == done
     if cut < len(data):
         assert late.machines.digest() == whole.machines.digest()
-        assert late.machines.freeze() == whole.machines.freeze()
+        assert late.machines.snapshot() == whole.machines.snapshot()

@@ -7,9 +7,9 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import NodeId
-from microos.raft.configuration import apply_change, is_valid, leave_joint, refusal
-from microos.raft.entry import Change, Configuration
-from microos.raft.quorum import Outcome, joint_outcome
+from microos.raft.configuration import apply_change, is_valid, leave_joint, rejection_reason
+from microos.raft.entry import Configuration, ConfigurationChange
+from microos.raft.quorum import VoteResult, joint_vote_result
 from tests.raft.network import configuration
 
 NAMES = [NodeId(c) for c in "abcdef"]
@@ -24,11 +24,11 @@ def steady(draw: st.DrawFn) -> Configuration:
 
 
 @st.composite
-def changes(draw: st.DrawFn, most: int = 4) -> Change:
+def changes(draw: st.DrawFn, most: int = 4) -> ConfigurationChange:
     chosen = draw(st.lists(st.sampled_from(NAMES), unique=True, min_size=1, max_size=most))
     kinds = [draw(st.integers(0, 2)) for _ in chosen]
     parts = [tuple(n for n, k in zip(chosen, kinds, strict=True) if k == kind) for kind in range(3)]
-    return Change(*parts)
+    return ConfigurationChange(*parts)
 
 
 def majorities(first: Configuration) -> list[set[NodeId]]:
@@ -38,7 +38,7 @@ def majorities(first: Configuration) -> list[set[NodeId]]:
         set(chosen)
         for size in range(1, len(members) + 1)
         for chosen in combinations(members, size)
-        if joint_outcome(first, {n: n in chosen for n in members}) is Outcome.WON
+        if joint_vote_result(first, {n: n in chosen for n in members}) is VoteResult.WON
     ]
 
 
@@ -49,9 +49,9 @@ def assert_majorities_overlap(first: Configuration, other: Configuration) -> Non
 @given(begin=steady(), change=changes())
 @settings(max_examples=60, deadline=None)
 def test_majorities_of_successive_configurations_overlap(
-    begin: Configuration, change: Change
+    begin: Configuration, change: ConfigurationChange
 ) -> None:
-    assume(not refusal(begin, change))
+    assume(not rejection_reason(begin, change))
 
     middle = apply_change(begin, change)
     end = leave_joint(middle)
@@ -65,18 +65,18 @@ def test_majorities_of_successive_configurations_overlap(
 @given(begin=steady(), change=changes())
 @settings(max_examples=60, deadline=None)
 def test_a_joint_change_has_the_same_result_as_simple_changes(
-    begin: Configuration, change: Change
+    begin: Configuration, change: ConfigurationChange
 ) -> None:
-    assume(not refusal(begin, change))
+    assume(not rejection_reason(begin, change))
 
     by_steps = begin
     # Additions first, so that every step leaves a voter.
     for step in (
-        *(Change(add_voters=(n,)) for n in change.add_voters),
-        *(Change(add_learners=(n,)) for n in change.add_learners),
-        *(Change(remove=(n,)) for n in change.remove),
+        *(ConfigurationChange(add_voters=(n,)) for n in change.add_voters),
+        *(ConfigurationChange(add_learners=(n,)) for n in change.add_learners),
+        *(ConfigurationChange(remove=(n,)) for n in change.remove),
     ):
-        if refusal(by_steps, step) != "unchanged":
+        if rejection_reason(by_steps, step) != "unchanged":
             by_steps = apply_change(by_steps, step)
             assert not by_steps.outgoing
 
@@ -86,8 +86,10 @@ def test_a_joint_change_has_the_same_result_as_simple_changes(
 def test_a_change_of_one_node_is_simple_and_of_several_is_joint() -> None:
     begin = configuration("abc")
 
-    simple = apply_change(begin, Change(add_voters=(NodeId("d"),)))
-    joint = apply_change(begin, Change(add_voters=(NodeId("d"),), remove=(NodeId("a"),)))
+    simple = apply_change(begin, ConfigurationChange(add_voters=(NodeId("d"),)))
+    joint = apply_change(
+        begin, ConfigurationChange(add_voters=(NodeId("d"),), remove=(NodeId("a"),))
+    )
 
     assert simple == configuration("abcd")
     assert joint == Configuration(voters=configuration("bcd").voters, outgoing=begin.voters)
@@ -96,7 +98,9 @@ def test_a_change_of_one_node_is_simple_and_of_several_is_joint() -> None:
 def test_a_demoted_voter_becomes_a_learner_when_the_joint_change_ends() -> None:
     begin = configuration("abc")
 
-    joint = apply_change(begin, Change(add_voters=(NodeId("d"),), add_learners=(NodeId("c"),)))
+    joint = apply_change(
+        begin, ConfigurationChange(add_voters=(NodeId("d"),), add_learners=(NodeId("c"),))
+    )
 
     assert joint.learners_next == ("c",)
     assert joint.learners == ()
@@ -106,21 +110,25 @@ def test_a_demoted_voter_becomes_a_learner_when_the_joint_change_ends() -> None:
 @pytest.mark.parametrize(
     ("begin", "change", "reason"),
     [
-        (configuration("a"), Change(remove=(NodeId("a"),)), "voters"),
-        (configuration("a"), Change(add_learners=(NodeId("a"),)), "voters"),
-        (configuration("a"), Change(add_voters=(NodeId("a"),)), "unchanged"),
-        (configuration("ab"), Change(remove=(NodeId("z"),)), "unchanged"),
-        (configuration("a"), Change(), "not_joint"),
-        (configuration("ab"), Change(add_voters=(NodeId("c"),), remove=(NodeId("c"),)), "overlap"),
-        (Configuration(voters=(NodeId("a"),), outgoing=(NodeId("b"),)), Change(), ""),
+        (configuration("a"), ConfigurationChange(remove=(NodeId("a"),)), "voters"),
+        (configuration("a"), ConfigurationChange(add_learners=(NodeId("a"),)), "voters"),
+        (configuration("a"), ConfigurationChange(add_voters=(NodeId("a"),)), "unchanged"),
+        (configuration("ab"), ConfigurationChange(remove=(NodeId("z"),)), "unchanged"),
+        (configuration("a"), ConfigurationChange(), "not_joint"),
+        (
+            configuration("ab"),
+            ConfigurationChange(add_voters=(NodeId("c"),), remove=(NodeId("c"),)),
+            "overlap",
+        ),
+        (Configuration(voters=(NodeId("a"),), outgoing=(NodeId("b"),)), ConfigurationChange(), ""),
         (
             Configuration(voters=(NodeId("a"),), outgoing=(NodeId("b"),)),
-            Change(add_voters=(NodeId("c"),)),
+            ConfigurationChange(add_voters=(NodeId("c"),)),
             "joint",
         ),
     ],
 )
 def test_an_impossible_change_is_refused_with_a_reason(
-    begin: Configuration, change: Change, reason: str
+    begin: Configuration, change: ConfigurationChange, reason: str
 ) -> None:
-    assert refusal(begin, change) == reason
+    assert rejection_reason(begin, change) == reason

@@ -12,40 +12,40 @@ from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.core import Raft
-from microos.raft.effects import Dropped, Effects, Forwarded, Refused
-from microos.raft.election import Role
+from microos.raft.effects import ProposalDropped, ProposalForwarded, ProposalRejected, RaftEffects
+from microos.raft.election import ElectionRole
 from microos.raft.entry import (
-    Applied,
-    Change,
+    BatchPersisted,
     Configuration,
-    Entry,
+    ConfigurationChange,
+    EntriesApplied,
+    EntryKind,
     HardState,
-    Kind,
-    Persisted,
+    PeerUnreachable,
+    PersistToken,
+    RaftEntry,
     SnapshotMark,
     SnapshotSent,
-    Token,
-    Unreachable,
 )
 from microos.raft.messages import (
-    Append,
-    AppendAnswer,
-    Heartbeat,
-    HeartbeatAnswer,
+    AppendRequest,
+    AppendResponse,
+    HeartbeatRequest,
+    HeartbeatResponse,
+    InstallSnapshot,
     Message,
-    PreVote,
-    PreVoteAnswer,
-    Propose,
-    ReadIndex,
-    Snapshot,
+    PreVoteRequest,
+    PreVoteResponse,
+    ProposeRequest,
+    ReadIndexRequest,
     TimeoutNow,
     TransferLeader,
-    Vote,
-    VoteAnswer,
+    VoteRequest,
+    VoteResponse,
     decode_message,
 )
-from microos.raft.notes import LateWake, Stalled, SteppedDown
-from microos.raft.progress import State
+from microos.raft.notes import DiskStalled, LateWake, SteppedDown
+from microos.raft.progress import ProgressState
 from microos.settings import RaftSettings
 from tests.raft.network import (
     E,
@@ -68,26 +68,26 @@ def lead(voters: str = "abc", *terms: int, settings: RaftSettings | None = None)
     for trial in (True, False):
         for voter in voters[1:]:
             answer = (
-                PreVoteAnswer(Term(raft.term + 1), granted=True)
+                PreVoteResponse(Term(raft.term + 1), granted=True)
                 if trial
-                else VoteAnswer(raft.term, granted=True)
+                else VoteResponse(raft.term, granted=True)
             )
             raft.receive(answer, node(voter), 100.0)
         drain(raft)
-    assert raft.role is Role.LEADER
+    assert raft.role is ElectionRole.LEADER
     return raft
 
 
 def acknowledge(raft: Raft, name: str, index: int) -> None:
-    raft.receive(AppendAnswer(raft.term, Index(index)), node(name), 100.0)
+    raft.receive(AppendResponse(raft.term, Index(index)), node(name), 100.0)
 
 
-def appends(messages: list[tuple[NodeId, Message]], to: str) -> list[Append]:
-    return [m for name, m in messages if name == to and isinstance(m, Append)]
+def appends(messages: list[tuple[NodeId, Message]], to: str) -> list[AppendRequest]:
+    return [m for name, m in messages if name == to and isinstance(m, AppendRequest)]
 
 
-def add(name: str) -> Change:
-    return Change(add_voters=(NodeId(name),))
+def add(name: str) -> ConfigurationChange:
+    return ConfigurationChange(add_voters=(NodeId(name),))
 
 
 # Elections.
@@ -108,7 +108,7 @@ def test_a_vote_is_not_sent_before_it_is_durable() -> None:
     """Otherwise a member could grant two votes in one term after a restart."""
     network = Network("abc")
     network["b"].slow = True
-    ask = Vote(Term(1), Index(0), Term(0))
+    ask = VoteRequest(Term(1), Index(0), Term(0))
     network["b"].core.receive(ask, node("a"), network.now)
     network.turn(network["b"])
     network.settle()
@@ -126,7 +126,7 @@ def test_a_vote_is_not_sent_before_it_is_durable() -> None:
 
 def test_a_durable_vote_survives_a_restart() -> None:
     network = Network("abc")
-    network["b"].core.receive(Vote(Term(1), Index(0), Term(0)), node("a"), network.now)
+    network["b"].core.receive(VoteRequest(Term(1), Index(0), Term(0)), node("a"), network.now)
     network.turn(network["b"])
     network.settle()
 
@@ -142,13 +142,13 @@ def test_a_candidate_requests_votes_once_its_own_vote_is_durable() -> None:
     raft.campaign(100.0)
     drain(raft)
 
-    raft.receive(PreVoteAnswer(Term(raft.term + 1), granted=True), NodeId("b"), 100.0)
+    raft.receive(PreVoteResponse(Term(raft.term + 1), granted=True), NodeId("b"), 100.0)
     effects = raft.take()
     assert effects.messages == []
     assert effects.persist is not None
-    raft.receive(Persisted(effects.persist.token), raft.id, 100.0)
+    raft.receive(BatchPersisted(effects.persist.token), raft.id, 100.0)
 
-    assert {type(m) for _, m in raft.take().messages} == {Vote}
+    assert {type(m) for _, m in raft.take().messages} == {VoteRequest}
 
 
 def test_pre_vote_and_check_quorum_do_not_deadlock() -> None:
@@ -177,7 +177,7 @@ def test_a_long_log_of_a_low_term_does_not_block_a_high_term() -> None:
 
     network.advance(6 * E)
 
-    assert network["b"].core.role is Role.LEADER
+    assert network["b"].core.role is ElectionRole.LEADER
     assert network["a"].core.log.last_index == network["b"].core.log.last_index
 
 
@@ -190,7 +190,7 @@ def test_a_leader_that_reaches_one_node_does_not_block_the_election() -> None:
 
     network.advance(5 * E)
 
-    assert network["a"].core.role is not Role.LEADER
+    assert network["a"].core.role is not ElectionRole.LEADER
     assert network.leader is not None
     network.propose(network.leader.id, b"x")
     network.advance(E)
@@ -210,7 +210,7 @@ def test_a_removed_member_does_not_disrupt_the_group() -> None:
     network.advance(10 * E)
 
     assert leader.core.term == term
-    assert leader.core.role is Role.LEADER
+    assert leader.core.role is ElectionRole.LEADER
 
 
 def test_a_removed_member_learns_at_once_that_its_removal_is_committed() -> None:
@@ -219,7 +219,7 @@ def test_a_removed_member_learns_at_once_that_its_removal_is_committed() -> None
     for name in "bc":
         acknowledge(raft, name, raft.log.last_index)
     drain(raft)
-    proposed(raft.change(Change(remove=(node("c"),)), 101.0))
+    proposed(raft.change(ConfigurationChange(remove=(node("c"),)), 101.0))
     assert len(appends(drain(raft), "c")) == 1
     removal = raft.log.last_index
 
@@ -235,48 +235,48 @@ def test_a_removed_leader_does_not_count_itself() -> None:
     network.change("a", remove="a")
     network.settle()
 
-    assert leader.core.role is Role.FOLLOWER
+    assert leader.core.role is ElectionRole.FOLLOWER
     assert not leader.core._can_campaign()
     network.advance(3 * E)
-    assert network["b"].core.role is Role.LEADER
+    assert network["b"].core.role is ElectionRole.LEADER
 
 
 def test_a_learner_that_missed_its_promotion_votes() -> None:
     """etcd#7625."""
     learner = core("bc", 1, id="a", learners="a")
 
-    learner.receive(Vote(Term(2), Index(1), Term(1)), node("b"), 101.0)
+    learner.receive(VoteRequest(Term(2), Index(1), Term(1)), node("b"), 101.0)
 
-    assert drain(learner) == [("b", VoteAnswer(Term(2), granted=True))]
+    assert drain(learner) == [("b", VoteResponse(Term(2), granted=True))]
 
 
 def test_a_configuration_is_in_effect_while_it_is_in_the_log() -> None:
     """Dissertation §4.1: a server always uses the latest configuration in its log."""
-    change = Entry(Term(1), Index(1), 0, Kind.CONFIGURATION, encode(configuration("abcd")))
+    change = RaftEntry(Term(1), Index(1), 0, EntryKind.CONFIGURATION, encode(configuration("abcd")))
     raft = core()
 
-    raft.receive(Append(Term(1), Index(0), Term(0), Index(0), (change,)), node("b"), 100.0)
+    raft.receive(AppendRequest(Term(1), Index(0), Term(0), Index(0), (change,)), node("b"), 100.0)
     assert raft.configuration == configuration("abcd")
-    raft.receive(Append(Term(2), Index(0), Term(0), Index(0), entries(2)), node("c"), 100.0)
+    raft.receive(AppendRequest(Term(2), Index(0), Term(0), Index(0), entries(2)), node("c"), 100.0)
 
     assert raft.configuration == configuration("abc")
 
 
 def test_a_member_can_campaign_until_its_removal_is_committed() -> None:
     """Dissertation §4.2.2, openraft#2091: no other member may have the entry that removes it."""
-    change = Entry(Term(1), Index(1), 0, Kind.CONFIGURATION, encode(configuration("bc")))
+    change = RaftEntry(Term(1), Index(1), 0, EntryKind.CONFIGURATION, encode(configuration("bc")))
     raft = core()
-    raft.receive(Append(Term(1), Index(0), Term(0), Index(0), (change,)), node("b"), 100.0)
+    raft.receive(AppendRequest(Term(1), Index(0), Term(0), Index(0), (change,)), node("b"), 100.0)
     assert raft._can_campaign()
 
-    raft.receive(Append(Term(1), Index(1), Term(1), Index(1), ()), node("b"), 100.0)
+    raft.receive(AppendRequest(Term(1), Index(1), Term(1), Index(1), ()), node("b"), 100.0)
 
     assert not raft._can_campaign()
 
 
 def test_a_member_without_a_vote_forgets_a_leader_that_it_does_not_hear() -> None:
     learner = core("bc", 1, id="a", learners="a")
-    learner.receive(Heartbeat(Term(1), Index(0), 1), node("b"), 101.0)
+    learner.receive(HeartbeatRequest(Term(1), Index(0), 1), node("b"), 101.0)
     assert learner.leader == node("b")
 
     learner.wake(learner.deadline)
@@ -300,16 +300,16 @@ def test_the_remaining_voter_does_not_need_the_removed_leader() -> None:
 
     network.advance(4 * E)
 
-    assert network["b"].core.role is Role.LEADER
+    assert network["b"].core.role is ElectionRole.LEADER
 
 
 def test_vote_requests_carry_the_commit_index() -> None:
     """etcd#12359: without it a member may never be able to campaign."""
     raft = core("abc", 1, 1, term=1)
 
-    raft.receive(PreVote(Term(2), Index(2), Term(1), Index(2), Term(1)), node("b"), 101.0)
+    raft.receive(PreVoteRequest(Term(2), Index(2), Term(1), Index(2), Term(1)), node("b"), 101.0)
     assert raft.commit == 2
-    raft.receive(PreVote(Term(2), Index(9), Term(1), Index(9), Term(1)), node("b"), 101.0)
+    raft.receive(PreVoteRequest(Term(2), Index(9), Term(1), Index(9), Term(1)), node("b"), 101.0)
 
     assert raft.commit == 2
 
@@ -323,7 +323,7 @@ def test_a_late_wake_does_not_start_an_election() -> None:
     raft.wake(raft.deadline)
     roles.append(raft.role)
 
-    assert roles == [Role.FOLLOWER, Role.PRE_CANDIDATE]
+    assert roles == [ElectionRole.FOLLOWER, ElectionRole.PRE_CANDIDATE]
 
 
 def test_a_leader_that_wakes_late_sends_heartbeats_before_it_steps_down() -> None:
@@ -332,11 +332,11 @@ def test_a_leader_that_wakes_late_sends_heartbeats_before_it_steps_down() -> Non
 
     network.now += 30 * E
     network.wake(leader)
-    assert leader.core.role is Role.LEADER
+    assert leader.core.role is ElectionRole.LEADER
     network.settle()
     network.advance(0.4 * E)
 
-    assert leader.core.role is Role.LEADER
+    assert leader.core.role is ElectionRole.LEADER
 
 
 def test_a_late_wake_extends_the_quorum_check_only_once() -> None:
@@ -348,16 +348,16 @@ def test_a_late_wake_extends_the_quorum_check_only_once() -> None:
         raft.wake(130.0 + at * E / 10)
     roles.append(raft.role)
 
-    assert roles == [Role.LEADER, Role.FOLLOWER]
+    assert roles == [ElectionRole.LEADER, ElectionRole.FOLLOWER]
 
 
 def test_a_pre_vote_of_a_lower_term_is_answered_with_the_current_term() -> None:
     """Without an answer the sender would never learn the term."""
     raft = core("abc", 5)
 
-    raft.receive(PreVote(Term(3), Index(9), Term(2)), node("b"), 101.0)
+    raft.receive(PreVoteRequest(Term(3), Index(9), Term(2)), node("b"), 101.0)
 
-    assert drain(raft) == [("b", PreVoteAnswer(Term(5), granted=False))]
+    assert drain(raft) == [("b", PreVoteResponse(Term(5), granted=False))]
 
 
 # Changes.
@@ -366,12 +366,12 @@ def test_a_pre_vote_of_a_lower_term_is_answered_with_the_current_term() -> None:
 def test_a_new_leader_refuses_changes_until_its_log_is_applied() -> None:
     """Ongaro, raft-dev, 10 July 2015: otherwise two majorities may not overlap."""
     raft = lead("abc", 1, 1)
-    assert raft.change(add("d"), 100.0) == Refused("pending")
+    assert raft.change(add("d"), 100.0) == ProposalRejected("pending")
     acknowledge(raft, "b", raft.log.last_index)
     drain(raft)
 
     proposed(raft.change(add("d"), 100.0))
-    assert raft.change(add("e"), 100.0) == Refused("pending")
+    assert raft.change(add("e"), 100.0) == ProposalRejected("pending")
     acknowledge(raft, "b", raft.log.last_index)
     drain(raft)
     assert raft.configuration == configuration("abcd")
@@ -381,9 +381,9 @@ def test_two_changes_at_once_are_refused_and_nothing_is_forwarded() -> None:
     network = Network("abc", others="d")
     network.elect("a")
 
-    assert network.change("b", add_voters="d") == Dropped("not_leader", node("a"))
+    assert network.change("b", add_voters="d") == ProposalDropped("not_leader", node("a"))
     network.change("a", add_voters="d")
-    assert network.change("a", remove="c") == Refused("pending")
+    assert network.change("a", remove="c") == ProposalRejected("pending")
 
 
 def test_a_new_leader_ends_the_joint_change_of_the_old_one() -> None:
@@ -409,20 +409,20 @@ def test_a_late_append_does_not_cut_an_acknowledged_suffix() -> None:
     """A bug of PySyncObj and async-raft."""
     raft = core("abc", 1, 1, 1, term=1)
 
-    late = Append(Term(1), Index(0), Term(0), Index(0), entries(1))
+    late = AppendRequest(Term(1), Index(0), Term(0), Index(0), entries(1))
     raft.receive(late, node("b"), 100.0)
 
     assert raft.log.last_index == 3
-    assert drain(raft) == [("b", AppendAnswer(Term(1), Index(1)))]
+    assert drain(raft) == [("b", AppendResponse(Term(1), Index(1)))]
 
 
 def test_an_append_below_the_commit_index_is_ignored() -> None:
     raft = core("abc", 1, 1, 1, term=2, commit=2, applied=2)
 
-    lie = Append(Term(2), Index(0), Term(0), Index(0), entries(2, 2))
+    lie = AppendRequest(Term(2), Index(0), Term(0), Index(0), entries(2, 2))
     raft.receive(lie, node("b"), 100.0)
 
-    assert drain(raft) == [("b", AppendAnswer(Term(2), Index(2)))]
+    assert drain(raft) == [("b", AppendResponse(Term(2), Index(2)))]
     assert raft.log.last_term == 1
 
 
@@ -433,7 +433,7 @@ def test_an_acknowledgement_of_an_earlier_term_commits_nothing() -> None:
     drain(raft)
 
     for name in "bc":
-        raft.receive(AppendAnswer(Term(1), raft.log.last_index), node(name), 100.0)
+        raft.receive(AppendResponse(Term(1), raft.log.last_index), node(name), 100.0)
 
     assert raft.commit == 0
 
@@ -450,7 +450,7 @@ def test_an_acknowledgement_beyond_the_leaders_log_is_ignored() -> None:
 def test_a_repeated_answer_to_a_probe_does_not_move_next_below_match() -> None:
     """etcd-io/raft#149."""
     raft = lead("abc", 1, 1, 1, 1)
-    refusal = AppendAnswer(raft.term, Index(4), True, Index(1), Term(1))
+    refusal = AppendResponse(raft.term, Index(4), True, Index(1), Term(1))
     raft.receive(refusal, node("b"), 100.0)
     drain(raft)
     acknowledge(raft, "b", 5)
@@ -460,7 +460,7 @@ def test_a_repeated_answer_to_a_probe_does_not_move_next_below_match() -> None:
 
     raft.check()
     found = follower(raft, "b")
-    assert (found.match, found.next, found.state) == (5, 6, State.REPLICATE)
+    assert (found.match, found.next, found.state) == (5, 6, ProgressState.REPLICATE)
 
 
 def test_replication_recovers_after_a_full_window_of_lost_messages() -> None:
@@ -496,9 +496,9 @@ def test_an_unreachable_follower_is_probed() -> None:
     acknowledge(raft, "b", 1)
     drain(raft)
 
-    raft.receive(Unreachable(node("b")), raft.id, 100.0)
+    raft.receive(PeerUnreachable(node("b")), raft.id, 100.0)
 
-    assert follower(raft, "b").state is State.PROBE
+    assert follower(raft, "b").state is ProgressState.PROBE
 
 
 def test_a_commit_does_not_delay_the_probe_of_a_follower_whose_link_was_broken() -> None:
@@ -509,7 +509,7 @@ def test_a_commit_does_not_delay_the_probe_of_a_follower_whose_link_was_broken()
         member.slow = True
     network.propose("a", b"x")
     network.settle()
-    leader.core.receive(Unreachable(node("c")), leader.id, network.now)
+    leader.core.receive(PeerUnreachable(node("c")), leader.id, network.now)
     for member in others:
         member.slow = False
     network.settle()
@@ -527,14 +527,14 @@ def test_the_commit_index_of_a_heartbeat_is_at_most_the_acknowledged_index() -> 
 
     raft.wake(raft.deadline)
 
-    commits = {n: m.commit for n, m in raft.take().messages if isinstance(m, Heartbeat)}
+    commits = {n: m.commit for n, m in raft.take().messages if isinstance(m, HeartbeatRequest)}
     assert commits == {"b": 1, "c": 0}
 
 
 def test_a_follower_commits_only_entries_that_match_the_leaders() -> None:
     raft = core("abc", 1, 1, 1, term=2)
 
-    raft.receive(Append(Term(2), Index(1), Term(1), Index(3), ()), node("b"), 100.0)
+    raft.receive(AppendRequest(Term(2), Index(1), Term(1), Index(3), ()), node("b"), 100.0)
 
     assert raft.commit == 1
 
@@ -562,15 +562,17 @@ def test_an_acknowledgement_waits_for_every_write_before_it() -> None:
     tokens = []
     for at in (1, 2):
         previous = (Index(at - 1), Term(at - 1 and 1))
-        raft.receive(Append(Term(1), *previous, Index(0), entries(1, first=at)), node("b"), 100.0)
+        raft.receive(
+            AppendRequest(Term(1), *previous, Index(0), entries(1, first=at)), node("b"), 100.0
+        )
         effects = raft.take()
         assert effects.messages == []
         assert effects.persist is not None
         tokens.append(effects.persist.token)
 
     for at, token in enumerate(tokens, start=1):
-        raft.receive(Persisted(token), raft.id, 100.0)
-        assert raft.take().messages == [("b", AppendAnswer(Term(1), Index(at)))]
+        raft.receive(BatchPersisted(token), raft.id, 100.0)
+        assert raft.take().messages == [("b", AppendResponse(Term(1), Index(at)))]
 
 
 def test_an_answer_held_until_a_later_term_is_not_sent() -> None:
@@ -578,7 +580,7 @@ def test_an_answer_held_until_a_later_term_is_not_sent() -> None:
     raft = core("abc")
     tokens = []
     for leader, term, count in (("b", 1, 3), ("c", 2, 1)):
-        sent = Append(Term(term), Index(0), Term(0), Index(0), entries(*[term] * count))
+        sent = AppendRequest(Term(term), Index(0), Term(0), Index(0), entries(*[term] * count))
         raft.receive(sent, node(leader), 100.0)
         effects = raft.take()
         assert effects.persist is not None
@@ -586,19 +588,21 @@ def test_an_answer_held_until_a_later_term_is_not_sent() -> None:
 
     # Both batches were joined into one write.
     for token in tokens:
-        raft.receive(Persisted(token), raft.id, 100.0)
+        raft.receive(BatchPersisted(token), raft.id, 100.0)
 
-    assert raft.take().messages == [("c", AppendAnswer(Term(2), Index(1)))]
+    assert raft.take().messages == [("c", AppendResponse(Term(2), Index(1)))]
 
 
 def test_durability_reported_for_an_earlier_term_does_not_count() -> None:
     """The ABA problem: the log was overwritten twice and has the same length again."""
     raft = core("abc")
-    tokens: list[Token] = []
+    tokens: list[PersistToken] = []
     for term in (1, 2, 3):
-        sent = Append(Term(term), Index(0), Term(0), Index(0), entries(1 if term != 2 else 2))
+        sent = AppendRequest(
+            Term(term), Index(0), Term(0), Index(0), entries(1 if term != 2 else 2)
+        )
         if term == 3:
-            sent = Append(Term(3), Index(0), Term(0), Index(0), entries(1))
+            sent = AppendRequest(Term(3), Index(0), Term(0), Index(0), entries(1))
         raft.receive(sent, node("b"), 100.0)
         effects = raft.take()
         assert effects.persist is not None
@@ -606,20 +610,20 @@ def test_durability_reported_for_an_earlier_term_does_not_count() -> None:
 
     # The first report matches the current entry, but the disk still has to write (1, 2).
     for token, stable in zip(tokens, (0, 0, 1), strict=True):
-        raft.receive(Persisted(token), raft.id, 100.0)
+        raft.receive(BatchPersisted(token), raft.id, 100.0)
         assert raft.log.stable == stable
 
 
 def test_a_new_commit_index_alone_is_neither_written_nor_answered() -> None:
     raft = core("abc", 1, term=1)
-    append = Append(Term(1), Index(1), Term(1), Index(1), ())
+    append = AppendRequest(Term(1), Index(1), Term(1), Index(1), ())
     raft.receive(append, node("b"), 100.0)
     first = raft.take()
     raft.receive(append, node("b"), 100.0)
     repeated = raft.take()  # The leader may have sent it as a probe.
 
     assert (first.persist, first.messages, raft.commit) == (None, [], 1)
-    assert repeated.messages == [("b", AppendAnswer(Term(1), Index(1)))]
+    assert repeated.messages == [("b", AppendResponse(Term(1), Index(1)))]
 
 
 def test_the_bytes_being_applied_are_limited() -> None:
@@ -645,8 +649,8 @@ def test_a_leader_with_a_stalled_disk_transfers_its_leadership(alone: bool) -> N
 
     network.advance(1.5 * E)
 
-    assert any(isinstance(note, Stalled) for note in leader.notes)
-    assert (leader.core.role is Role.LEADER) == alone
+    assert any(isinstance(note, DiskStalled) for note in leader.notes)
+    assert (leader.core.role is ElectionRole.LEADER) == alone
     assert leader.core._writes.is_stalled(network.now)
     leader.slow = False
     network.advance(E)
@@ -678,7 +682,7 @@ def snapshot(index: int, term: int, voters: str = "abc") -> SnapshotMark:
 def test_a_snapshot_replaces_a_divergent_log() -> None:
     """hashicorp/raft#697, PySyncObj. Nothing is applied before the snapshot is restored."""
     raft = core("abc", 1, 1, 1, term=3)
-    raft.receive(Snapshot(Term(3), snapshot(2, 2)), node("b"), 100.0)
+    raft.receive(InstallSnapshot(Term(3), snapshot(2, 2)), node("b"), 100.0)
 
     effects = raft.take()
     assert effects.persist is not None
@@ -686,17 +690,17 @@ def test_a_snapshot_replaces_a_divergent_log() -> None:
     assert (effects.committed, effects.messages) == ((), [])
     assert raft.log.last_index == 2
     raft.campaign(102.0)
-    assert raft.role is Role.FOLLOWER
-    raft.receive(Persisted(effects.persist.token), raft.id, 102.0)
+    assert raft.role is ElectionRole.FOLLOWER
+    raft.receive(BatchPersisted(effects.persist.token), raft.id, 102.0)
 
     assert raft.applied == 2
-    assert drain(raft) == [("b", AppendAnswer(Term(3), Index(2)))]
+    assert drain(raft) == [("b", AppendResponse(Term(3), Index(2)))]
 
 
 def test_a_snapshot_that_matches_the_log_keeps_the_later_entries() -> None:
     raft = core("abc", 1, 1, 1, term=1)
 
-    raft.receive(Snapshot(Term(1), snapshot(2, 1)), node("b"), 100.0)
+    raft.receive(InstallSnapshot(Term(1), snapshot(2, 1)), node("b"), 100.0)
 
     assert raft.log.last_index == 3
     assert raft.commit == 2
@@ -707,21 +711,21 @@ def test_a_snapshot_that_matches_the_log_keeps_the_later_entries() -> None:
 def test_an_old_snapshot_is_ignored() -> None:
     raft = core("abc", 1, 1, term=1, commit=2, applied=2)
 
-    raft.receive(Snapshot(Term(1), snapshot(1, 1)), node("b"), 100.0)
+    raft.receive(InstallSnapshot(Term(1), snapshot(1, 1)), node("b"), 100.0)
 
-    assert drain(raft) == [("b", AppendAnswer(Term(1), Index(2)))]
+    assert drain(raft) == [("b", AppendResponse(Term(1), Index(2)))]
 
 
 def test_entries_can_be_applied_while_a_snapshot_is_restored() -> None:
     raft = core("abc", 1, 1, term=1)
-    raft.receive(Append(Term(1), Index(2), Term(1), Index(2), ()), node("b"), 100.0)
+    raft.receive(AppendRequest(Term(1), Index(2), Term(1), Index(2), ()), node("b"), 100.0)
     effects = raft.take()
     assert len(effects.committed) == 2
 
-    raft.receive(Snapshot(Term(1), snapshot(9, 1, "abcd")), node("b"), 100.0)
-    raft.receive(Applied(Index(1)), raft.id, 100.0)
+    raft.receive(InstallSnapshot(Term(1), snapshot(9, 1, "abcd")), node("b"), 100.0)
+    raft.receive(EntriesApplied(Index(1)), raft.id, 100.0)
     drain(raft)
-    raft.receive(Applied(Index(2)), raft.id, 100.0)
+    raft.receive(EntriesApplied(Index(2)), raft.id, 100.0)
 
     raft.check()
     assert (raft.applied, raft._apply_queue.handed) == (9, 9)
@@ -737,31 +741,31 @@ def test_a_snapshot_is_sent_only_to_an_active_follower(heard: bool) -> None:
     raft.compact(snapshot(3, raft.term), Index(4))
     for at in range(1, 2 if heard else 6):
         raft.wake(100.0 + at * E / 10)
-    raft.receive(Unreachable(node("c")), raft.id, 100.0)
+    raft.receive(PeerUnreachable(node("c")), raft.id, 100.0)
     raft.propose([b"x"], 100.0)
 
-    sent = [to for to, message in raft.take().messages if isinstance(message, Snapshot)]
+    sent = [to for to, message in raft.take().messages if isinstance(message, InstallSnapshot)]
 
-    assert raft.role is Role.LEADER
+    assert raft.role is ElectionRole.LEADER
     assert sent == (["c"] if heard else [])
 
 
 def test_a_failed_snapshot_transfer_is_retried() -> None:
     raft = lead("abc", 1, 1)
     for name in "bc":
-        raft.receive(HeartbeatAnswer(raft.term, 0), node(name), 100.0)
+        raft.receive(HeartbeatResponse(raft.term, 0), node(name), 100.0)
     acknowledge(raft, "b", 3)
     drain(raft)
     raft.compact(snapshot(3, raft.term), Index(4))
-    refused = AppendAnswer(raft.term, Index(2), True, Index(0), Term(0))
+    refused = AppendResponse(raft.term, Index(2), True, Index(0), Term(0))
     raft.receive(refused, node("c"), 100.0)
-    assert [type(m) for to, m in raft.take().messages if to == "c"] == [Snapshot]
+    assert [type(m) for to, m in raft.take().messages if to == "c"] == [InstallSnapshot]
 
     raft.receive(SnapshotSent(node("c"), False), raft.id, 100.0)
-    assert follower(raft, "c").state is State.PROBE
-    raft.receive(HeartbeatAnswer(raft.term, 0), node("c"), 100.0)
+    assert follower(raft, "c").state is ProgressState.PROBE
+    raft.receive(HeartbeatResponse(raft.term, 0), node("c"), 100.0)
 
-    assert [type(m) for to, m in raft.take().messages if to == "c"] == [Snapshot]
+    assert [type(m) for to, m in raft.take().messages if to == "c"] == [InstallSnapshot]
 
 
 # Proposals.
@@ -771,10 +775,10 @@ def test_a_proposal_is_forwarded_only_once() -> None:
     network = Network("abc")
     network.elect("a")
 
-    assert network.propose("b", b"x") == Forwarded(node("a"))
+    assert network.propose("b", b"x") == ProposalForwarded(node("a"))
     network.settle()
     assert network["c"].machine == [b"x"]
-    network["c"].core.receive(Propose(Term(1), (b"y",)), node("b"), network.now)
+    network["c"].core.receive(ProposeRequest(Term(1), (b"y",)), node("b"), network.now)
 
     assert network["c"].core.take().messages == []
 
@@ -782,9 +786,9 @@ def test_a_proposal_is_forwarded_only_once() -> None:
 def test_a_proposal_without_a_leader_is_dropped() -> None:
     network = Network("abc")
 
-    assert network.propose("a", b"x") == Dropped("no_leader", None)
+    assert network.propose("a", b"x") == ProposalDropped("no_leader", None)
     network.elect("a")
-    assert network["b"].core.propose([b"x"], network.now, leader_only=True) == Dropped(
+    assert network["b"].core.propose([b"x"], network.now, leader_only=True) == ProposalDropped(
         "not_leader", node("a")
     )
 
@@ -793,7 +797,7 @@ def test_uncommitted_bytes_are_limited_but_the_first_batch_is_accepted() -> None
     raft = lead("abc", settings=RaftSettings(uncommitted_bytes_max=10))
 
     proposed(raft.propose([b"x" * 100], 100.0))
-    assert raft.propose([b"y"], 100.0) == Dropped("uncommitted", node("a"))
+    assert raft.propose([b"y"], 100.0) == ProposalDropped("uncommitted", node("a"))
     drain(raft)
     acknowledge(raft, "b", raft.log.last_index)
 
@@ -818,20 +822,20 @@ numbers = st.integers(0, 6)
 terms = numbers.map(Term)
 indexes = numbers.map(Index)
 hostile: st.SearchStrategy[Message] = st.one_of(
-    st.builds(PreVote, terms, indexes, terms, indexes, terms),
-    st.builds(PreVoteAnswer, terms, st.booleans(), indexes, terms),
-    st.builds(Vote, terms, indexes, terms, indexes, terms, st.booleans()),
-    st.builds(VoteAnswer, terms, st.booleans(), indexes, terms),
-    st.builds(Append, terms, indexes, terms, indexes, st.just(())).filter(
+    st.builds(PreVoteRequest, terms, indexes, terms, indexes, terms),
+    st.builds(PreVoteResponse, terms, st.booleans(), indexes, terms),
+    st.builds(VoteRequest, terms, indexes, terms, indexes, terms, st.booleans()),
+    st.builds(VoteResponse, terms, st.booleans(), indexes, terms),
+    st.builds(AppendRequest, terms, indexes, terms, indexes, st.just(())).filter(
         lambda m: (m.previous_index == 0) == (m.previous_term == 0)
     ),
-    st.builds(AppendAnswer, terms, indexes, st.booleans(), indexes, terms),
-    st.builds(Heartbeat, terms, indexes, numbers),
-    st.builds(HeartbeatAnswer, terms, numbers),
+    st.builds(AppendResponse, terms, indexes, st.booleans(), indexes, terms),
+    st.builds(HeartbeatRequest, terms, indexes, numbers),
+    st.builds(HeartbeatResponse, terms, numbers),
     st.builds(TimeoutNow, terms),
     st.builds(TransferLeader, terms, st.sampled_from("abcz").map(NodeId)),
-    st.builds(Propose, terms, st.just((b"x",))),
-    st.builds(ReadIndex, terms, numbers),
+    st.builds(ProposeRequest, terms, st.just((b"x",))),
+    st.builds(ReadIndexRequest, terms, numbers),
 )
 
 
@@ -857,18 +861,24 @@ def test_no_decodable_message_breaks_a_member(
 @pytest.mark.parametrize(
     "message",
     [
-        Append(Term(2), Index(0), Term(0), Index(0), entries(1, first=2)),
-        Append(Term(2), Index(0), Term(0), Index(0), entries(3)),
-        Append(Term(2), Index(1), Term(2), Index(0), entries(1, first=2)),
-        Append(Term(2), Index(1), Term(0), Index(0), ()),
-        Append(Term(2), Index(0), Term(0), Index(0), (Entry(Term(1), Index(1), 0, 9, b""),)),
-        Append(Term(2), Index(0), Term(0), Index(0), (Entry(Term(1), Index(1), -1, 0, b""),)),
-        Append(Term(2), Index(0), Term(0), Index(0), (Entry(Term(1), Index(1), 0, 1, b"x"),)),
-        Snapshot(Term(2), SnapshotMark(Index(1), Term(1), Configuration())),
-        Snapshot(Term(2), snapshot(1, 3)),
-        Snapshot(Term(2), snapshot(0, 1)),
-        Propose(Term(1), ()),
-        Heartbeat(Term(-1), Index(0), 0),
+        AppendRequest(Term(2), Index(0), Term(0), Index(0), entries(1, first=2)),
+        AppendRequest(Term(2), Index(0), Term(0), Index(0), entries(3)),
+        AppendRequest(Term(2), Index(1), Term(2), Index(0), entries(1, first=2)),
+        AppendRequest(Term(2), Index(1), Term(0), Index(0), ()),
+        AppendRequest(
+            Term(2), Index(0), Term(0), Index(0), (RaftEntry(Term(1), Index(1), 0, 9, b""),)
+        ),
+        AppendRequest(
+            Term(2), Index(0), Term(0), Index(0), (RaftEntry(Term(1), Index(1), -1, 0, b""),)
+        ),
+        AppendRequest(
+            Term(2), Index(0), Term(0), Index(0), (RaftEntry(Term(1), Index(1), 0, 1, b"x"),)
+        ),
+        InstallSnapshot(Term(2), SnapshotMark(Index(1), Term(1), Configuration())),
+        InstallSnapshot(Term(2), snapshot(1, 3)),
+        InstallSnapshot(Term(2), snapshot(0, 1)),
+        ProposeRequest(Term(1), ()),
+        HeartbeatRequest(Term(-1), Index(0), 0),
     ],
 )
 def test_the_decoder_rejects_messages_that_no_correct_member_sends(message: Message) -> None:
@@ -890,5 +900,5 @@ def test_check_does_not_change_the_core() -> None:
 
     raft.check()
 
-    assert raft.take() == Effects()
+    assert raft.take() == RaftEffects()
     assert follower(raft, "a").match == raft.log.last_index

@@ -6,24 +6,28 @@ import pytest
 
 from microos._base.types import Index, Term
 from microos.raft.core import Raft
-from microos.raft.election import Role
-from microos.raft.entry import Persisted
-from microos.raft.messages import Append, PreVote, PreVoteAnswer, VoteAnswer
+from microos.raft.election import ElectionRole
+from microos.raft.entry import BatchPersisted
+from microos.raft.messages import AppendRequest, PreVoteRequest, PreVoteResponse, VoteResponse
 from tests.raft.network import E, core, entries, node
 
 
 def write(raft: Raft, index: int, *, now: float, took: float) -> None:
     """Append one entry of the leader. It becomes durable `took` seconds later."""
     previous = (Index(index - 1), Term(index - 1 and 1))
-    raft.receive(Append(Term(1), *previous, Index(0), entries(1, first=index)), node("b"), now)
+    raft.receive(
+        AppendRequest(Term(1), *previous, Index(0), entries(1, first=index)), node("b"), now
+    )
     persist = raft.take().persist
     assert persist is not None
-    raft.receive(Persisted(persist.token), raft.id, now + took)
+    raft.receive(BatchPersisted(persist.token), raft.id, now + took)
 
 
-@pytest.mark.parametrize(("voters", "role"), [("a", Role.LEADER), ("ab", Role.FOLLOWER)])
+@pytest.mark.parametrize(
+    ("voters", "role"), [("a", ElectionRole.LEADER), ("ab", ElectionRole.FOLLOWER)]
+)
 def test_a_restarted_member_leads_at_once_only_if_no_other_one_votes(
-    voters: str, role: Role
+    voters: str, role: ElectionRole
 ) -> None:
     raft = core(voters, term=3, grant_after=100.0 + E / 2)
 
@@ -31,7 +35,7 @@ def test_a_restarted_member_leads_at_once_only_if_no_other_one_votes(
         raft.wake(100.0)
         persist = raft.take().persist
         if persist is not None:
-            raft.receive(Persisted(persist.token), raft.id, 100.0)
+            raft.receive(BatchPersisted(persist.token), raft.id, 100.0)
 
     assert raft.role is role
 
@@ -65,11 +69,11 @@ def test_a_candidate_extends_its_timeout_for_voters_with_slow_disks() -> None:
     raft = core("abc")
     raft.campaign(100.0)
     raft.take()
-    slow = PreVoteAnswer(Term(1), granted=True, sync_time=200_000)
+    slow = PreVoteResponse(Term(1), granted=True, sync_time=200_000)
 
     raft.receive(slow, node("b"), 100.0)
 
-    assert raft.role is Role.CANDIDATE
+    assert raft.role is ElectionRole.CANDIDATE
     assert raft.deadline >= 100.0 + E  # Twice the shortest timeout.
 
 
@@ -79,7 +83,9 @@ def test_a_granted_vote_carries_the_sync_time() -> None:
         write(raft, index, now=100.0 + index, took=0.25)
     raft.forget_leader(110.0)
 
-    raft.receive(PreVote(Term(2), Index(9), Term(1)), node("c"), 110.0)
+    raft.receive(PreVoteRequest(Term(2), Index(9), Term(1)), node("c"), 110.0)
 
-    (answer,) = [m for _, m in raft.take().messages if isinstance(m, PreVoteAnswer | VoteAnswer)]
-    assert answer == PreVoteAnswer(Term(2), granted=True, sync_time=250_000)
+    (answer,) = [
+        m for _, m in raft.take().messages if isinstance(m, PreVoteResponse | VoteResponse)
+    ]
+    assert answer == PreVoteResponse(Term(2), granted=True, sync_time=250_000)

@@ -10,15 +10,15 @@ from microos._base.codec import encode
 from microos._base.types import LEAP, Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.core import Raft
-from microos.raft.entry import Entry, Kind
+from microos.raft.entry import EntryKind, RaftEntry
 from microos.raft.messages import (
-    Append,
-    AppendAnswer,
-    Heartbeat,
+    AppendRequest,
+    AppendResponse,
+    HeartbeatRequest,
+    InstallSnapshot,
     Message,
-    PreVoteAnswer,
-    Propose,
-    Snapshot,
+    PreVoteResponse,
+    ProposeRequest,
     decode_message,
 )
 from tests.raft.network import E, Network, configuration, core, drain, follower
@@ -42,8 +42,8 @@ class Stranger:
         self.previous = Index(self.nonsense.number(0, raft.log.last_index + 1))
         try:
             message = self.nonsense.of(Message)
-            if isinstance(message, Append):
-                message = Append(
+            if isinstance(message, AppendRequest):
+                message = AppendRequest(
                     message.term,
                     self.previous,
                     self._previous_term(),
@@ -64,13 +64,13 @@ class Stranger:
     def _node(self) -> NodeId:
         return NodeId(self.random.choice("abcx"))
 
-    def _entries(self) -> tuple[Entry, ...]:
+    def _entries(self) -> tuple[RaftEntry, ...]:
         return tuple(
-            Entry(
+            RaftEntry(
                 Term(max(self.raft.term, 1)),
                 Index(self.previous + offset),
                 self.nonsense.number(),
-                self.random.choice([Kind.COMMAND, Kind.EMPTY]),
+                self.random.choice([EntryKind.COMMAND, EntryKind.EMPTY]),
                 b"nonsense",
             )
             for offset in range(1, self.random.choice([1, 2, 4]))
@@ -96,12 +96,12 @@ def test_any_message_of_any_node_is_processed_without_an_exception(seed: int) ->
 
     now += 2 * E
     term = Term(raft.term + 1)
-    decode_message(encode(Heartbeat(term, Index(0), 0)))  # It can still be increased.
+    decode_message(encode(HeartbeatRequest(term, Index(0), 0)))  # It can still be increased.
     last, last_term = raft.log.last_index, raft.log.last_term
-    entry = Entry(term, Index(last + 1), raft.log.last_time + 1, Kind.EMPTY, b"")
-    append = decode_message(encode(Append(term, last, last_term, last, (entry,))))
+    entry = RaftEntry(term, Index(last + 1), raft.log.last_time + 1, EntryKind.EMPTY, b"")
+    append = decode_message(encode(AppendRequest(term, last, last_term, last, (entry,))))
     raft.receive(append, NodeId("b"), now)
-    assert (NodeId("b"), AppendAnswer(term, Index(last + 1))) in drain(raft)
+    assert (NodeId("b"), AppendResponse(term, Index(last + 1))) in drain(raft)
 
 
 @pytest.mark.seeds(10)
@@ -120,9 +120,9 @@ def test_nonsense_of_a_learner_or_a_stranger_breaks_no_promise(seed: int, sender
         for name in "abc":
             member = network[name]
             message = stranger.message(member.core)
-            if message is None or isinstance(message, Propose):
+            if message is None or isinstance(message, ProposeRequest):
                 continue
-            if sender == "x" and isinstance(message, Snapshot):
+            if sender == "x" and isinstance(message, InstallSnapshot):
                 continue
             member.core.receive(message, NodeId(sender), network.now)
             network.turn(member)
@@ -143,7 +143,7 @@ def test_the_group_elects_and_commits_after_a_message_with_the_highest_term() ->
     network = Network("abc")
     network.elect("a")
     for name in "abc":
-        answer = AppendAnswer(Term((1 << 62) - 1), Index(0))
+        answer = AppendResponse(Term((1 << 62) - 1), Index(0))
         network[name].core.receive(answer, NodeId("b" if name == "a" else "a"), network.now)
         network.turn(network[name])
     network.advance(6 * E)
@@ -158,7 +158,7 @@ def test_a_flood_of_rising_terms_does_not_separate_one_member_from_the_others() 
     network.elect("a")
     member = network["a"]
     for _ in range(1000):
-        answer = AppendAnswer(Term(member.core.term + LEAP), Index(0))
+        answer = AppendResponse(Term(member.core.term + LEAP), Index(0))
         member.core.receive(answer, NodeId("x"), network.now)
         network.turn(member)
     network.advance(6 * E)
@@ -175,8 +175,8 @@ def test_a_stranger_cannot_replace_a_leader() -> None:
     for name in "abc":
         member = network[name]
         last = member.core.log.last_index
-        entry = Entry(Term(term + 1), Index(last + 1), 0, Kind.EMPTY, b"")
-        append = Append(Term(term + 1), last, term, Index(last + 1), (entry,))
+        entry = RaftEntry(Term(term + 1), Index(last + 1), 0, EntryKind.EMPTY, b"")
+        append = AppendRequest(Term(term + 1), last, term, Index(last + 1), (entry,))
         member.core.receive(append, NodeId("z"), network.now)
         network.turn(member)
     network.advance(3 * E)
@@ -187,7 +187,7 @@ def test_a_stranger_cannot_replace_a_leader() -> None:
 
 def test_a_proposal_that_fits_no_append_is_refused() -> None:
     with pytest.raises(RemoteProtocolError):
-        decode_message(encode(Propose(Term(1), (bytes(4_000_000),))))
+        decode_message(encode(ProposeRequest(Term(1), (bytes(4_000_000),))))
 
 
 def test_entries_of_an_unknown_leader_are_not_committed_before_its_configuration() -> None:
@@ -195,12 +195,12 @@ def test_entries_of_an_unknown_leader_are_not_committed_before_its_configuration
     raft = core("abc", 1)
     added = encode(configuration("bcd"))
     unknown = (
-        Entry(Term(2), Index(2), 0, Kind.COMMAND, b""),
-        Entry(Term(2), Index(3), 0, Kind.CONFIGURATION, added),
+        RaftEntry(Term(2), Index(2), 0, EntryKind.COMMAND, b""),
+        RaftEntry(Term(2), Index(3), 0, EntryKind.CONFIGURATION, added),
     )
     for last, committed in ((1, 0), (2, 3)):
         entries = unknown[last - 1 : last]
-        append = Append(Term(2), Index(last), Term(last), Index(last + 1), entries)
+        append = AppendRequest(Term(2), Index(last), Term(last), Index(last + 1), entries)
         raft.receive(append, NodeId("d"), 100.0)
         assert raft.commit == committed
 
@@ -208,7 +208,10 @@ def test_entries_of_an_unknown_leader_are_not_committed_before_its_configuration
 def test_only_a_voter_decides_what_is_committed() -> None:
     """The member hears no leader, so it answers anyone."""
     raft = core("abc", 1, 1, learners="x", commit=1)
-    messages = (Heartbeat(Term(1), Index(2), 1), PreVoteAnswer(Term(1), False, Index(2), Term(1)))
+    messages = (
+        HeartbeatRequest(Term(1), Index(2), 1),
+        PreVoteResponse(Term(1), False, Index(2), Term(1)),
+    )
     for now, sender, committed in ((100.0, "x", 1), (110.0, "z", 1), (120.0, "b", 2)):
         for message in messages:
             raft.receive(message, NodeId(sender), now)
@@ -219,7 +222,9 @@ def test_an_entry_of_the_far_future_is_not_appended() -> None:
     """Log time never goes back, so all locks and events would expire for good."""
     raft = core("abc", 1)
     for time, last in (((1 << 62) - 1, 1), (1 << 51, 2)):
-        entry = Entry(Term(1), Index(2), time, Kind.EMPTY, b"")
-        message = decode_message(encode(Append(Term(1), Index(1), Term(1), Index(1), (entry,))))
+        entry = RaftEntry(Term(1), Index(2), time, EntryKind.EMPTY, b"")
+        message = decode_message(
+            encode(AppendRequest(Term(1), Index(1), Term(1), Index(1), (entry,)))
+        )
         raft.receive(message, NodeId("b"), 100.0)
         assert raft.log.last_index == last

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from microos._base.codec import encode
 from microos._base.types import Index, Term
-from microos.raft.entry import Entry, Kind, SnapshotMark
-from microos.raft.log import ENTRY_OVERHEAD, Log, size_of
+from microos.raft.entry import EntryKind, RaftEntry, SnapshotMark
+from microos.raft.log import ENTRY_OVERHEAD, RaftLog, entry_size
 from tests.raft.network import configuration, entries
 
 terms = st.lists(st.integers(1, 4), max_size=8).map(sorted)
@@ -17,7 +17,7 @@ def mark(index: int, term: int) -> SnapshotMark:
     return SnapshotMark(Index(index), Term(term), configuration("abc"))
 
 
-def all_of(log: Log) -> tuple[Entry, ...]:
+def all_of(log: RaftLog) -> tuple[RaftEntry, ...]:
     return log.slice(log.first_index, log.last_index)
 
 
@@ -26,7 +26,7 @@ def all_of(log: Log) -> tuple[Entry, ...]:
 def test_merging_truncates_only_at_a_conflict(own: list[int], new: list[int], start: int) -> None:
     start = min(start, len(own))
     whole = [*own[:start], *(max(term, *own[:start], 1) for term in new)]
-    log, sent = Log(entries(*own)), entries(*whole)[start:]
+    log, sent = RaftLog(entries(*own)), entries(*whole)[start:]
 
     cut = log.merge(sent, Index(0))
 
@@ -43,7 +43,7 @@ def test_merging_truncates_only_at_a_conflict(own: list[int], new: list[int], st
 def test_newest_not_above_finds_the_last_entry_up_to_a_term(
     own: list[int], index: int, term: int, gone: int
 ) -> None:
-    log = Log(entries(*own))
+    log = RaftLog(entries(*own))
     gone = min(gone, len(own))
     if gone:
         log.compact(mark(gone, own[gone - 1]), Index(gone + 1))
@@ -61,7 +61,7 @@ def test_newest_not_above_finds_the_last_entry_up_to_a_term(
 @given(own=terms.filter(bool), first=st.integers(1, 9), behind=st.integers(0, 3))
 @settings(max_examples=100, deadline=None)
 def test_compaction_keeps_the_later_entries(own: list[int], first: int, behind: int) -> None:
-    log, first = Log(entries(*own)), min(first, len(own) + 1)
+    log, first = RaftLog(entries(*own)), min(first, len(own) + 1)
     upto = min(len(own), first - 1 + behind) or 1
 
     log.compact(mark(upto, own[upto - 1]), Index(first))
@@ -79,14 +79,14 @@ def test_compaction_keeps_the_later_entries(own: list[int], first: int, behind: 
 def test_first_within_finds_the_longest_run_that_fits(
     own: list[int], gone: int, bound: int, data: st.DataObject
 ) -> None:
-    log, gone = Log(entries(*own)), min(gone, len(own))
+    log, gone = RaftLog(entries(*own)), min(gone, len(own))
     if gone:
         log.compact(mark(gone, own[gone - 1]), Index(gone + 1))
     index = data.draw(st.integers(1, len(own)))
 
     first = log.first_within(Index(index), bound)
 
-    sizes = {entry.index: size_of(entry) for entry in all_of(log)}
+    sizes = {entry.index: entry_size(entry) for entry in all_of(log)}
     assert sum(sizes[Index(i)] for i in range(first, index + 1)) <= bound
     before = sizes.get(Index(first - 1))
     assert before is None or before + sum(sizes[Index(i)] for i in range(first, index + 1)) > bound
@@ -98,7 +98,7 @@ def test_a_recovered_log_ends_at_the_last_entry(own: list[int], first: int, cove
     covered = min(covered, len(own))
     first = min(first, covered + 1)
 
-    log = Log(entries(*own)[first - 1 :], mark(covered, own[covered - 1]))
+    log = RaftLog(entries(*own)[first - 1 :], mark(covered, own[covered - 1]))
 
     log.check()
     assert (log.last_index, log.last_term) == (len(own), own[-1])
@@ -110,10 +110,10 @@ def test_a_recovered_log_ends_at_the_last_entry(own: list[int], first: int, cove
 def test_compaction_keeps_the_last_configuration_that_the_snapshot_covers() -> None:
     groups = [configuration(voters) for voters in ("abc", "abd", "abe")]
     changes = [
-        Entry(Term(1), Index(index), 0, Kind.CONFIGURATION, encode(group))
+        RaftEntry(Term(1), Index(index), 0, EntryKind.CONFIGURATION, encode(group))
         for index, group in enumerate(groups, 1)
     ]
-    log = Log(changes)
+    log = RaftLog(changes)
 
     log.compact(SnapshotMark(Index(2), Term(1), groups[1]), Index(3))
 
@@ -121,13 +121,13 @@ def test_compaction_keeps_the_last_configuration_that_the_snapshot_covers() -> N
 
 
 def test_a_snapshot_that_contradicts_the_log_replaces_it() -> None:
-    log = Log(entries(1, 1, 1), mark(2, 2))
+    log = RaftLog(entries(1, 1, 1), mark(2, 2))
 
     assert (log.first_index, log.last_index, log.last_term) == (3, 2, 2)
 
 
 def test_overwritten_entries_are_handed_out_again() -> None:
-    log = Log(entries(1))
+    log = RaftLog(entries(1))
     log.append(entries(1, 1, first=2))
     log.hand_out()
 
@@ -138,7 +138,7 @@ def test_overwritten_entries_are_handed_out_again() -> None:
 
 
 def test_durability_of_an_overwritten_entry_does_not_count() -> None:
-    log = Log(entries(1))
+    log = RaftLog(entries(1))
     log.append(entries(1, 1, first=2))
     log.hand_out()
     log.merge(entries(2, 2, first=2), Index(1))
@@ -153,11 +153,11 @@ def test_durability_of_an_overwritten_entry_does_not_count() -> None:
 
 def test_a_conflict_with_a_committed_entry_is_an_error() -> None:
     with pytest.raises(AssertionError, match="committed"):
-        Log(entries(1, 1)).merge(entries(2, first=2), Index(2))
+        RaftLog(entries(1, 1)).merge(entries(2, first=2), Index(2))
 
 
 def test_a_slice_is_limited_but_never_empty() -> None:
-    log = Log(entries(1, 1, 1))
+    log = RaftLog(entries(1, 1, 1))
     size = 3 + ENTRY_OVERHEAD
 
     assert len(log.slice(Index(1), Index(3), bytes_max=1)) == 1
@@ -166,7 +166,7 @@ def test_a_slice_is_limited_but_never_empty() -> None:
 
 
 def test_a_received_snapshot_is_pending_until_it_is_restored() -> None:
-    log = Log(entries(1, 1))
+    log = RaftLog(entries(1, 1))
 
     log.restore(mark(9, 3))
 

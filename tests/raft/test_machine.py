@@ -10,8 +10,8 @@ import microos
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.errors import LimitError, RejectedError, RemoteProtocolError
-from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, TypedMachine
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandOutcome, TypedMachine
 
 PACKAGE = Path(microos.__file__).parent
 
@@ -30,7 +30,7 @@ class Counter(TypedMachine[Add, Total, Total]):
     total = 0
 
     def execute(
-        self, command: Add, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: Add, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Total:
         events.append("attempted")
         if self.total + command.amount > 10:
@@ -47,8 +47,8 @@ class Counter(TypedMachine[Add, Total, Total]):
     def check(self) -> None: ...
 
 
-def apply(machine: Counter, command: bytes) -> Outcome:
-    return machine.apply(SessionId(1), command, Stamp(1, Index(1), Term(1), 0))
+def apply(machine: Counter, command: bytes) -> CommandOutcome:
+    return machine.apply(SessionId(1), command, CommandStamp(1, Index(1), Term(1), 0))
 
 
 def files_matching(pattern: str) -> set[str]:
@@ -82,7 +82,7 @@ def test_a_snapshot_restores_the_state_and_an_empty_one_resets_it() -> None:
     original, restored = Counter(), Counter()
     apply(original, encode(Add(3)))
 
-    restored.restore(original.freeze())
+    restored.restore(original.snapshot())
     assert restored.total == 3
     with pytest.raises(RemoteProtocolError):
         restored.restore(b"\xc1")

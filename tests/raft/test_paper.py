@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import Index, NodeId, Term
-from microos.raft.election import Role
-from microos.raft.entry import HardState, Kind
-from microos.raft.messages import Append, AppendAnswer, Vote, VoteAnswer
+from microos.raft.election import ElectionRole
+from microos.raft.entry import EntryKind, HardState
+from microos.raft.messages import AppendRequest, AppendResponse, VoteRequest, VoteResponse
 from microos.raft.notes import BecameLeader, SteppedDown
 from tests.raft.network import E, Network, core, drain, entries, node
 
@@ -21,10 +21,10 @@ def test_each_server_votes_for_at_most_one_candidate_in_a_term() -> None:
     """[P] §5.2: on a first-come-first-served basis."""
     voter = core()
 
-    voter.receive(Vote(Term(1), Index(0), Term(0)), node("b"), 101.0)
-    voter.receive(Vote(Term(1), Index(0), Term(0)), node("c"), 101.0)
+    voter.receive(VoteRequest(Term(1), Index(0), Term(0)), node("b"), 101.0)
+    voter.receive(VoteRequest(Term(1), Index(0), Term(0)), node("c"), 101.0)
 
-    answers = [(to, m.granted) for to, m in drain(voter) if isinstance(m, VoteAnswer)]
+    answers = [(to, m.granted) for to, m in drain(voter) if isinstance(m, VoteResponse)]
     assert answers == [("b", True), ("c", False)]
 
 
@@ -39,7 +39,7 @@ def test_a_candidate_wins_with_votes_of_a_majority_of_the_full_cluster() -> None
     network.turn(network["d"])
     network.settle()
 
-    assert network["d"].core.role is not Role.LEADER
+    assert network["d"].core.role is not ElectionRole.LEADER
 
 
 def test_a_split_vote_is_resolved_by_randomized_timeouts() -> None:
@@ -52,7 +52,7 @@ def test_a_split_vote_is_resolved_by_randomized_timeouts() -> None:
 
     network.advance(5 * E)
 
-    assert [m.core.role for m in network.members.values()].count(Role.LEADER) == 1
+    assert [m.core.role for m in network.members.values()].count(ElectionRole.LEADER) == 1
 
 
 def test_a_stale_leader_reverts_to_follower() -> None:
@@ -65,18 +65,18 @@ def test_a_stale_leader_reverts_to_follower() -> None:
     network.heal()
     network.advance(E)
 
-    assert network["a"].core.role is Role.FOLLOWER
+    assert network["a"].core.role is ElectionRole.FOLLOWER
     assert network["a"].core.leader == "b"
 
 
 def test_a_request_with_a_stale_term_is_rejected() -> None:
     """[P] §5.1."""
     follower = core("abc", 1, term=3)
-    sent = Append(Term(2), Index(1), Term(1), Index(1), entries(2, first=2))
+    sent = AppendRequest(Term(2), Index(1), Term(1), Index(1), entries(2, first=2))
 
     follower.receive(sent, node("b"), 101.0)
 
-    assert drain(follower) == [("b", AppendAnswer(Term(3), Index(0)))]
+    assert drain(follower) == [("b", AppendResponse(Term(3), Index(0)))]
     assert follower.log.last_index == 1
 
 
@@ -122,10 +122,10 @@ def test_a_voter_denies_its_vote_to_an_older_log() -> None:
     for index, term, granted in [(9, 1, False), (2, 2, False), (3, 2, True), (1, 3, True)]:
         voter = core("abc", 1, 1, 2)
 
-        voter.receive(Vote(Term(9), Index(index), Term(term)), node("b"), 101.0)
+        voter.receive(VoteRequest(Term(9), Index(index), Term(term)), node("b"), 101.0)
 
         [(_, answer)] = drain(voter)
-        assert isinstance(answer, VoteAnswer)
+        assert isinstance(answer, VoteResponse)
         assert answer.granted is granted
 
 
@@ -140,23 +140,25 @@ def test_figure_8_an_old_entry_is_not_committed_by_counting() -> None:
 
     # Let entry 2 of term 2 reach a majority, but no entry of term 4.
     def is_new(message: object) -> bool:
-        return isinstance(message, Append) and any(e.term == 4 for e in message.entries)
+        return isinstance(message, AppendRequest) and any(e.term == 4 for e in message.entries)
 
     leader = network["a"]
     for _ in range(200):
         if network.wire:
             packet = network.wire.popleft()
             if is_new(packet.message):
-                assert isinstance(packet.message, Append)
+                assert isinstance(packet.message, AppendRequest)
                 old = tuple(e for e in packet.message.entries if e.term < 4)
                 sent = packet.message
-                cut = Append(sent.term, sent.previous_index, sent.previous_term, sent.commit, old)
+                cut = AppendRequest(
+                    sent.term, sent.previous_index, sent.previous_term, sent.commit, old
+                )
                 packet = packet._replace(message=cut)
             network.deliver(packet)
         for member in network.running():
             network.persist(member)
 
-    assert leader.core.role is Role.LEADER
+    assert leader.core.role is ElectionRole.LEADER
     held = [m for m in network.members.values() if m.platter.entries[1:2] == [logs["a"][1]]]
     assert len(held) == 3
     assert leader.core.commit == 0
@@ -173,7 +175,7 @@ def test_a_leader_begins_its_term_with_an_empty_entry() -> None:
     leader = network.elect("a")
 
     [first] = leader.core.log.slice(Index(1), leader.core.log.last_index)
-    assert (first.kind, first.term) == (Kind.EMPTY, leader.core.term)
+    assert (first.kind, first.term) == (EntryKind.EMPTY, leader.core.term)
     assert leader.core.commit == 1
 
 
@@ -189,12 +191,12 @@ def test_append_is_idempotent(terms: list[int], start: int) -> None:
     previous = Term(terms[start - 1] if start else 0)
 
     for _ in range(2):
-        sent = Append(Term(3), Index(start), previous, Index(0), part)
+        sent = AppendRequest(Term(3), Index(start), previous, Index(0), part)
         follower.receive(sent, node("b"), 101.0)
 
     assert follower.log.slice(Index(1), follower.log.last_index) == entries(*terms)
     answers = [m for _, m in drain(follower)]
-    assert answers == [AppendAnswer(Term(3), Index(len(terms)))] * 2
+    assert answers == [AppendResponse(Term(3), Index(len(terms)))] * 2
 
 
 def test_a_server_that_hears_its_leader_disregards_votes() -> None:
@@ -202,7 +204,7 @@ def test_a_server_that_hears_its_leader_disregards_votes() -> None:
     network = Network("abc")
     network.elect("a")
     voter = network["b"]
-    wanted = Vote(Term(voter.core.term + 5), Index(99), Term(voter.core.term))
+    wanted = VoteRequest(Term(voter.core.term + 5), Index(99), Term(voter.core.term))
 
     voter.core.receive(wanted, node("c"), network.now + 0.4 * E)
     assert voter.core.term == wanted.term - 5
@@ -221,7 +223,7 @@ def test_a_returning_server_does_not_disrupt() -> None:
     network.heal()
     network.advance(2 * E)
 
-    assert leader.core.role is Role.LEADER
+    assert leader.core.role is ElectionRole.LEADER
     assert network["c"].core.term == leader.core.term
     assert network["c"].core.leader == "a"
 
@@ -234,7 +236,7 @@ def test_a_leader_without_a_majority_steps_down() -> None:
 
     network.advance(1.1 * E)
 
-    assert leader.core.role is not Role.LEADER
+    assert leader.core.role is not ElectionRole.LEADER
     assert any(isinstance(n, SteppedDown) and n.reason == "quorum" for n in leader.notes)
 
 
@@ -264,7 +266,7 @@ def test_a_leader_that_is_removed_steps_down_once_that_is_committed() -> None:
     assert network.leader is leader
     network.advance(3 * E)
 
-    assert leader.core.role is Role.FOLLOWER
+    assert leader.core.role is ElectionRole.FOLLOWER
     assert network.leader is not None
     assert network.leader.id in ("b", "c")
     assert network["b"].core.configuration.voters == ("b", "c")
@@ -281,7 +283,7 @@ def test_arbitrary_changes_go_through_a_joint_configuration() -> None:
     assert leader.core.configuration.voters == ("a", "d", "e")
     assert not leader.core.configuration.outgoing
     kinds = [e.kind for e in leader.platter.entries]
-    assert kinds.count(Kind.CONFIGURATION) == 2
+    assert kinds.count(EntryKind.CONFIGURATION) == 2
 
 
 def test_a_joint_configuration_needs_both_majorities() -> None:
@@ -316,7 +318,7 @@ def test_leadership_is_handed_over_without_waiting_for_a_timeout() -> None:
     network.turn(network["a"])
     network.settle()
 
-    assert network["b"].core.role is Role.LEADER
+    assert network["b"].core.role is ElectionRole.LEADER
     assert network["a"].core.leader == "b"
 
 
@@ -359,8 +361,8 @@ def test_a_leader_never_overwrites_its_own_log() -> None:
     term = leader.core.term
     before = leader.core.log.slice(Index(1), leader.core.log.last_index)
 
-    forged = Append(term, Index(0), Term(0), Index(0), entries(term))
+    forged = AppendRequest(term, Index(0), Term(0), Index(0), entries(term))
     leader.core.receive(forged, NodeId("b"), network.now)
 
     assert leader.core.log.slice(Index(1), leader.core.log.last_index) == before
-    assert leader.core.role is Role.LEADER
+    assert leader.core.role is ElectionRole.LEADER

@@ -5,14 +5,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from microos._base.types import Index
-from microos.raft.progress import Progress, State, Window
+from microos.raft.progress import FollowerProgress, Inflights, ProgressState
 
 
-def progress(next: int = 5, *, window: int = 4) -> Progress:
-    return Progress(Index(next), window=Window(window, 1000))
+def progress(next: int = 5, *, window: int = 4) -> FollowerProgress:
+    return FollowerProgress(Index(next), window=Inflights(window, 1000))
 
 
-def replicating(match: int = 4, *, window: int = 4) -> Progress:
+def replicating(match: int = 4, *, window: int = 4) -> FollowerProgress:
     found = progress(match + 1, window=window)
     found.acknowledge(Index(match))
     found.become_replicate()
@@ -44,15 +44,15 @@ class AnswersInAnyOrder(RuleBasedStateMachine):
         index = min(index, self.last)
         if self.progress.acknowledge(Index(index)):
             assert not self.progress.paused
-        if self.progress.state is State.PROBE:
+        if self.progress.state is ProgressState.PROBE:
             self.progress.become_replicate()
-        elif self.progress.state is State.REPLICATE:
+        elif self.progress.state is ProgressState.REPLICATE:
             self.progress.window.free(Index(index))
 
     @rule(rejected=st.integers(0, 12), hint=st.integers(0, 12))
     def reject(self, rejected: int, hint: int) -> None:
         found = self.progress
-        before, is_probe = found.next, found.state is State.PROBE
+        before, is_probe = found.next, found.state is ProgressState.PROBE
         lacks_match = is_probe and rejected == found.match == found.next - 1
         found.reject(Index(rejected), Index(hint))
         assert found.next <= before
@@ -61,17 +61,17 @@ class AnswersInAnyOrder(RuleBasedStateMachine):
 
     @rule()
     def unreachable(self) -> None:
-        if self.progress.state is State.REPLICATE:
+        if self.progress.state is ProgressState.REPLICATE:
             self.progress.become_probe()
 
     @rule(index=st.integers(1, 12))
     def snapshot(self, index: int) -> None:
-        if self.progress.state is State.PROBE and index <= self.last:
+        if self.progress.state is ProgressState.PROBE and index <= self.last:
             self.progress.become_snapshot(Index(index))
 
     @rule()
     def snapshot_over(self) -> None:
-        if self.progress.state is State.SNAPSHOT:
+        if self.progress.state is ProgressState.SNAPSHOT:
             self.progress.become_probe()
 
     @invariant()
@@ -110,7 +110,7 @@ def test_a_rejection_older_than_an_acknowledgement_is_ignored() -> None:
     found = replicating(match=4)
 
     assert not found.reject(Index(4), Index(0))
-    assert found.state is State.REPLICATE
+    assert found.state is ProgressState.REPLICATE
 
 
 def test_a_rejection_of_another_probe_is_ignored() -> None:

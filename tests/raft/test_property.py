@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 
 from microos._base.types import Index, NodeId
-from microos.raft.effects import Proposed
-from microos.raft.election import Role
+from microos.raft.effects import ProposalAppended
+from microos.raft.election import ElectionRole
 from microos.settings import RaftSettings
 from tests.raft.network import E, Member, Network
 
@@ -146,7 +146,7 @@ class Walk:
         others = [n for n in self.network.members if n != name and n not in self.leaving]
         add = self.random.choice(others) if others and self.random.random() < 0.5 else ""
         outcome = self.network.change(leader.id, add_voters=add, remove=name)
-        if isinstance(outcome, Proposed):
+        if isinstance(outcome, ProposalAppended):
             self.leaving[name] = outcome.last
 
     def leave(self) -> None:
@@ -174,7 +174,7 @@ class Walk:
     def campaign(self) -> None:
         if member := self.any_member():
             member.core.campaign(self.network.now)
-            if self.disruptive and member.core.role is Role.PRE_CANDIDATE:
+            if self.disruptive and member.core.role is ElectionRole.PRE_CANDIDATE:
                 member.core._become_candidate(force=True)
             self.network.turn(member)
 
@@ -239,5 +239,5 @@ def test_a_random_run_keeps_every_invariant_and_recovers(seed: int, shrinking: b
     assert not configuration.outgoing
     assert b"at last" in leader.machine
     assert all(walk.network[m].machine == leader.machine for m in configuration.members())
-    leading = [m for m in configuration.voters if walk.network[m].core.role is Role.LEADER]
+    leading = [m for m in configuration.voters if walk.network[m].core.role is ElectionRole.LEADER]
     assert leading == [NodeId(leader.id)]

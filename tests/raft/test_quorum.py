@@ -9,13 +9,13 @@ from microos._base.types import NodeId
 from microos.raft.entry import Configuration
 from microos.raft.quorum import (
     EVERYTHING,
-    Outcome,
-    joint_outcome,
-    joint_reached,
+    VoteResult,
+    failure_tolerance,
+    joint_quorum_index,
+    joint_vote_result,
     majority,
-    outcome,
-    reached,
-    tolerated,
+    quorum_index,
+    vote_result,
 )
 
 names = st.lists(st.sampled_from([NodeId(c) for c in "abcdefg"]), unique=True, max_size=7).map(
@@ -33,8 +33,8 @@ def test_any_two_majorities_overlap() -> None:
 
 
 def test_an_empty_set_of_voters_agrees_to_everything() -> None:
-    assert outcome((), {}) is Outcome.WON
-    assert reached((), {}) == EVERYTHING
+    assert vote_result((), {}) is VoteResult.WON
+    assert quorum_index((), {}) == EVERYTHING
 
 
 @given(voters=names, votes=votes)
@@ -43,11 +43,11 @@ def test_an_election_is_decided_once_no_further_answer_can_change_it(
     voters: tuple[NodeId, ...], votes: dict[NodeId, bool]
 ) -> None:
     silent = [voter for voter in voters if voter not in votes]
-    best = outcome(voters, {**votes, **dict.fromkeys(silent, True)})
-    worst = outcome(voters, {**votes, **dict.fromkeys(silent, False)})
+    best = vote_result(voters, {**votes, **dict.fromkeys(silent, True)})
+    worst = vote_result(voters, {**votes, **dict.fromkeys(silent, False)})
 
-    expected = best if best is worst else Outcome.PENDING
-    assert outcome(voters, votes) is expected
+    expected = best if best is worst else VoteResult.PENDING
+    assert vote_result(voters, votes) is expected
 
 
 @given(voters=names.filter(bool), values=values)
@@ -58,7 +58,7 @@ def test_reached_is_the_largest_value_of_a_majority(
     def have(value: int) -> int:
         return sum(values.get(voter, 0) >= value for voter in voters)
 
-    found = reached(voters, values)
+    found = quorum_index(voters, values)
 
     assert have(found) >= majority(len(voters)) > have(found + 1)
 
@@ -72,13 +72,15 @@ def test_a_joint_decision_needs_both_sets_of_voters(
     values: dict[NodeId, int],
 ) -> None:
     joint = Configuration(voters=voters, outgoing=outgoing)
-    halves = {outcome(voters, votes), outcome(outgoing, votes)}
+    halves = {vote_result(voters, votes), vote_result(outgoing, votes)}
 
-    found = joint_outcome(joint, votes)
+    found = joint_vote_result(joint, votes)
 
-    assert (found is Outcome.WON) == (halves == {Outcome.WON})
-    assert (found is Outcome.LOST) == (Outcome.LOST in halves)
-    assert joint_reached(joint, values) == min(reached(voters, values), reached(outgoing, values))
+    assert (found is VoteResult.WON) == (halves == {VoteResult.WON})
+    assert (found is VoteResult.LOST) == (VoteResult.LOST in halves)
+    assert joint_quorum_index(joint, values) == min(
+        quorum_index(voters, values), quorum_index(outgoing, values)
+    )
 
 
 @given(voters=names.filter(bool), outgoing=names, live=names)
@@ -90,11 +92,12 @@ def test_a_quorum_survives_exactly_the_tolerated_failures(
 
     def survives(failures: int) -> bool:
         return all(
-            joint_outcome(joint, {node: True for node in live if node not in failed}) is Outcome.WON
+            joint_vote_result(joint, {node: True for node in live if node not in failed})
+            is VoteResult.WON
             for failed in combinations(live, failures)
         )
 
-    found = tolerated(joint, live)
+    found = failure_tolerance(joint, live)
 
     assert survives(0) == (found >= 0)
     if found >= 0:

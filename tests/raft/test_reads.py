@@ -7,10 +7,15 @@ from hypothesis import strategies as st
 
 from microos._base.types import Index, NodeId, Term
 from microos.raft.effects import ReadReady
-from microos.raft.election import Role
+from microos.raft.election import ElectionRole
 from microos.raft.entry import HardState
-from microos.raft.messages import Heartbeat, HeartbeatAnswer, ReadIndex, ReadIndexAnswer
-from microos.raft.reads import READS_MAX, Read, Reads
+from microos.raft.messages import (
+    HeartbeatRequest,
+    HeartbeatResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
+)
+from microos.raft.reads import READS_MAX, LinearizableRead, ReadIndexQueue
 from tests.raft.network import E, Network, configuration, core, drain, entries, node
 
 
@@ -31,7 +36,7 @@ def test_all_reads_of_a_turn_share_one_round() -> None:
     for context in (1001, 1002, 1003):
         leader.core.read(context, network.now)
 
-    sent = [m for _, m in leader.core.take().messages if isinstance(m, Heartbeat)]
+    sent = [m for _, m in leader.core.take().messages if isinstance(m, HeartbeatRequest)]
 
     assert len(sent) == 2
     assert len({m.round for m in sent}) == 1
@@ -51,9 +56,9 @@ def test_a_read_waits_until_the_leader_has_committed_an_entry_of_its_term() -> N
     for _ in range(20):
         network.settle()
         for name in "bc":
-            if leader.core.role is not Role.LEADER:
+            if leader.core.role is not ElectionRole.LEADER:
                 network.persist(network[name])
-    assert leader.core.role is Role.LEADER
+    assert leader.core.role is ElectionRole.LEADER
     assert leader.core.commit == 0
 
     network.read("a")
@@ -97,7 +102,7 @@ def test_an_answer_to_an_earlier_round_confirms_no_read() -> None:
     leader = network.elect("a")
     network.read("a")
     network.settle()
-    echo = HeartbeatAnswer(leader.core.term, 1)
+    echo = HeartbeatResponse(leader.core.term, 1)
     before = len(leader.reads)
 
     network.read("a")
@@ -165,22 +170,22 @@ def test_a_read_during_a_leadership_transfer_is_dropped() -> None:
 
     network.advance(E)
 
-    assert network["b"].core.role is Role.LEADER
+    assert network["b"].core.role is ElectionRole.LEADER
     assert leader.dropped == [context]
 
 
 def test_an_answer_from_before_a_restart_or_of_another_node_is_ignored() -> None:
     follower = core("abc", term=1)
-    follower.receive(Heartbeat(Term(1), Index(0), 0), node("b"), 100.1)
+    follower.receive(HeartbeatRequest(Term(1), Index(0), 0), node("b"), 100.1)
     drain(follower)
     follower.read(1, 100.1)
     [(_, asked)] = follower.take().messages
-    assert isinstance(asked, ReadIndex)
+    assert isinstance(asked, ReadIndexRequest)
 
-    follower.receive(ReadIndexAnswer(Term(1), 1, Index(5)), node("b"), 100.2)
-    follower.receive(ReadIndexAnswer(Term(1), asked.context, Index(6)), node("c"), 100.2)
+    follower.receive(ReadIndexResponse(Term(1), 1, Index(5)), node("b"), 100.2)
+    follower.receive(ReadIndexResponse(Term(1), asked.context, Index(6)), node("c"), 100.2)
     assert not follower.take().reads
-    follower.receive(ReadIndexAnswer(Term(1), asked.context, Index(7)), node("b"), 100.2)
+    follower.receive(ReadIndexResponse(Term(1), asked.context, Index(7)), node("b"), 100.2)
 
     assert follower.take().reads == [ReadReady(1, Index(7))]
 
@@ -188,13 +193,13 @@ def test_an_answer_from_before_a_restart_or_of_another_node_is_ignored() -> None
 @given(st.lists(st.tuples(st.sampled_from("rroeab"), st.integers(0, 9)), max_size=60))
 @settings(max_examples=60, deadline=None)
 def test_no_read_is_answered_by_a_round_sent_before_it(steps: list[tuple[str, int]]) -> None:
-    reads, group = Reads(random.Random(1).randrange(99)), configuration("abc")
+    reads, group = ReadIndexQueue(random.Random(1).randrange(99)), configuration("abc")
     asked: dict[int, int] = {}
     for step, (kind, number) in enumerate(steps):
         match kind:
             case "r":
                 asked[step] = reads.round
-                reads.wait(Read(None, step))
+                reads.wait(LinearizableRead(None, step))
             case "o" if reads.waiting:
                 reads.echo(node("a"), reads.open_round(Index(step)))
             case "e":
@@ -210,9 +215,9 @@ def test_no_read_is_answered_by_a_round_sent_before_it(steps: list[tuple[str, in
 
 
 def test_the_number_of_waiting_reads_is_limited() -> None:
-    reads = Reads(0)
+    reads = ReadIndexQueue(0)
 
-    taken = sum(reads.wait(Read(None, context)) for context in range(READS_MAX + 5))
+    taken = sum(reads.wait(LinearizableRead(None, context)) for context in range(READS_MAX + 5))
 
     assert taken == READS_MAX
     assert reads.ask(1, 0.0) is None

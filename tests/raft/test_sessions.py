@@ -5,50 +5,50 @@ from __future__ import annotations
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
-from microos.raft.entry import Command, Stamp
-from microos.raft.machine import Refused
+from microos.raft.entry import CommandStamp, LogCommand
+from microos.raft.machine import CommandRejected
 from microos.raft.sessions import (
-    Checkpoint,
-    Checkpointed,
-    Ended,
-    Open,
-    Opened,
+    CheckpointResult,
+    CheckpointSession,
+    EndSessionsResult,
+    OpenSession,
+    OpenSessionResult,
     SessionEnded,
-    Sessions,
+    SessionTable,
     decode_system_result,
 )
 
 NODE = NodeId("a" * 32)
 
 
-def stamp(index: int) -> Stamp:
-    return Stamp(1, Index(index), Term(1), 0)
+def stamp(index: int) -> CommandStamp:
+    return CommandStamp(1, Index(index), Term(1), 0)
 
 
-def opened(sessions: Sessions, index: int, boot: int = 1, *ended: SessionId) -> SessionId:
-    result, _ = sessions.open(Open(5.0, NODE, BootId(boot), ended), stamp(index))
-    assert isinstance(result, Opened)
+def opened(sessions: SessionTable, index: int, boot: int = 1, *ended: SessionId) -> SessionId:
+    result, _ = sessions.open(OpenSession(5.0, NODE, BootId(boot), ended), stamp(index))
+    assert isinstance(result, OpenSessionResult)
     sessions.check()
     return result.session
 
 
-def command(session: SessionId, sequence: int, answered: int = 0) -> Command:
-    return Command(1, session, sequence, answered, b"")
+def command(session: SessionId, sequence: int, answered: int = 0) -> LogCommand:
+    return LogCommand(1, session, sequence, answered, b"")
 
 
-def refusal(answer: bytes | None) -> Refused:
+def refusal(answer: bytes | None) -> CommandRejected:
     assert answer is not None
     result = decode_system_result(answer)
-    assert isinstance(result, Refused)
+    assert isinstance(result, CommandRejected)
     return result
 
 
 def test_a_session_id_contains_the_epoch_and_index_of_its_opening() -> None:
-    assert opened(Sessions(), 7) == pack_position(1, 7)
+    assert opened(SessionTable(), 7) == pack_position(1, 7)
 
 
 def test_a_retried_command_gets_its_first_result() -> None:
-    sessions = Sessions()
+    sessions = SessionTable()
     session = opened(sessions, 1)
 
     assert sessions.admit(command(session, 1)) is None
@@ -59,7 +59,7 @@ def test_a_retried_command_gets_its_first_result() -> None:
 
 
 def test_an_answered_command_is_refused_and_forgotten() -> None:
-    sessions = Sessions()
+    sessions = SessionTable()
     session = opened(sessions, 1)
     assert sessions.admit(command(session, 1)) is None
     sessions.keep(command(session, 1), b"first")
@@ -72,13 +72,13 @@ def test_an_answered_command_is_refused_and_forgotten() -> None:
 
 
 def test_a_command_of_an_unknown_session_is_uncertain() -> None:
-    answer = refusal(Sessions().admit(command(SessionId(9), 1)))
+    answer = refusal(SessionTable().admit(command(SessionId(9), 1)))
 
     assert (answer.error, answer.reason) == ("UncertainError", "session_expired")
 
 
 def test_the_number_of_unanswered_commands_is_limited() -> None:
-    sessions = Sessions()
+    sessions = SessionTable()
     session = opened(sessions, 1)
     for sequence in range(1, limits.SESSION_WINDOW + 1):
         assert sessions.admit(command(session, sequence)) is None
@@ -92,7 +92,7 @@ def test_the_number_of_unanswered_commands_is_limited() -> None:
 
 
 def test_a_result_too_large_to_keep_is_replaced_by_an_uncertain_error() -> None:
-    sessions = Sessions()
+    sessions = SessionTable()
     session = opened(sessions, 1)
 
     result = sessions.keep(command(session, 1), b"x" * (limits.CACHED_RESULT_MAX + 1))
@@ -102,10 +102,10 @@ def test_a_result_too_large_to_keep_is_replaced_by_an_uncertain_error() -> None:
 
 
 def test_a_new_session_ends_only_those_that_it_names_and_only_of_its_node() -> None:
-    sessions = Sessions()
+    sessions = SessionTable()
     old, other = opened(sessions, 1), opened(sessions, 2)
-    foreign, _ = sessions.open(Open(5.0, NodeId("b" * 32), BootId(1)), stamp(3))
-    assert isinstance(foreign, Opened)
+    foreign, _ = sessions.open(OpenSession(5.0, NodeId("b" * 32), BootId(1)), stamp(3))
+    assert isinstance(foreign, OpenSessionResult)
 
     new = opened(sessions, 4, 2, old, foreign.session, old)
 
@@ -113,66 +113,70 @@ def test_a_new_session_ends_only_those_that_it_names_and_only_of_its_node() -> N
 
 
 def test_a_session_ends_only_once() -> None:
-    sessions = Sessions()
+    sessions = SessionTable()
     first, second = opened(sessions, 1), opened(sessions, 2)
 
     result, events = sessions.end((second, first, second, SessionId(99)))
 
-    assert result == Ended((first, second))
+    assert result == EndSessionsResult((first, second))
     assert [event.session for event in events if isinstance(event, SessionEnded)] == [first, second]
-    assert sessions.end((first,)) == (Ended(()), ())
-    assert sessions.freeze() == ()
+    assert sessions.end((first,)) == (EndSessionsResult(()), ())
+    assert sessions.snapshot() == ()
 
 
 def test_sessions_beyond_the_limit_are_refused() -> None:
-    sessions = Sessions()
-    frozen = Sessions()
+    sessions = SessionTable()
+    frozen = SessionTable()
     template = opened(frozen, 1)
-    frozen_session = frozen.freeze()[0]
+    frozen_session = frozen.snapshot()[0]
     many = [
         type(frozen_session)(SessionId(template + n), frozen_session.info, 0, ())
         for n in range(limits.SESSIONS_MAX)
     ]
     sessions.restore(tuple(many))
 
-    result, _ = sessions.open(Open(5.0, NODE, BootId(1)), stamp(limits.SESSIONS_MAX + 9))
+    result, _ = sessions.open(OpenSession(5.0, NODE, BootId(1)), stamp(limits.SESSIONS_MAX + 9))
 
-    assert isinstance(result, Refused)
+    assert isinstance(result, CommandRejected)
     assert result.error == "OverloadedError"
 
 
 def test_a_checkpoint_is_kept_until_it_is_cleared() -> None:
-    sessions = Sessions()
+    sessions = SessionTable()
     session = opened(sessions, 1)
-    before = sessions.freeze()
+    before = sessions.snapshot()
 
-    assert sessions.checkpoint(Checkpoint(session, 2.5))[0] == Checkpointed(True)
+    assert sessions.checkpoint(CheckpointSession(session, 2.5))[0] == CheckpointResult(True)
     assert sessions.infos[session].checkpoint == 2.5
     sessions.check()
-    sessions.checkpoint(Checkpoint(session, None))
+    sessions.checkpoint(CheckpointSession(session, None))
 
     assert sessions.infos[session].checkpoint is None
-    assert sessions.freeze() == before
-    assert sessions.checkpoint(Checkpoint(SessionId(9), 1.0))[0] == Checkpointed(False)
+    assert sessions.snapshot() == before
+    assert sessions.checkpoint(CheckpointSession(SessionId(9), 1.0))[0] == CheckpointResult(False)
 
 
 def test_invalid_durations_are_refused() -> None:
-    sessions = Sessions()
+    sessions = SessionTable()
     session = opened(sessions, 1)
 
     for ttl in (0.0, -1.0, float("nan"), float("inf"), 1e300):
-        assert isinstance(sessions.open(Open(ttl, NODE, BootId(1)), stamp(2))[0], Refused)
+        assert isinstance(
+            sessions.open(OpenSession(ttl, NODE, BootId(1)), stamp(2))[0], CommandRejected
+        )
     for remaining in (-1.0, 5.1, float("nan")):
-        assert isinstance(sessions.checkpoint(Checkpoint(session, remaining))[0], Refused)
+        assert isinstance(
+            sessions.checkpoint(CheckpointSession(session, remaining))[0], CommandRejected
+        )
 
 
 def test_restored_sessions_equal_the_frozen_ones() -> None:
-    sessions, copy = Sessions(), Sessions()
+    sessions, copy = SessionTable(), SessionTable()
     session = opened(sessions, 1)
     sessions.admit(command(session, 4, answered=2))
     sessions.keep(command(session, 4), b"four")
 
-    copy.restore(sessions.freeze())
+    copy.restore(sessions.snapshot())
 
     copy.check()
-    assert encode(copy.freeze()) == encode(sessions.freeze())
+    assert encode(copy.snapshot()) == encode(sessions.snapshot())

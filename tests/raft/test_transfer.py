@@ -1,9 +1,9 @@
 from __future__ import annotations
 
 from microos._base.types import Index, NodeId, Term
-from microos.raft.effects import Dropped
-from microos.raft.election import Role
-from microos.raft.messages import TimeoutNow, Vote
+from microos.raft.effects import ProposalDropped
+from microos.raft.election import ElectionRole
+from microos.raft.messages import TimeoutNow, VoteRequest
 from tests.raft.network import E, Member, Network, core, node, proposed
 
 
@@ -28,7 +28,7 @@ def test_a_target_that_is_behind_catches_up_first() -> None:
     transfer(network, "a", "b")
     network.advance(0.4 * E)
 
-    assert network["b"].core.role is Role.LEADER
+    assert network["b"].core.role is ElectionRole.LEADER
     assert network["b"].machine == [b"x"]
 
 
@@ -38,8 +38,8 @@ def test_proposals_during_a_transfer_are_dropped_and_name_the_target() -> None:
     network.isolate("b")
     transfer(network, "a", "b")
 
-    assert network.propose("a", b"x") == Dropped("transfer", node("b"))
-    assert network.change("a", remove="c") == Dropped("transfer", node("b"))
+    assert network.propose("a", b"x") == ProposalDropped("transfer", node("b"))
+    assert network.change("a", remove="c") == ProposalDropped("transfer", node("b"))
 
 
 def test_an_overdue_transfer_is_abandoned() -> None:
@@ -50,7 +50,7 @@ def test_an_overdue_transfer_is_abandoned() -> None:
 
     network.advance(0.6 * E)
 
-    assert leader.core.role is Role.LEADER
+    assert leader.core.role is ElectionRole.LEADER
     assert transferee(leader) is None
     proposed(network.propose("a", b"x"))
 
@@ -72,7 +72,7 @@ def test_a_follower_asks_the_leader_for_the_transfer() -> None:
     transfer(network, "c", "b")
     network.settle()
 
-    assert network["b"].core.role is Role.LEADER
+    assert network["b"].core.role is ElectionRole.LEADER
 
 
 def test_a_removed_member_cannot_be_the_target() -> None:
@@ -90,12 +90,12 @@ def test_a_vote_requested_by_the_leader_ignores_the_lease() -> None:
     voter = core("abc", term=1)
     voter.receive(TimeoutNow(Term(1)), node("b"), 100.1)
 
-    assert voter.role is Role.CANDIDATE
+    assert voter.role is ElectionRole.CANDIDATE
 
     heard = core("abc", term=1, grant_after=1000.0)
-    heard.receive(Vote(Term(2), Index(0), Term(0)), node("b"), 100.1)
+    heard.receive(VoteRequest(Term(2), Index(0), Term(0)), node("b"), 100.1)
     assert heard.vote == ""
-    heard.receive(Vote(Term(2), Index(0), Term(0), force=True), node("b"), 100.1)
+    heard.receive(VoteRequest(Term(2), Index(0), Term(0), force=True), node("b"), 100.1)
     assert heard.vote == "b"
 
 
@@ -104,4 +104,4 @@ def test_a_learner_ignores_the_request_to_campaign() -> None:
 
     learner.receive(TimeoutNow(Term(1)), node("b"), 100.1)
 
-    assert learner.role is Role.FOLLOWER
+    assert learner.role is ElectionRole.FOLLOWER

@@ -20,7 +20,7 @@ from microos._telemetry.metric_registry import Registry
 from microos.discovery._discovery import Discovery
 from microos.discovery._record import ServiceRecord
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
-from microos.gossip.members import Member, State
+from microos.gossip.members import GossipMember, MemberState
 from microos.router._middleware import CallMiddleware
 from microos.router._policy import Policy
 from microos.router._router import Router
@@ -116,7 +116,7 @@ class FakeKernel:
         self.scripts: dict[NodeId, Script] = {}
         self.default: Script = answers
         self._observers: list[Callable[[], None]] = []
-        self._members: dict[NodeId, Member] = {}
+        self._members: dict[NodeId, GossipMember] = {}
         self.runtime = Runtime(
             clock=SystemClock(),
             random=lambda consumer: random.Random(f"{seed}/{consumer}"),
@@ -135,10 +135,10 @@ class FakeKernel:
         self,
         number: int,
         service: str = "shop",
-        state: State = State.ALIVE,
+        state: MemberState = MemberState.ALIVE,
         endpoints: tuple[str, ...] = (),
     ) -> None:
-        self._members[node(number)] = Member(
+        self._members[node(number)] = GossipMember(
             node=node(number),
             boot=BootId(1),
             name=f"node-{number}",
@@ -164,7 +164,7 @@ class FakeKernel:
 
     # The interface of the kernel.
 
-    def all(self) -> tuple[Member, ...]:
+    def all(self) -> tuple[GossipMember, ...]:
         return tuple(self._members.values())
 
     def may_announce(self, node: NodeId, service: str) -> bool:

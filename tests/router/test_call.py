@@ -21,7 +21,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.router import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
 from microos.router._breaker import BreakerMoved
 from microos.router._budget import RESERVE
@@ -243,8 +243,8 @@ async def test_if_all_instances_are_draining_each_is_called_once(autojump_clock:
 
 async def test_instances_that_gossip_suspects_are_used_last(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 4))
-    kernel.join(1, state=State.SUSPECT)
-    kernel.join(2, state=State.SUSPECT)
+    kernel.join(1, state=MemberState.SUSPECT)
+    kernel.join(2, state=MemberState.SUSPECT)
     router = router_on(kernel)
 
     for _ in range(20):

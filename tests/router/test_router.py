@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos.errors import LimitError, NoMemberError, UnavailableError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.router import Breaker, Policy, Retry
 from tests.router.fake import (
     Endpoint,
@@ -167,7 +167,7 @@ async def test_every_live_node_counts_as_a_caller(autojump_clock: MockClock) -> 
 
     for number in range(4, 11):
         kernel.join(number, service="other")
-    kernel.join(11, state=State.DEAD)
+    kernel.join(11, state=MemberState.DEAD)
 
     assert pool.callers == 10
     for number in range(1, 11):

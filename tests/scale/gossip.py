@@ -19,8 +19,8 @@ from microos._base.codec import encode
 from microos._base.limits import DATAGRAM_HEADER, DATAGRAM_TRAILER
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip
-from microos.gossip.members import Entry, LocalMember, State, Table
-from microos.gossip.messages import Dialled, LinkMessage, Sender, decode_datagram
+from microos.gossip.members import GossipTable, LocalMember, MemberEntry, MemberState
+from microos.gossip.messages import DialCompleted, GossipSender, LinkMessage, decode_datagram
 from microos.gossip.reconnect import full_sync_stretch
 from microos.settings import GossipSettings
 
@@ -41,7 +41,7 @@ RECORD = bytes(60)
 STATES = {1: 24, 2: 40, 3: 16}
 """Bytes of the user states of a node, by kind."""
 
-WAKE = Sender(BootId(0), Address("", 0))
+WAKE = GossipSender(BootId(0), Address("", 0))
 """Marks the timer of a node among the messages."""
 
 _decode = lru_cache(4096)(lambda payload: decode_datagram(payload)[0])
@@ -77,14 +77,14 @@ class Nodes:
         """Sent by all nodes."""
         self.crashed: set[int] = set()
         self._random = random.Random(f"{seed}/network")
-        self._heap: list[tuple[float, int, int, object, Sender]] = []
+        self._heap: list[tuple[float, int, int, object, GossipSender]] = []
         self._number = 0
         self._wakes = [float("inf")] * count
         self.cores = [self._core(number, seed) for number in range(count)]
         self._me = [core._state.me for core in self.cores]
         self._index = {me.address: number for number, me in enumerate(self._me)}
         self._by_node = {me.node: number for number, me in enumerate(self._me)}
-        self._senders = [Sender(me.boot, me.address, me.node) for me in self._me]
+        self._senders = [GossipSender(me.boot, me.address, me.node) for me in self._me]
         self._meet(subjects)
         for number in range(count):
             self._perform(number)
@@ -108,7 +108,7 @@ class Nodes:
 
     def _meet(self, subjects: int) -> None:
         """Give all nodes the same table."""
-        common = Table()
+        common = GossipTable()
         for me in self._me:
             entry = copy(me)
             entry.share = 0  # In this digest.
@@ -142,7 +142,9 @@ class Nodes:
             elif isinstance(message, bytes):
                 core.receive_batch(_decode(message), sender, self.now)
             else:
-                core.receive(message, None if isinstance(message, Dialled) else sender, self.now)  # type: ignore[arg-type]
+                core.receive(
+                    message, None if isinstance(message, DialCompleted) else sender, self.now
+                )  # type: ignore[arg-type]
             self._perform(number)
             if until():
                 return
@@ -168,23 +170,27 @@ class Nodes:
         for dial in effects.dials:
             target = self._index[dial.address]
             me = self._me[target]
-            result = Dialled(dial.address, me.node, me.boot, "ok")
+            result = DialCompleted(dial.address, me.node, me.boot, "ok")
             if target in self.crashed:
-                result = Dialled(dial.address, None, None, "refused")
+                result = DialCompleted(dial.address, None, None, "refused")
             self._send(number, result, sender, 2 * LATENCY)
         if core.deadline < self._wakes[number]:
             self._wakes[number] = core.deadline
             self._send(number, None, WAKE, core.deadline - self.now)
 
     def _send(
-        self, to: int, message: bytes | LinkMessage | Dialled | None, sender: Sender, delay: float
+        self,
+        to: int,
+        message: bytes | LinkMessage | DialCompleted | None,
+        sender: GossipSender,
+        delay: float,
     ) -> None:
         self._number += 1
         heappush(self._heap, (self.now + delay, self._number, to, message, sender))
 
     # Measuring.
 
-    def spread(self, subject: int, knows: Callable[[Entry], bool]) -> float:
+    def spread(self, subject: int, knows: Callable[[MemberEntry], bool]) -> float:
         """Return how long it takes until all other nodes know something about a member [s]."""
         node, began = self._me[subject].node, self.now
         missing = {
@@ -215,7 +221,7 @@ class Nodes:
         return 2 * size / interval
 
 
-def _replace(table: Table, entry: Entry) -> None:
+def _replace(table: GossipTable, entry: MemberEntry) -> None:
     """Put an object of its own for one member into the table of a node."""
     entry.states = dict(entry.states)
     table.entries[entry.node] = table.boots[entry.boot] = entry
@@ -243,7 +249,7 @@ def measure(count: int, *, seed: int = 0) -> Figures:
     changed = (nodes.bytes - before) / count - rate * (nodes.now - began)
 
     nodes.crashed.add(2)
-    death = nodes.spread(2, lambda entry: entry.state is State.DEAD)
+    death = nodes.spread(2, lambda entry: entry.state is MemberState.DEAD)
     return Figures(
         nodes=count,
         rate=rate + nodes.full_exchange(),

@@ -13,14 +13,14 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from microos._storage.files import DamagedError
+from microos._storage.files import CorruptionError
 from microos._storage.memory import MemoryDisk
 from microos._storage.recovery import SUFFIX
-from microos._storage.wal import Wal
-from microos.raft.composite import Done
+from microos._storage.wal import WriteAheadLog
+from microos.raft.composite import ApplyResult
 from microos.raft.core import Raft
-from microos.raft.election import Role
-from microos.raft.entry import Change, Entry
+from microos.raft.election import ElectionRole
+from microos.raft.entry import ConfigurationChange, RaftEntry
 from microos.ring.placement import table
 from microos.ring.ring import Row
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
@@ -305,14 +305,14 @@ class _Figure8(CoresSimulation):
         for c in _others(self.a):
             b = 3 - self.a - c
             core, voter = cores[c], cores[b]
-            if core.role is Role.CANDIDATE and voter.vote == node_id(c):
+            if core.role is ElectionRole.CANDIDATE and voter.vote == node_id(c):
                 self.b, self.c, self.known = b, c, voter.log.last_index
                 self._cut(c, b)
                 longer = cores[self.a].log.last_index > voter.log.last_index
                 self._next(2 if longer else 9)
 
     def _act2(self, cores: list[Raft]) -> None:
-        if cores[self.c].role is Role.LEADER:
+        if cores[self.c].role is ElectionRole.LEADER:
             self._cut(self.b, self.c)
             self.network.mend(f"n{self.a}", f"n{self.b}")
             self.network.mend(f"n{self.b}", f"n{self.a}")
@@ -321,7 +321,7 @@ class _Figure8(CoresSimulation):
     def _act3(self, cores: list[Raft]) -> None:
         a, b = cores[self.a], cores[self.b]
         old = b.log.last_term < a.term
-        if a.role is Role.LEADER and b.log.last_index > self.known and old:
+        if a.role is ElectionRole.LEADER and b.log.last_index > self.known and old:
             self._cut(self.a, self.b)
             self._next(4)
 
@@ -456,7 +456,7 @@ async def _rotten(number: int) -> Outcome:
     chance = random.Random(f"rotten/{number}")
     platter = MemoryDisk()
     disk = platter.attach()
-    wal, _ = await Wal.open(disk, IDENTITY, segment_bytes=SEGMENT)
+    wal, _ = await WriteAheadLog.open(disk, IDENTITY, segment_bytes=SEGMENT)
     written = [entry(1, index, chance.randbytes(99)) for index in range(1, 30)]
     for item in written:
         await wal.write([persist(item, term=1, vote=ME, commit=item.index - 1)])
@@ -467,8 +467,8 @@ async def _rotten(number: int) -> Outcome:
     corrupt(platter, name, offset, data[offset] ^ 1 << chance.randrange(8))
 
     try:
-        _, loaded = await Wal.open(platter.attach(), IDENTITY, segment_bytes=SEGMENT)
-    except DamagedError:
+        _, loaded = await WriteAheadLog.open(platter.attach(), IDENTITY, segment_bytes=SEGMENT)
+    except CorruptionError:
         return Outcome(number)
     if list(loaded.entries) == written or list(loaded.entries) == written[:-1]:
         return Outcome(number)
@@ -612,7 +612,7 @@ class _Staged(CoresSimulation):
         assert member is not None
         return [n for n in range(5) if node_id(n) in member.machines.configuration.voters]
 
-    def _propose(self, leader: int, change: Change) -> None:
+    def _propose(self, leader: int, change: ConfigurationChange) -> None:
         member = self._members[leader]
         assert member is not None and member.raft is not None
         member.raft.change(change, member.host.line.now())
@@ -639,7 +639,7 @@ class _Emptied(_Staged):
     def _act1(self, leader: int) -> None:
         left = [n for n in self.gone if n in self._inside(leader)]
         if left and leader not in left:
-            self._propose(leader, Change(remove=(node_id(left[0]),)))
+            self._propose(leader, ConfigurationChange(remove=(node_id(left[0]),)))
         elif not left:
             self.act = 2
 
@@ -649,7 +649,7 @@ class _Emptied(_Staged):
         if after and not {*self.gone} & {*after}:
             self.act = 3
 
-    def _committed(self, entry: Entry, done: Done) -> None:
+    def _committed(self, entry: RaftEntry, done: ApplyResult) -> None:
         super()._committed(entry, done)
         if self.act == 3 and not self._ring.state.next[self.slot]:
             self.sim.sometimes("staged")
@@ -665,7 +665,7 @@ class _Emptied(_Staged):
         if self.sim.now > self.until_ns:
             back = tuple(node_id(n) for n in self.gone if n not in self._inside(leader))
             if back:
-                self._propose(leader, Change(add_voters=back))
+                self._propose(leader, ConfigurationChange(add_voters=back))
             else:
                 self.act = 0
 
@@ -714,7 +714,7 @@ class _Bridged(_Staged):
     def _act1(self, leader: int) -> None:
         if self.sim.now > self.until_ns:
             if self.part[0] in self._inside(leader):
-                self._propose(leader, Change(remove=(node_id(self.part[0]),)))
+                self._propose(leader, ConfigurationChange(remove=(node_id(self.part[0]),)))
             else:
                 self.sim.sometimes("staged")
                 self.until_ns, self.act = self.sim.now + 5 * SECOND, 2
@@ -723,7 +723,7 @@ class _Bridged(_Staged):
         """Add it as a voter again, then start over."""
         if self.sim.now > self.until_ns:
             if self.part[0] not in self._inside(leader):
-                self._propose(leader, Change(add_voters=(node_id(self.part[0]),)))
+                self._propose(leader, ConfigurationChange(add_voters=(node_id(self.part[0]),)))
             else:
                 self.act = 0
 

@@ -20,10 +20,10 @@ from microos.errors import RemoteProtocolError
 from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
 from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
-from microos.raft.composite import Done, Machines
-from microos.raft.effects import Proposed
-from microos.raft.entry import Change, Configuration, Entry, SnapshotMark
-from microos.raft.messages import Snapshot
+from microos.raft.composite import ApplyResult, CompositeMachine
+from microos.raft.effects import ProposalAppended
+from microos.raft.entry import Configuration, ConfigurationChange, RaftEntry, SnapshotMark
+from microos.raft.messages import InstallSnapshot
 from microos.ring.core import StoreCore
 from microos.ring.planner import View
 from microos.ring.ring import Owner
@@ -84,7 +84,7 @@ class CoresSimulation(Layer):
         self._events, groups = EventMachine(), GroupMachine()
         self._event_checker = EventChecker(self.sim, groups)
         machines = (LockMachine(), ConfigMachine(), self._events, groups, self._ring)
-        oracle = Machines(EPOCH, machines)
+        oracle = CompositeMachine(EPOCH, machines)
         self._checker = RaftChecker(self.sim, oracle, self._committed)
         self._calls: list[HeapCalls | None] = [None] * config.nodes
         self._store_drivers: dict[Owner, HeapStoreDriver] = {}
@@ -126,7 +126,7 @@ class CoresSimulation(Layer):
             if collecting:
                 gc.enable()
 
-    def _committed(self, entry: Entry, done: Done) -> None:
+    def _committed(self, entry: RaftEntry, done: ApplyResult) -> None:
         self._witness.committed(entry, done)
         self._event_checker.committed(entry, done)
         if self.kv is not None:
@@ -246,7 +246,9 @@ class CoresSimulation(Layer):
         elif kind == AGENT and agent is not None:
             agent.receive(body, sender)
 
-    def deliver_snapshot(self, to: NodeId, data: bytes, message: Snapshot, sender: NodeId) -> bool:
+    def deliver_snapshot(
+        self, to: NodeId, data: bytes, message: InstallSnapshot, sender: NodeId
+    ) -> bool:
         number = self._number[to]
         host, member = self.machines[number], self._members[number]
         if host.gate.dead or member is None or member.raft is None:
@@ -462,18 +464,18 @@ class CoresSimulation(Layer):
         inside = sorted(voters)
         gone = inside[number % len(inside)]
         come = outside[number // 16 % len(outside)] if outside else None
-        change = Change(add_learners=(gone,))
+        change = ConfigurationChange(add_learners=(gone,))
         if come is not None:
             choices = (
-                Change(add_voters=(come,)),
-                Change(add_voters=(come,), add_learners=(gone,)),
-                Change(add_learners=(come,)),
-                Change(add_voters=tuple(outside)),
+                ConfigurationChange(add_voters=(come,)),
+                ConfigurationChange(add_voters=(come,), add_learners=(gone,)),
+                ConfigurationChange(add_learners=(come,)),
+                ConfigurationChange(add_voters=tuple(outside)),
             )
             change = choices[number // 256 % len(choices)]
         elif len(inside) <= 2:
             return
-        if isinstance(member.consensus.change(change), Proposed):
+        if isinstance(member.consensus.change(change), ProposalAppended):
             self.sim.sometimes("raft.change_proposed")
 
     def leave(self, node: int) -> None:
@@ -481,8 +483,8 @@ class CoresSimulation(Layer):
         consensus = self._leading()
         if consensus is None:
             return
-        outcome = consensus.change(Change(remove=(node_id(node),)))
-        if isinstance(outcome, Proposed):
+        outcome = consensus.change(ConfigurationChange(remove=(node_id(node),)))
+        if isinstance(outcome, ProposalAppended):
             self._leaving[node] = outcome.last
 
     def _end_if_removed(self, number: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from microos._storage.memory import MemoryDisk, _Write
+from microos._storage.memory import MemoryDisk, _WriteOp
 from microos.testing._sim.machine import SimulatedMachine
 
 
@@ -32,4 +32,4 @@ def corrupt(disk: MemoryDisk, name: str, offset: int, byte: int) -> None:
     inode = disk._names[name]
     for data in (inode.durable, inode.seen):
         if offset < len(data):
-            data.apply(_Write(offset, bytes([byte])))
+            data.apply(_WriteOp(offset, bytes([byte])))

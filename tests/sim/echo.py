@@ -7,7 +7,7 @@ from collections import Counter
 import trio
 
 from microos._base.types import Address
-from microos._net.network import Stream
+from microos._net.network import ByteStream
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.memory_network import MemoryNetwork
@@ -131,7 +131,7 @@ class EchoSimulation:
         finally:
             stream.abort()
 
-    async def _echo(self, stream: Stream) -> None:
+    async def _echo(self, stream: ByteStream) -> None:
         try:
             while data := await stream.receive_some(4096):
                 await stream.send_all(data)

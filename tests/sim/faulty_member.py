@@ -25,11 +25,11 @@ from microos._cluster.consensus.snapshots import SnapshotAck, SnapshotOffer, Sna
 from microos._cluster.membership.driver import GossipDriver
 from microos._net.wire import Channel
 from microos.event._transient import MessageEnvelope
-from microos.gossip.members import Member
+from microos.gossip.members import GossipMember
 from microos.gossip.messages import DatagramMessage, LinkMessage
 from microos.kv._driver import ENDPOINT as STORE
 from microos.raft.core import Raft
-from microos.raft.entry import Command
+from microos.raft.entry import LogCommand
 from microos.raft.messages import Message, pack_for_epoch
 from microos.raft.sessions import SystemCommand
 from microos.ring.core import StoreCore
@@ -173,7 +173,7 @@ class FaultyMember:
     def _command(self) -> bytes:
         """Return a command without a session. Members propose those of the leader as well."""
         body = encode(self._nonsense.of(SystemCommand))
-        return encode(Command(self._random.randrange(7), 0, self._nonsense.number(), 0, body))
+        return encode(LogCommand(self._random.randrange(7), 0, self._nonsense.number(), 0, body))
 
     def _numbers(self) -> list[int]:
         numbers = [0]
@@ -191,7 +191,7 @@ class FaultyMember:
     def _address(self) -> Address:
         return self._random.choice([Address("", 0), *(m.address for m in self._members())])
 
-    def _members(self) -> Sequence[Member]:
+    def _members(self) -> Sequence[GossipMember]:
         return () if self._membership is None else self._membership.members
 
 

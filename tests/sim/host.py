@@ -9,7 +9,7 @@ from typing import Protocol, cast
 from microos._base.types import BootId, NodeId
 from microos._cluster.runtime import Runtime
 from microos._net.network import Network
-from microos.raft.messages import Snapshot
+from microos.raft.messages import InstallSnapshot
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.gate import Gate
 from microos.testing._sim.machine import SimulatedMachine
@@ -39,7 +39,7 @@ class Surroundings(Protocol):
 
     def deliver(self, to: NodeId, data: bytes, sender: NodeId) -> None: ...
     def deliver_snapshot(
-        self, to: NodeId, data: bytes, message: Snapshot, sender: NodeId
+        self, to: NodeId, data: bytes, message: InstallSnapshot, sender: NodeId
     ) -> bool: ...
     def is_up(self, node: NodeId) -> bool: ...
     @property

@@ -19,26 +19,33 @@ from microos._cluster.consensus.snapshots import ReceivedSnapshot
 from microos._cluster.consensus.storage import RaftStorage
 from microos._net.wire import Channel
 from microos._storage.disk import Disk
-from microos._storage.files import Identity
+from microos._storage.files import DirectoryIdentity
 from microos._storage.snapshot import (
     decode_snapshot,
     read_snapshot,
     read_snapshot_bytes,
     write_snapshot,
 )
-from microos._storage.wal import Wal
+from microos._storage.wal import WriteAheadLog
 from microos.config._machine import ConfigMachine
 from microos.errors import NoQuorumError, StorageError, UncertainError
 from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
-from microos.raft.composite import Done, Machines
+from microos.raft.composite import ApplyResult, CompositeMachine
 from microos.raft.core import Raft
-from microos.raft.effects import Effects
-from microos.raft.election import Role
-from microos.raft.entry import Command, Entry, HardState, Persist, SnapshotMark, Token
-from microos.raft.log import Log
-from microos.raft.machine import Machine
-from microos.raft.messages import Snapshot
+from microos.raft.effects import RaftEffects
+from microos.raft.election import ElectionRole
+from microos.raft.entry import (
+    HardState,
+    LogCommand,
+    PersistBatch,
+    PersistToken,
+    RaftEntry,
+    SnapshotMark,
+)
+from microos.raft.log import RaftLog
+from microos.raft.machine import StateMachine
+from microos.raft.messages import InstallSnapshot
 from microos.sync._machine import LockMachine
 from microos.testing._sim.simulation import SECOND
 from tests.sim.checkers.raft import RaftChecker
@@ -74,7 +81,7 @@ class Member:
         self.events = EventMachine()
         self.groups = GroupMachine()
         machines = (self.locks, self.config, self.events, self.groups, ring)
-        self.machines: Machines = _WatchedMachines(self, machines)
+        self.machines: CompositeMachine = _WatchedMachines(self, machines)
         self.consensus: HeapConsensus | None = None
         """None until the log is open."""
         self.on_event: Callable[[int, object], None] = _ignore
@@ -104,25 +111,27 @@ class Member:
                 await self.host.wait(SECOND // 10)
 
     async def _open(self, disk: Disk) -> None:
-        identity = Identity(node=self.host.id, cluster=CLUSTER, epoch=EPOCH, label="sim")
-        wal, loaded = await Wal.open(disk, identity, segment_bytes=self._config.segment_bytes)
+        identity = DirectoryIdentity(node=self.host.id, cluster=CLUSTER, epoch=EPOCH, label="sim")
+        wal, loaded = await WriteAheadLog.open(
+            disk, identity, segment_bytes=self._config.segment_bytes
+        )
         wal._lock = HeapLock()  # type: ignore[assignment]
         mark, hard_state = loaded.mark, loaded.hard_state
         self._checker.recovered(self.host, loaded)
         if mark is None:
             mark = self._first_mark
-            first = Machines(EPOCH, ())
+            first = CompositeMachine(EPOCH, ())
             first.begin(mark)
-            await write_snapshot(disk, mark, tuple(first.freeze()))
+            await write_snapshot(disk, mark, tuple(first.snapshot()))
             hard_state = HardState(Term(1), NodeId(""), Index(1))
-            await wal.write([Persist(Token(0, Term(1)), (), hard_state, mark)])
+            await wal.write([PersistBatch(PersistToken(0, Term(1)), (), hard_state, mark)])
             self._checker.founded(self.host, mark, hard_state)
         self.machines.restore(await read_snapshot(disk, mark))
         now = self.host.line.now()
         grant_after = now + self._config.raft.election_timeout_max / 2
         raft = Raft(
             self.host.id,
-            Log(loaded.entries, mark),
+            RaftLog(loaded.entries, mark),
             hard_state,
             applied=self.machines.applied,
             settings=self._config.raft,
@@ -167,7 +176,7 @@ class Member:
         if self.consensus is not None:
             self.consensus.inbox.receive(body, sender)
 
-    def arrived(self, data: bytes, message: Snapshot, sender: NodeId) -> None:
+    def arrived(self, data: bytes, message: InstallSnapshot, sender: NodeId) -> None:
         """Handle a complete snapshot."""
         mark, chunks = decode_snapshot(data)
         assert mark == message.mark and self.consensus is not None
@@ -183,7 +192,7 @@ class Member:
         return self.host.is_running(self.boot) and not self.failed
 
     def is_leader(self) -> bool:
-        return self.raft is not None and self.raft.role is Role.LEADER and self.is_alive()
+        return self.raft is not None and self.raft.role is ElectionRole.LEADER and self.is_alive()
 
     @property
     def leader(self) -> NodeId | None:
@@ -212,7 +221,7 @@ class Member:
 
     # What the checker sees.
 
-    def taken(self, raft: Raft, effects: Effects) -> None:
+    def taken(self, raft: Raft, effects: RaftEffects) -> None:
         """Look at the effects of a turn before they are carried out."""
         for note in effects.notes:
             self.host.note("raft", note)
@@ -225,18 +234,18 @@ class Member:
     def compacted(self, mark: SnapshotMark) -> None:
         self._checker.compacted(self.host, mark)
 
-    def applied(self, entry: Entry, done: Done) -> None:
+    def applied(self, entry: RaftEntry, done: ApplyResult) -> None:
         self._checker.applied(self.host, self.machines, entry, done)
 
     def restored(self) -> None:
         if self.raft is not None:  # Else reported at the end of `_open`.
             self._checker.restored(self.host, self.machines)
 
-    def _watched(self, wal: Wal) -> Wal:
+    def _watched(self, wal: WriteAheadLog) -> WriteAheadLog:
         """Let the log tell the checker which batches are durable."""
         write = wal.write
 
-        async def watched(batches: Sequence[Persist]) -> None:
+        async def watched(batches: Sequence[PersistBatch]) -> None:
             await write(batches)
             for batch in batches:
                 self._checker.durable(self.host, batch)
@@ -250,7 +259,7 @@ class Member:
         self.host.trigger("sent")
         return self.host.send(node, RAFT + body)
 
-    async def _send_snapshot(self, node: NodeId, message: Snapshot) -> bool:
+    async def _send_snapshot(self, node: NodeId, message: InstallSnapshot) -> bool:
         """Send the data of a snapshot, then the message; return whether they arrived."""
         self.host.trigger("sent")
         try:
@@ -285,7 +294,7 @@ class HeapConsensus(RaftDriver):
 
     member: Member
 
-    async def submit(self, command: Command, deadline: float) -> bytes:
+    async def submit(self, command: LogCommand, deadline: float) -> bytes:
         key, done = (command.session, command.sequence), Parked()
         pending = self.requests.commands[key] = PendingCommand(encode(command), done.resume)
         self._clock.call_at(deadline, done.resume)
@@ -318,7 +327,7 @@ class HeapConsensus(RaftDriver):
             self._is_writing = True
             self._nursery.start_soon(self._write)
 
-    def _perform(self, effects: Effects) -> None:
+    def _perform(self, effects: RaftEffects) -> None:
         self.member.taken(self.raft, effects)
         super()._perform(effects)
 
@@ -331,14 +340,14 @@ class HeapConsensus(RaftDriver):
         self._is_writing = False
 
 
-class _WatchedMachines(Machines):
+class _WatchedMachines(CompositeMachine):
     """Machines whose member sees what they apply."""
 
-    def __init__(self, member: Member, machines: Sequence[Machine]) -> None:
+    def __init__(self, member: Member, machines: Sequence[StateMachine]) -> None:
         super().__init__(EPOCH, machines)
         self._member = member
 
-    def apply(self, entry: Entry) -> Done:
+    def apply(self, entry: RaftEntry) -> ApplyResult:
         done = super().apply(entry)
         self._member.applied(entry, done)
         return done

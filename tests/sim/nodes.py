@@ -19,8 +19,8 @@ from microos._node.node import Node
 from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos.errors import StorageError
-from microos.gossip.members import State
-from microos.raft.election import Role
+from microos.gossip.members import MemberState
+from microos.raft.election import ElectionRole
 from microos.ring.core import StoreCore
 from microos.ring.ring import Owner
 from microos.service._service import Service
@@ -171,7 +171,7 @@ class NodesSimulation(Layer):
             if raft is None:
                 self.sim.fail("liveness", "recovery", f"{machine.name} is not in the Raft group")
                 return
-            if raft.role is Role.LEADER:
+            if raft.role is ElectionRole.LEADER:
                 leaders.append(machine.name)
             applied.append(raft.applied)
         if len(leaders) != 1:
@@ -187,7 +187,7 @@ class NodesSimulation(Layer):
             assert machine.node is not None
             accounts = machine.node.auth.accounts.list()
             self._checker.auth.final(machine.name, [account.name for account in accounts])
-            alive = [m for m in machine.node.members() if m.state == State.ALIVE]
+            alive = [m for m in machine.node.members() if m.state == MemberState.ALIVE]
             if len(alive) != len(staying):
                 names = [m.name for m in alive]
                 self.sim.fail("liveness", "members", f"{machine.name} sees only {names} alive")
@@ -358,7 +358,7 @@ class NodesSimulation(Layer):
         found = []
         for machine in self.machines:
             raft = None if machine.node is None else raft_of(machine.node)
-            if raft is not None and raft.role is Role.LEADER and machine.running:
+            if raft is not None and raft.role is ElectionRole.LEADER and machine.running:
                 found.append((raft.term, machine.number))
         return max(found)[1] if found else None
 

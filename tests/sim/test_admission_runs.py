@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from microos.errors import MicroosError, UnavailableError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.settings import Settings
 from microos.testing._sim.process import SimulatedProcess
 from tests.sim.scenario import Cluster, run_cluster
@@ -111,7 +111,7 @@ def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None
                 return all(
                     sim.is_ready(number)
                     and names
-                    == {m.name for m in cluster[number].members() if m.state <= State.SUSPECT}
+                    == {m.name for m in cluster[number].members() if m.state <= MemberState.SUSPECT}
                     and names >= set(link_names(cluster, number))
                     for number in sim.present - out
                 )

@@ -24,9 +24,9 @@ from microos.event._machine import EventMachine
 from microos.event._record import EventRecord
 from microos.kv import _durable_machine as durable
 from microos.kv import _losses as losses
-from microos.raft.composite import Machines
-from microos.raft.entry import Command, Entry, Kind
-from microos.raft.sessions import Open, SystemCommand
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import EntryKind, LogCommand, RaftEntry
+from microos.raft.sessions import OpenSession, SystemCommand
 from microos.ring import epochs
 from microos.ring.placement import digest
 from microos.ring.ring import Member, Owner
@@ -50,8 +50,8 @@ COMMANDS: dict[int, Any] = {
 """The commands of each machine, by its number."""
 
 
-def new_machines() -> Machines:
-    return Machines(
+def new_machines() -> CompositeMachine:
+    return CompositeMachine(
         1,
         (
             LockMachine(),
@@ -68,7 +68,7 @@ def new_machines() -> Machines:
     )
 
 
-def generator(rng: random.Random, machines: Machines) -> Nonsense:
+def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
     def one_of(*values: Any) -> Callable[[], Any]:
         return lambda: rng.choice(values)
 
@@ -146,18 +146,18 @@ def test_no_command_stops_the_machines(seed: int) -> None:
         number, session = rng.choice([0, *range(1, 9), *range(1, 12)]), 0
         body = encode(nonsense.of(COMMANDS.get(number, int)))
         if len(machines.sessions()) < 3:
-            number, body = 0, encode(Open(10.0, NodeId("a"), BootId(index)))
+            number, body = 0, encode(OpenSession(10.0, NodeId("a"), BootId(index)))
         elif rng.random() < 0.95:
             session = rng.choice(list(machines.sessions()))
         sequence = rng.choice([index, index, index, nonsense.number()])
         answered = nonsense.number() if rng.random() < 0.01 else 0
-        command = encode(Command(number, session, sequence, answered, body))
+        command = encode(LogCommand(number, session, sequence, answered, body))
         data = command if rng.random() < 0.95 else rng.randbytes(9)
         time = rng.choice([0, machines.time, machines.time + 10**7, nonsense.number(0, 1 << 62)])
-        machines.apply(Entry(Term(1), Index(index), time, Kind.COMMAND, data))
+        machines.apply(RaftEntry(Term(1), Index(index), time, EntryKind.COMMAND, data))
         if index % 30 == 0:
             machines.check()
-            chunks = machines.freeze()
+            chunks = machines.snapshot()
             other = new_machines()
             other.restore(chunks)
             assert other.digest() == machines.digest()

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from microos._cluster.consensus.driver import RaftDriver
-from microos.raft.entry import Persist, Persisted
+from microos.raft.entry import BatchPersisted, PersistBatch
 from tests.sim import seed_runner
 from tests.sim.__main__ import main
 from tests.sim.cores import CoresSimulation
@@ -143,9 +143,9 @@ def break_durability(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let members report every batch as durable before it is written."""
     original = RaftDriver._persist
 
-    def report_early(self: RaftDriver, persist: Persist) -> None:
+    def report_early(self: RaftDriver, persist: PersistBatch) -> None:
         original(self, persist)
-        self.inbox.post(Persisted(persist.token))
+        self.inbox.post(BatchPersisted(persist.token))
 
     monkeypatch.setattr(RaftDriver, "_persist", report_early)
 

@@ -8,28 +8,28 @@ import msgspec
 
 from microos._base.types import Index, NodeId, RandomSource, Term
 from microos._storage.disk import Disk
-from microos._storage.files import Identity
-from microos._storage.recovery import Recovered
+from microos._storage.files import DirectoryIdentity
+from microos._storage.recovery import RecoveredLog
 from microos._storage.snapshot import drop_older, read_snapshot, write_snapshot
-from microos._storage.wal import Wal
+from microos._storage.wal import WriteAheadLog
 from microos.raft.entry import (
     Configuration,
-    Entry,
+    EntryKind,
     HardState,
-    Kind,
-    Persist,
+    PersistBatch,
+    PersistToken,
+    RaftEntry,
     SnapshotMark,
-    Token,
 )
 
 ME = NodeId("1" * 32)
 OTHER = NodeId("2" * 32)
-IDENTITY = Identity(node=ME, cluster=b"c" * 16, epoch=1)
+IDENTITY = DirectoryIdentity(node=ME, cluster=b"c" * 16, epoch=1)
 SEGMENT = 2048
 
 
-def entry(term: int, index: int, data: bytes = b"data") -> Entry:
-    return Entry(Term(term), Index(index), index * 1000, Kind.COMMAND, data)
+def entry(term: int, index: int, data: bytes = b"data") -> RaftEntry:
+    return RaftEntry(Term(term), Index(index), index * 1000, EntryKind.COMMAND, data)
 
 
 def mark_of(index: int, term: int) -> SnapshotMark:
@@ -37,23 +37,23 @@ def mark_of(index: int, term: int) -> SnapshotMark:
 
 
 def persist(
-    *entries: Entry,
+    *entries: RaftEntry,
     term: int | None = None,
     vote: str = "",
     commit: int = 0,
     snapshot: SnapshotMark | None = None,
-) -> Persist:
+) -> PersistBatch:
     hard_state = None
     if term is not None:
         hard_state = HardState(Term(term), NodeId(vote), Index(commit))
-    return Persist(Token(0, Term(term or 0)), entries, hard_state, snapshot)
+    return PersistBatch(PersistToken(0, Term(term or 0)), entries, hard_state, snapshot)
 
 
 class State(msgspec.Struct, frozen=True):
     """The state that the log must preserve."""
 
     hard_state: HardState = HardState()
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[RaftEntry, ...] = ()
     """Starts at `mark.index + 1`."""
     mark: SnapshotMark | None = None
 
@@ -67,7 +67,7 @@ class State(msgspec.Struct, frozen=True):
 
 
 class Write(msgspec.Struct, frozen=True):
-    batches: tuple[Persist, ...]
+    batches: tuple[PersistBatch, ...]
 
 
 class Compact(msgspec.Struct, frozen=True):
@@ -93,7 +93,7 @@ def state_after(state: State, step: Step) -> State:
     return state
 
 
-async def perform(wal: Wal, disk: Disk, step: Step) -> None:
+async def perform(wal: WriteAheadLog, disk: Disk, step: Step) -> None:
     """Perform `step` in the order that the driver uses: snapshot file first, then the log."""
     match step:
         case Write(batches):
@@ -131,7 +131,7 @@ def _step(random: RandomSource, state: State) -> Step:
         return Write(
             (persist(snapshot=mark, term=hard_state.term, vote=hard_state.vote, commit=index),)
         )
-    batches: list[Persist] = []
+    batches: list[PersistBatch] = []
     for _ in range(1 + random.randrange(3)):
         batch = _batch(random, state)
         batches.append(batch)
@@ -139,7 +139,7 @@ def _step(random: RandomSource, state: State) -> Step:
     return Write(tuple(batches))
 
 
-def _batch(random: RandomSource, state: State) -> Persist:
+def _batch(random: RandomSource, state: State) -> PersistBatch:
     current = state.hard_state
     choice = random.randrange(4)
     if choice == 0:
@@ -160,17 +160,17 @@ def _batch(random: RandomSource, state: State) -> Persist:
     return persist(*entries, term=term, vote=vote, commit=current.commit)
 
 
-async def opened(disk: Disk) -> tuple[Wal, Recovered]:
-    return await Wal.open(disk, IDENTITY, segment_bytes=SEGMENT)
+async def opened(disk: Disk) -> tuple[WriteAheadLog, RecoveredLog]:
+    return await WriteAheadLog.open(disk, IDENTITY, segment_bytes=SEGMENT)
 
 
-def state_of(loaded: Recovered) -> State:
+def state_of(loaded: RecoveredLog) -> State:
     covered = loaded.mark.index if loaded.mark else 0
     entries = tuple(e for e in loaded.entries if e.index > covered)
     return State(loaded.hard_state, entries, loaded.mark)
 
 
-async def assert_legal(disk: Disk, loaded: Recovered, legal: Sequence[State]) -> None:
+async def assert_legal(disk: Disk, loaded: RecoveredLog, legal: Sequence[State]) -> None:
     """Assert that the recovered state is one of `legal`. The commit index may be older."""
     result = state_of(loaded)
     alike = [s for s in legal if _without_commit(s) == _without_commit(result)]

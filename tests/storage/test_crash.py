@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from microos._storage.files import DamagedError
+from microos._storage.files import CorruptionError
 from microos._storage.memory import MemoryDisk
 from microos._storage.recovery import segment_name
 from tests.sim.nonsense import changed
@@ -124,7 +124,7 @@ async def test_changed_files_are_damaged_or_have_an_earlier_state(seed: int) -> 
     for _ in range(10):
         name = generator.choice(list(files))
         platter.restore({**files, name: changed(generator, files[name])})
-        with suppress(DamagedError):
+        with suppress(CorruptionError):
             await recovered(platter, states)
 
 

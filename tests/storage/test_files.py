@@ -10,8 +10,8 @@ import pytest
 from microos._base.codec import encode
 from microos._storage.files import (
     FORMAT,
-    DamagedError,
-    Identity,
+    CorruptionError,
+    DirectoryIdentity,
     is_quarantined,
     load_identity,
     quarantine,
@@ -47,7 +47,7 @@ async def test_any_changed_byte_is_detected() -> None:
 
     for offset in range(len(data)):
         corrupt(platter, "members", offset, data[offset] ^ 4)
-        with pytest.raises(DamagedError, match="members"):
+        with pytest.raises(CorruptionError, match="members"):
             await read_small(disk, "members")
         corrupt(platter, "members", offset, data[offset])
 
@@ -128,7 +128,7 @@ async def test_quarantines_are_numbered() -> None:
 
 
 async def test_quarantine_ends_only_with_a_new_identity() -> None:
-    new = Identity(node=OTHER)
+    new = DirectoryIdentity(node=OTHER)
     for operation_index in range(20):
         platter = MemoryDisk()
         platter.restore(LOGS)

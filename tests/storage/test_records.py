@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from microos._storage.memory import MemoryDisk
 from microos._storage.records import (
     HEADER_SIZE,
-    Record,
     RecordKind,
+    WalRecord,
     decode_header,
     encode_batch,
     encode_header,
@@ -25,11 +25,11 @@ HEADER = encode_header(IDENTITY, 7, 0x1234)
 SALT = salt_of(HEADER)
 SIZE = 8192
 
-records = st.builds(Record, st.sampled_from(RecordKind), st.binary(max_size=700), st.booleans())
+records = st.builds(WalRecord, st.sampled_from(RecordKind), st.binary(max_size=700), st.booleans())
 batches = st.lists(st.lists(records, min_size=1, max_size=3), max_size=4)
 
 
-def segment(of: list[list[Record]], size: int = SIZE) -> bytes:
+def segment(of: list[list[WalRecord]], size: int = SIZE) -> bytes:
     parts = [encode_batch(batch, i + 1, SALT) for i, batch in enumerate(of)]
     return (HEADER + b"".join(parts)).ljust(size, b"\0")
 
@@ -37,7 +37,7 @@ def segment(of: list[list[Record]], size: int = SIZE) -> bytes:
 @pytest.mark.prop
 @settings(max_examples=100, deadline=None)
 @given(batches)
-def test_batches_round_trip(written: list[list[Record]]) -> None:
+def test_batches_round_trip(written: list[list[WalRecord]]) -> None:
     contents = read_segment(segment(written), SALT)
 
     assert [list(batch.records) for batch in contents.batches] == written
@@ -49,7 +49,7 @@ def test_batches_round_trip(written: list[list[Record]]) -> None:
 @settings(max_examples=100, deadline=None)
 @given(batches, st.lists(records, min_size=1, max_size=3), st.integers(0, 2**32))
 def test_torn_batch_is_read_completely_or_not_at_all(
-    earlier: list[list[Record]], last: list[Record], seed: int
+    earlier: list[list[WalRecord]], last: list[WalRecord], seed: int
 ) -> None:
     whole = segment(earlier)
     start = len(segment(earlier, 0))
@@ -82,7 +82,7 @@ def torn_write(data: bytes, offset: int, written: bytes, seed: int) -> bytes:
     st.data(),
 )
 def test_changed_byte_is_reported_as_damage(
-    written: list[list[Record]], data: st.DataObject
+    written: list[list[WalRecord]], data: st.DataObject
 ) -> None:
     whole = bytearray(segment(written))
     offset = data.draw(st.integers(HEADER_SIZE, len(whole) - 1))
@@ -97,10 +97,12 @@ def test_changed_byte_is_reported_as_damage(
 
 def test_partly_zeroed_torn_end_is_not_damage() -> None:
     """Regression test: power was lost again while a torn end was being zeroed."""
-    earlier = [[Record(RecordKind.ENTRIES, b"x" * 100)]]
+    earlier = [[WalRecord(RecordKind.ENTRIES, b"x" * 100)]]
     start = len(segment(earlier, 0))
     torn = bytearray(segment(earlier))
-    torn[start : start + 20] = encode_batch([Record(RecordKind.ENTRIES, b"y" * 50)], 2, SALT)[:20]
+    torn[start : start + 20] = encode_batch([WalRecord(RecordKind.ENTRIES, b"y" * 50)], 2, SALT)[
+        :20
+    ]
 
     for cleared in range(16, 20):
         torn[start : start + cleared] = bytes(cleared)
@@ -110,10 +112,10 @@ def test_partly_zeroed_torn_end_is_not_damage() -> None:
 
 
 def test_a_value_that_looks_like_a_log_does_not_make_a_torn_end_damaged() -> None:
-    fake = encode_batch([Record(RecordKind.HARD_STATE, b"x")], 1000, SALT)
-    last = [Record(RecordKind.ENTRIES, fake * 50), Record(RecordKind.ENTRIES, fake * 50)]
+    fake = encode_batch([WalRecord(RecordKind.HARD_STATE, b"x")], 1000, SALT)
+    last = [WalRecord(RecordKind.ENTRIES, fake * 50), WalRecord(RecordKind.ENTRIES, fake * 50)]
     written = encode_batch(last, 2, SALT)
-    earlier = segment([[Record(RecordKind.ENTRIES, b"first")]], 0)
+    earlier = segment([[WalRecord(RecordKind.ENTRIES, b"first")]], 0)
 
     for lost in range(40, len(written) // 2, 200):
         contents = read_segment((earlier + written[:-lost]).ljust(SIZE, b"\0"), SALT)
@@ -121,7 +123,7 @@ def test_a_value_that_looks_like_a_log_does_not_make_a_torn_end_damaged() -> Non
 
 
 def test_zeroed_sector_before_a_later_batch_is_damage() -> None:
-    big = [Record(RecordKind.ENTRIES, b"x" * 1200)]
+    big = [WalRecord(RecordKind.ENTRIES, b"x" * 1200)]
     start = len(segment([big], 0))
     data = bytearray(segment([big, big, big]))
     sector = start // 512 * 512 + 512
@@ -134,7 +136,7 @@ def test_zeroed_sector_before_a_later_batch_is_damage() -> None:
 
 def test_records_of_another_segment_are_ignored() -> None:
     other = encode_header(IDENTITY, 8, 0)
-    data = HEADER + encode_batch([Record(1, b"x")], 1, salt_of(other))
+    data = HEADER + encode_batch([WalRecord(1, b"x")], 1, salt_of(other))
 
     assert read_segment(data, SALT).batches == ()
 

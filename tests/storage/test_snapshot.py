@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos._storage.files import DamagedError
+from microos._storage.files import CorruptionError
 from microos._storage.memory import MemoryDisk
 from microos._storage.snapshot import (
     decode_snapshot,
@@ -40,7 +40,7 @@ def test_a_snapshot_of_another_format_is_rejected(monkeypatch: pytest.MonkeyPatc
         patch.setattr("microos._storage.snapshot.VERSION", 1)
         data = encode_snapshot(MARK, [b"state"])
 
-    with pytest.raises(DamagedError, match="has format 1, but this version") as caught:
+    with pytest.raises(CorruptionError, match="has format 1, but this version") as caught:
         decode_snapshot(data)
     assert caught.value.reason == "foreign"
 
@@ -51,7 +51,7 @@ def test_any_changed_byte_is_detected() -> None:
     for offset in range(len(good)):
         bad = bytearray(good)
         bad[offset] ^= 1 << offset % 8
-        with pytest.raises(DamagedError):
+        with pytest.raises(CorruptionError):
             decode_snapshot(bytes(bad))
 
 
@@ -59,16 +59,16 @@ def test_any_other_length_is_detected() -> None:
     good = encode_snapshot(MARK, CHUNKS)
 
     for size in range(len(good)):
-        with pytest.raises(DamagedError):
+        with pytest.raises(CorruptionError):
             decode_snapshot(good[:size])
-    with pytest.raises(DamagedError):
+    with pytest.raises(CorruptionError):
         decode_snapshot(good + good[-32:])
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_are_rejected(data: bytes) -> None:
-    with pytest.raises(DamagedError):
+    with pytest.raises(CorruptionError):
         decode_snapshot(data)
 
 
@@ -104,7 +104,7 @@ async def test_missing_snapshot_is_damage() -> None:
     disk = MemoryDisk().attach()
     await write_snapshot(disk, MARK, CHUNKS)
 
-    with pytest.raises(DamagedError, match="found none"):
+    with pytest.raises(CorruptionError, match="found none"):
         await read_snapshot(disk, mark_of(10, 3))
 
 
@@ -113,7 +113,7 @@ async def test_snapshot_with_another_mark_is_damage() -> None:
     name = await write_snapshot(disk, MARK, CHUNKS)
     await disk.rename(name, snapshot_name(mark_of(10, 3)))
 
-    with pytest.raises(DamagedError, match="mark"):
+    with pytest.raises(CorruptionError, match="mark"):
         await read_snapshot(disk, mark_of(10, 3))
 
 

@@ -12,11 +12,11 @@ import trio
 import trio.testing
 
 from microos._base.types import Index, NodeId, Term
-from microos._storage.files import DamagedError, quarantine, save_identity
+from microos._storage.files import CorruptionError, quarantine, save_identity
 from microos._storage.memory import MemoryDisk
-from microos._storage.recovery import Recovered, segment_name
+from microos._storage.recovery import RecoveredLog, segment_name
 from microos._storage.snapshot import write_snapshot
-from microos._storage.wal import Wal
+from microos._storage.wal import WriteAheadLog
 from microos.errors import StorageError
 from microos.raft.entry import HardState
 from tests.sim.disk_faults import corrupt
@@ -149,7 +149,7 @@ async def test_compaction_limits_the_number_of_segments() -> None:
     assert loaded.entries[-1].index == 399
 
 
-async def reopened(platter: MemoryDisk) -> tuple[Wal, Recovered]:
+async def reopened(platter: MemoryDisk) -> tuple[WriteAheadLog, RecoveredLog]:
     platter.before = None
     platter.kill()
     return await opened(platter.attach())
@@ -197,7 +197,7 @@ async def test_commit_index_beyond_the_log_is_reduced() -> None:
 # A full disk.
 
 
-async def fill_disk(platter: MemoryDisk, wal: Wal) -> State:
+async def fill_disk(platter: MemoryDisk, wal: WriteAheadLog) -> State:
     """Fill the disk and the current segment; return the acknowledged state."""
     platter.full = True
     state = State()
@@ -441,7 +441,7 @@ async def test_corrupted_byte_is_detected_or_harmless() -> None:
             corrupt(platter, name, offset, data[offset] ^ 1 << generator.randrange(8))
             try:
                 _, found = await opened(platter.attach())
-            except DamagedError:
+            except CorruptionError:
                 damaged += 1
                 assert platter.durable()[name][:offset] == data[:offset]
             else:
@@ -464,7 +464,7 @@ async def test_zeroed_sector_before_the_last_batch_is_damage() -> None:
     name = segment_name(1)
     files[name] = files[name][:512] + bytes(512) + files[name][1024:]
 
-    with pytest.raises(DamagedError, match=r"wal-0{15}1.wal at \d+"):
+    with pytest.raises(CorruptionError, match=r"wal-0{15}1.wal at \d+"):
         await opened(copy_of(files).attach())
 
 
@@ -479,7 +479,7 @@ async def test_missing_segment_is_damage(missing: int, message: str | None) -> N
         # The next segment shows that one is missing.
         message = "a segment"
         assert segment_name(4) in files
-    with pytest.raises(DamagedError, match=message):
+    with pytest.raises(CorruptionError, match=message):
         await opened(copy_of(files).attach())
 
 
@@ -493,7 +493,7 @@ async def test_segment_from_another_copy_is_damage() -> None:
         copies.append(platter.durable())
     name = segment_name(2)
 
-    with pytest.raises(DamagedError, match="seal before it"):
+    with pytest.raises(CorruptionError, match="seal before it"):
         await opened(copy_of({**copies[0], name: copies[1][name]}).attach())
 
 
@@ -502,7 +502,7 @@ async def test_missing_log_next_to_a_snapshot_is_damage() -> None:
     await write_snapshot(platter.attach(), mark_of(5, 1), [])
     platter.kill()
 
-    with pytest.raises(DamagedError, match="has snapshots but no log"):
+    with pytest.raises(CorruptionError, match="has snapshots but no log"):
         await opened(platter.attach())
 
 
@@ -534,7 +534,7 @@ async def test_log_of_another_node_is_rejected(changed: dict[str, object]) -> No
     await opened(disk)
 
     with pytest.raises(StorageError, match="expected the log of node") as caught:
-        await Wal.open(disk, msgspec.structs.replace(IDENTITY, **changed))
+        await WriteAheadLog.open(disk, msgspec.structs.replace(IDENTITY, **changed))
 
     assert caught.value.reason == "foreign"
 
@@ -543,7 +543,7 @@ async def test_segment_with_an_invalid_name_is_damage() -> None:
     platter = MemoryDisk()
     await opened(platter.attach())
 
-    with pytest.raises(DamagedError):
+    with pytest.raises(CorruptionError):
         await opened(copy_of({**platter.durable(), "wal-x.wal": b"?"}).attach())
 
 
@@ -553,10 +553,10 @@ async def test_quarantined_log_needs_a_new_identity() -> None:
     disk = platter.attach()
 
     assert await quarantine(disk) == 1
-    with pytest.raises(DamagedError, match="quarantined"):
+    with pytest.raises(CorruptionError, match="quarantined"):
         await opened(disk)
     await save_identity(disk, msgspec.structs.replace(IDENTITY, node=OTHER))
-    _, loaded = await Wal.open(disk, msgspec.structs.replace(IDENTITY, node=OTHER))
+    _, loaded = await WriteAheadLog.open(disk, msgspec.structs.replace(IDENTITY, node=OTHER))
 
     assert state_of(loaded) == State()
     assert f"quarantine-1-{segment_name(1)}" in await disk.names()

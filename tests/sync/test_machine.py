@@ -10,8 +10,8 @@ import pytest
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import FencingToken, Index, SessionId, Term, pack_position
-from microos.raft.entry import Stamp
-from microos.raft.machine import Refused
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandRejected
 from microos.sync._machine import LockMachine
 from microos.sync._messages import (
     AcquireCancelled,
@@ -40,11 +40,11 @@ class Log:
         self.index = 0
         self.events: list[object] = []
 
-    def step(self) -> Stamp:
+    def step(self) -> CommandStamp:
         self.index += 1
-        return Stamp(1, Index(self.index), Term(1), 0)
+        return CommandStamp(1, Index(self.index), Term(1), 0)
 
-    def do(self, session: SessionId, command: Command) -> Result | Refused:
+    def do(self, session: SessionId, command: Command) -> Result | CommandRejected:
         outcome = self.machine.apply(session, encode(command), self.step())
         self.events += outcome.events
         self.machine.check()
@@ -52,7 +52,7 @@ class Log:
 
     def acquire(
         self, session: SessionId, *, owner: int = 1, wait: bool = True, limit: int = 1
-    ) -> Result | Refused:
+    ) -> Result | CommandRejected:
         return self.do(session, AcquireLock("", "x", owner, wait, limit))
 
     def token(self, session: SessionId) -> FencingToken:
@@ -104,11 +104,11 @@ def test_a_repeated_request_changes_nothing() -> None:
     first = log.acquire(A)
     log.acquire(B)
     log.acquire(C)
-    before = log.machine.freeze()
+    before = log.machine.snapshot()
 
     assert log.acquire(A) == first
     assert log.acquire(C) == LockQueued(2)
-    assert log.machine.freeze() == before
+    assert log.machine.snapshot() == before
 
 
 def test_two_owners_of_one_session_exclude_each_other() -> None:
@@ -199,7 +199,7 @@ def test_invalid_and_excessive_requests_are_refused(monkeypatch: pytest.MonkeyPa
         log.acquire(C),
     ]
 
-    refusals = [answer for answer in answers if isinstance(answer, Refused)]
+    refusals = [answer for answer in answers if isinstance(answer, CommandRejected)]
     assert [refusal.reason for refusal in refusals] == [
         "bad_request",
         "size",
@@ -306,10 +306,10 @@ def test_locks_agree_with_a_simple_model_and_tokens_increase(seed: int) -> None:
     log, model, random = Log(), Model(), Random(seed)
     for _ in range(1000):
         if random.random() < 0.02:  # Continue on a machine that was restored from a snapshot.
-            frozen = log.machine.freeze()
+            frozen = log.machine.snapshot()
             log.machine = LockMachine()
             log.machine.restore(frozen)
-            assert log.machine.freeze() == frozen
+            assert log.machine.snapshot() == frozen
         sessions = random.sample([A, B, C, D], 2)
         if random.random() < 0.05:
             log.end(*sessions)

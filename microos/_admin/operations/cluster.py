@@ -76,14 +76,14 @@ async def members(node: Node, *, all: bool = False, caller: Caller) -> list[Memb
         microos members --json
     """
     from microos._cluster.membership.health import health_of
-    from microos.gossip.members import State, listed_members
+    from microos.gossip.members import MemberState, listed_members
 
     known, now, wall = node.members(), caller.clock.now(), caller.clock.wall()
     heartbeats = node.discovery.heartbeats(limit=len(known))
     heard = {each.node: round(max(0.0, wall - each.time), 3) for each in heartbeats}
     rows = []
     for member in known if all else listed_members(known):
-        health, is_alive = health_of(member), member.state <= State.SUSPECT
+        health, is_alive = health_of(member), member.state <= MemberState.SUSPECT
         row = project(
             MemberStatus,
             member,

@@ -52,13 +52,13 @@ from microos._cluster.membership.seeds import is_literal
 from microos._cluster.reencryption import Reencryption
 from microos._cluster.transport import NodeTransport
 from microos._net.handshake import (
-    Admit,
+    AdmissionRequest,
     Bye,
-    Connection,
+    HandshakeConnection,
     LinkMessage,
-    Registered,
+    RegisteredMember,
 )
-from microos._net.tls_stream import Sealer
+from microos._net.tls_stream import TlsSessionFactory
 from microos._security.access import AuditContext, Authorizer
 from microos._security.join_token import SECRET_SIZE, JoinToken
 from microos._security.keyring import key_id
@@ -71,7 +71,7 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 
 KEY_LIFETIME = 24 * 3600.0
 """The traffic key is replaced after this time [s]."""
@@ -120,8 +120,8 @@ class Admission:
         self._directory = directory
         self._log = log
         self._reencryption = reencryption
-        self._me = Registered(local.node_id, local.name, keys.own_key.public, local.address)
-        self._sealer: Sealer | None = None
+        self._me = RegisteredMember(local.node_id, local.name, keys.own_key.public, local.address)
+        self._sealer: TlsSessionFactory | None = None
         self._excluded: dict[NodeId, None] = {}
         """The revoked members that have been reported."""
         self._must_save = False
@@ -209,7 +209,7 @@ class Admission:
             ConflictError: There is no such member (`absent`).
             UnavailableError: Too few voters would remain.
         """
-        from microos._net.certificates import sealed_for
+        from microos._net.certificates import encrypt_for
 
         deadline = self._clock.now() + timeout
         while True:
@@ -227,7 +227,7 @@ class Admission:
             if with_secret:
                 secrets = (self._new_key(), *secrets)[:KEYS_MAX]
             copies = {
-                node: sealed_for(member.key, key, self._runtime.entropy(32))
+                node: encrypt_for(member.key, key, self._runtime.entropy(32))
                 for node, member in remaining.items()
             }
             number = self.registry.key_number + 1
@@ -257,7 +257,7 @@ class Admission:
 
     # Admission of others.
 
-    async def serve(self, connection: Connection) -> LinkMessage:
+    async def serve(self, connection: HandshakeConnection) -> LinkMessage:
         """Return the answer to a machine that lacks the keys of the cluster.
 
         Raises:
@@ -269,7 +269,7 @@ class Admission:
             )
         await connection.seal(self._sealer.accept(), self._clock)
         ask = await connection.message()
-        if not isinstance(ask, Admit) or ask.member.key[:32] != connection.certified_key:
+        if not isinstance(ask, AdmissionRequest) or ask.member.key[:32] != connection.certified_key:
             raise RemoteProtocolError("expected Admit with the key of its sender, found another")
         member = ask.member
         known = self.keys.members.get(member.node)
@@ -354,7 +354,7 @@ class Admission:
         return {
             member.node
             for member in members.all()
-            if member.state > State.SUSPECT
+            if member.state > MemberState.SUSPECT
             and member.since < limit
             and (member.node not in views or views[member.node].durable is False)
         }
@@ -388,10 +388,10 @@ class Admission:
 
     async def _register(self) -> None:
         """Register this node with its own key."""
-        from microos._net.certificates import sealed_for
+        from microos._net.certificates import encrypt_for
 
         me, key = self._me, self.keys.credentials.cluster.traffic
-        copy = sealed_for(me.key, key, self._runtime.entropy(32))
+        copy = encrypt_for(me.key, key, self._runtime.entropy(32))
         await self._log.execute(
             MemberRegistry, RegisterFirstMember(self._about(), me, copy), timeout=COMMIT_TIMEOUT
         )
@@ -409,7 +409,7 @@ class Admission:
                     address,
                     self._label,
                     self.keys.credentials.private,
-                    Admit(self._me),
+                    AdmissionRequest(self._me),
                     trusted,
                     POLL_INTERVAL / 2,
                 )

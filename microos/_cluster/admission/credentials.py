@@ -18,15 +18,15 @@ from microos._base.hashing import label_hash
 from microos._base.types import Address, NodeId, parse_address
 from microos._cluster.runtime import Runtime
 from microos._net.handshake import (
-    Admit,
-    Admitted,
+    AdmissionRequest,
+    AdmissionResponse,
     Bye,
-    Connection,
+    HandshakeConnection,
     LinkMessage,
-    Registered,
+    RegisteredMember,
     link_frame,
 )
-from microos._net.tls_stream import Sealer
+from microos._net.tls_stream import TlsSessionFactory
 from microos._net.wire import FLAG_ADMISSION, pack_preface
 from microos._security.join_token import parse_token
 from microos._security.keyring import Keyring, key_id, parse_keys
@@ -58,7 +58,7 @@ class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
 
     private: bytes
     """Of its `MemberKey`."""
-    cluster: Admitted = Admitted((bytes(32),), 0, bytes(32), 0, ())
+    cluster: AdmissionResponse = AdmissionResponse((bytes(32),), 0, bytes(32), 0, ())
     """The keys of the cluster. Number 0: the node was not admitted yet."""
 
 
@@ -109,10 +109,10 @@ async def obtain_credentials(
 
     # Before the request: without an answer, it is repeated with the same key.
     await write_small(runtime.disk, FILE, encode(saved))
-    me = Registered(node, name, MemberKey(saved.private).public, address)
+    me = RegisteredMember(node, name, MemberKey(saved.private).public, address)
     if settings.join_token is None:
         secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
-        cluster = Admitted(secrets, 1, runtime.entropy(32), 0, (me,))
+        cluster = AdmissionResponse(secrets, 1, runtime.entropy(32), 0, (me,))
     else:
         token = parse_token(settings.join_token)
         runtime.observe("node", AdmissionRequested(token.address))
@@ -121,7 +121,7 @@ async def obtain_credentials(
             parse_address(token.address),
             settings.cluster,
             saved.private,
-            Admit(me, token.secret),
+            AdmissionRequest(me, token.secret),
             {token.key},
             JOIN_TIMEOUT,
         )
@@ -143,10 +143,10 @@ async def request_admission(
     address: Address,
     label: str,
     private: bytes,
-    ask: Admit,
+    ask: AdmissionRequest,
     trusted: Collection[bytes],
     timeout: float,
-) -> Admitted:
+) -> AdmissionResponse:
     """Return the keys of the cluster from the node at an address.
 
     Args:
@@ -161,7 +161,7 @@ async def request_admission(
     answer: LinkMessage | None = None
     try:
         with runtime.clock.timeout_at(runtime.clock.now() + timeout):
-            connection = Connection(await runtime.network.dial(address))
+            connection = HandshakeConnection(await runtime.network.dial(address))
             await connection.stream.send_all(pack_preface(label_hash(label), FLAG_ADMISSION))
             sealer = admission_tls(runtime, label, ask.member.node, private)
             await connection.seal(sealer.dial(), runtime.clock)
@@ -182,17 +182,19 @@ async def request_admission(
         if connection is not None:
             connection.stream.abort()
     match answer:
-        case Admitted(secrets) if len(set(map(key_id, secrets))) == len(secrets):
+        case AdmissionResponse(secrets) if len(set(map(key_id, secrets))) == len(secrets):
             return answer
         case Bye(reason) if reason in REJECTIONS:
             raise UnauthorizedError(f"{address}: {REJECTIONS[reason]}", reason=reason)
     raise UnavailableError(f"the node at {address} cannot admit this machine now; try again")
 
 
-def admission_tls(runtime: Runtime, label: str, node: NodeId, private: bytes) -> Sealer:
+def admission_tls(runtime: Runtime, label: str, node: NodeId, private: bytes) -> TlsSessionFactory:
     """Return TLS whose certificates prove only the key of their sender."""
-    from microos._net.tls import Tls  # Loads OpenSSL.
+    from microos._net.tls import TlsContext  # Loads OpenSSL.
 
     known = hashlib.sha256(b"microos admission 1" + label.encode()).digest()
     keyring = Keyring((known,), label)
-    return Tls(keyring, label=label, name="", node=node, entropy=runtime.entropy, private=private)
+    return TlsContext(
+        keyring, label=label, name="", node=node, entropy=runtime.entropy, private=private
+    )

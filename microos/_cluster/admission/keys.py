@@ -16,7 +16,7 @@ from microos._cluster.access_control import AccessControl
 from microos._cluster.admission.credentials import MemberCredentials
 from microos._cluster.admission.registry import MemberRegistry
 from microos._cluster.local_node import LocalNode
-from microos._net.handshake import Admitted, Hello, Registered
+from microos._net.handshake import AdmissionResponse, Hello, RegisteredMember
 from microos._security.access import AccessDenied as Denial
 from microos._security.keyring import DecryptionError, Keyring, key_id
 
@@ -67,7 +67,7 @@ class ClusterKeys:
         """Encrypts datagrams, and signs this node's certificate."""
         self.secrets = Keyring(credentials.cluster.secrets, label)
         """Encrypts stored values and backups."""
-        self.members: Mapping[NodeId, Registered]
+        self.members: Mapping[NodeId, RegisteredMember]
         """All members, including revoked ones."""
         self._learn_members()
         self.fault = ""
@@ -135,7 +135,7 @@ class ClusterKeys:
                 self._runtime.counters["admission.unreadable_key"] += 1
         self._learn_members()
 
-    def adopt(self, cluster: Admitted) -> None:
+    def adopt(self, cluster: AdmissionResponse) -> None:
         """Adopt the keys and the members that another member has sent."""
         self._replace_key(cluster)
         self._learn_members()
@@ -149,7 +149,7 @@ class ClusterKeys:
             self.credentials = msgspec.structs.replace(self.credentials, cluster=told)
         self.members = {member.node: member for member in told.members}
 
-    def _replace_key(self, cluster: Admitted) -> None:
+    def _replace_key(self, cluster: AdmissionResponse) -> None:
         """Use another traffic key soon, and forget the previous one a little later."""
         old, new = self.credentials.cluster.traffic, cluster.traffic
         if cluster.secrets != self.credentials.cluster.secrets:

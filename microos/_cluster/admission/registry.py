@@ -21,12 +21,12 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import NodeId, SessionId, pack_position
-from microos._net.handshake import Registered, is_sound
+from microos._net.handshake import RegisteredMember, is_valid_hello
 from microos._security.access import AuditContext
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
-from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome, TypedMachine
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandOutcome, TypedMachine
 
 NUMBER = 7
 
@@ -60,7 +60,7 @@ class RegisterFirstMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Register the first member."""
 
     about: AuditContext
-    member: Registered
+    member: RegisteredMember
     sealed: bytes
     """The traffic key, sealed for this member."""
 
@@ -84,7 +84,7 @@ class RegisterMember(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
     about: AuditContext
     secret: Annotated[bytes, msgspec.Meta(max_length=64)]
-    member: Registered
+    member: RegisteredMember
 
 
 class RotateTrafficKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -120,7 +120,7 @@ class RegistryChanged(msgspec.Struct, frozen=True):
 
 
 class _RegistryState(msgspec.Struct, frozen=True, array_like=True):
-    members: tuple[Registered, ...] = ()
+    members: tuple[RegisteredMember, ...] = ()
     tokens: tuple[JoinTokenRecord, ...] = ()
     number: int = 0
     time: int = 0
@@ -137,7 +137,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
     name = "members"
 
     def __init__(self) -> None:
-        self.members: dict[NodeId, Registered] = {}
+        self.members: dict[NodeId, RegisteredMember] = {}
         """Those that were excluded remain, so that they are refused by name."""
         self.tokens: dict[bytes, JoinTokenRecord] = {}
         """By digest. Used and expired ones remain for a while, for the same reason."""
@@ -156,13 +156,13 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         self.audit = AuditTrail(limits.MEMBER_CHANGES)
         """The last created tokens, admitted and excluded machines, and replaced keys."""
 
-    def remaining(self, without: str = "") -> dict[NodeId, Registered]:
+    def remaining(self, without: str = "") -> dict[NodeId, RegisteredMember]:
         """Return the members that are not excluded, except `without` and its former ids."""
         excluded = self.members.get(NodeId(without))
         key = excluded.key if excluded is not None else b""
         return {n: m for n, m in self.members.items() if not m.revoked and m.key != key}
 
-    def apply(self, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
         outcome = super().apply(session, command, stamp)
         if not outcome.events:
             return outcome
@@ -171,7 +171,11 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         return msgspec.structs.replace(outcome, excluded=excluded)
 
     def execute(
-        self, command: RegistryCommand, session: SessionId, stamp: Stamp, events: list[object]
+        self,
+        command: RegistryCommand,
+        session: SessionId,
+        stamp: CommandStamp,
+        events: list[object],
     ) -> RegistryCommandApplied:
         """Apply one command. Cost: O(members) for `RotateTrafficKey`."""
         self.time, self._revision = stamp.time, pack_position(stamp.epoch, stamp.index)
@@ -230,10 +234,10 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         self.tokens[digest] = msgspec.structs.replace(token, uses=token.uses - 1)
         self._log(command.about, "admit machine", member.name, str(member.address))
 
-    def _add(self, member: Registered, about: AuditContext) -> None:
+    def _add(self, member: RegisteredMember, about: AuditContext) -> None:
         if member.node in self.members:
             raise _denial("identity", f"node {member.node} is registered with another key")
-        if not is_sound(member.address):
+        if not is_valid_hello(member.address):
             raise RejectedError("expected a valid address")
         member = msgspec.structs.replace(member, since=_unix_time(about), revoked=0)
         present = [*self.members.values(), member]

@@ -10,7 +10,7 @@ import trio
 from microos._base.codec import Decoder
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError
-from microos.gossip.members import Member, State, listed_members
+from microos.gossip.members import GossipMember, MemberState, listed_members
 
 
 async def call_all(
@@ -36,7 +36,7 @@ async def call_all(
     deadline = kernel.runtime.clock.now() + timeout
     answers: dict[str, Any] = {}
 
-    async def ask(member: Member) -> None:
+    async def ask(member: GossipMember) -> None:
         try:
             reply = await kernel.calls.attempt(member.node, endpoint, body, deadline)
             answers[member.name] = decode(reply.body)
@@ -46,10 +46,10 @@ async def call_all(
     members = [
         member
         for member in listed_members(kernel.members.all())
-        if member.state is not State.LEFT and (nodes is None or member.node in nodes)
+        if member.state is not MemberState.LEFT and (nodes is None or member.node in nodes)
     ]
     async with trio.open_nursery() as nursery:
         for member in members:
-            if member.state is not State.DEAD:
+            if member.state is not MemberState.DEAD:
                 nursery.start_soon(ask, member)
     return answers, tuple(sorted({member.name for member in members} - answers.keys()))

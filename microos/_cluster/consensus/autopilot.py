@@ -16,24 +16,24 @@ from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.consensus.driver import RaftDriver
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.raft.autopilot import (
-    MemberView,
-    ProgressView,
-    Transfer,
-    View,
+    AutopilotInput,
+    LeadershipTransfer,
+    MemberHealth,
+    ReplicationStatus,
     common_cluster_version,
-    due,
+    next_action,
 )
-from microos.raft.entry import Change, Command
+from microos.raft.entry import ConfigurationChange, LogCommand
 from microos.raft.sessions import RaiseClusterVersion
 from microos.settings import RaftSettings
 
-STATES: dict[State, Literal["alive", "suspect", "dead", "left"]] = {
-    State.ALIVE: "alive",
-    State.SUSPECT: "suspect",
-    State.DEAD: "dead",
-    State.LEFT: "left",
+STATES: dict[MemberState, Literal["alive", "suspect", "dead", "left"]] = {
+    MemberState.ALIVE: "alive",
+    MemberState.SUSPECT: "suspect",
+    MemberState.DEAD: "dead",
+    MemberState.LEFT: "left",
 }
 
 
@@ -45,7 +45,7 @@ class AutopilotDriver:
     settings: RaftSettings
     node: NodeId
     consensus: RaftDriver
-    members: Callable[[], dict[NodeId, MemberView]]
+    members: Callable[[], dict[NodeId, MemberHealth]]
 
     def __post_init__(self) -> None:
         self._notified = trio.Event()
@@ -72,26 +72,26 @@ class AutopilotDriver:
     def _propose_change(self) -> bool:
         """Propose the change that is due; return whether one is under way."""
         view = self._view()
-        change = due(view)
+        change = next_action(view)
         match change:
-            case Change():
+            case ConfigurationChange():
                 self.consensus.change(change)
-            case Transfer(to):
+            case LeadershipTransfer(to):
                 self.consensus.transfer(to)
             case None if not view.pending and view.own_term_committed:
                 level = common_cluster_version(view.configuration, view.members)
                 if level > self.consensus.level:
                     self.consensus.requests.propose_as_leader(
-                        Command(0, 0, 0, 0, encode(RaiseClusterVersion(level)))
+                        LogCommand(0, 0, 0, 0, encode(RaiseClusterVersion(level)))
                     )
         return view.pending or change is not None
 
-    def _view(self) -> View:
+    def _view(self) -> AutopilotInput:
         now, raft = self.clock.now(), self.consensus.raft
         configuration, leadership = raft.configuration, raft.leadership
         assert leadership is not None
         progress = {
-            node: ProgressView(
+            node: ReplicationStatus(
                 follower.match,
                 now - heard < self.settings.election_timeout_max,
                 heard,
@@ -109,7 +109,7 @@ class AutopilotDriver:
             self._healthy_since = None
         elif self._healthy_since is None:
             self._healthy_since = now
-        return View(
+        return AutopilotInput(
             now=now,
             me=self.node,
             configuration=configuration,

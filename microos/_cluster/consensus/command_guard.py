@@ -7,10 +7,10 @@ from collections.abc import Callable
 from microos._base.types import NodeId, SessionId
 from microos._cluster.runtime import Runtime
 from microos.errors import RejectedError, RemoteProtocolError
-from microos.raft.composite import Machines
-from microos.raft.entry import Command, decode_command
-from microos.raft.messages import Propose
-from microos.raft.sessions import Close, Open, decode_system_command, is_reserved
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import LogCommand, decode_command
+from microos.raft.messages import ProposeRequest
+from microos.raft.sessions import CloseSession, OpenSession, decode_system_command, is_reserved
 
 
 class CommandGuard:
@@ -26,7 +26,7 @@ class CommandGuard:
     def __init__(
         self,
         runtime: Runtime,
-        machines: Machines,
+        machines: CompositeMachine,
         on_foreign: Callable[[NodeId], None] | None = None,
         lacks_log: Callable[[NodeId], bool] = lambda node_id: False,
     ) -> None:
@@ -35,7 +35,7 @@ class CommandGuard:
         self._on_foreign = on_foreign
         self._lacks_log = lacks_log
 
-    def filter_proposal(self, message: Propose, sender: NodeId) -> Propose:
+    def filter_proposal(self, message: ProposeRequest, sender: NodeId) -> ProposeRequest:
         """Return a member's proposal without the commands of other members' sessions.
 
         Raises:
@@ -49,9 +49,9 @@ class CommandGuard:
         if len(own) < len(message.data):
             self._counters["raft.foreign_sessions"] += len(message.data) - len(own)
             self._on_foreign(sender)
-        return Propose(message.term, own)
+        return ProposeRequest(message.term, own)
 
-    def decode_forwarded(self, data: bytes, sender: NodeId) -> Command:
+    def decode_forwarded(self, data: bytes, sender: NodeId) -> LogCommand:
         """Decode a command that this node is asked to submit for another one.
 
         Raises:
@@ -77,9 +77,9 @@ class CommandGuard:
         sessions, owners = [SessionId(command.session)], []
         if not command.machine:
             match decode_system_command(command.body):
-                case Open(node=node):
+                case OpenSession(node=node):
                     owners.append(node)
-                case Close(session):
+                case CloseSession(session):
                     sessions.append(session)
         known = self._machines.sessions()
         owners += [known[session].node for session in sessions if session in known]

@@ -42,25 +42,25 @@ from microos.errors import (
     StorageError,
     UnavailableError,
 )
-from microos.raft.composite import Machines
+from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
-from microos.raft.effects import Effects
+from microos.raft.effects import RaftEffects
 from microos.raft.entry import (
-    Applied,
-    Change,
+    BatchPersisted,
     Configuration,
-    Entry,
-    Persist,
-    Persisted,
+    ConfigurationChange,
+    EntriesApplied,
+    PeerUnreachable,
+    PersistBatch,
+    RaftEntry,
     SnapshotMark,
     SnapshotSent,
-    Unreachable,
 )
-from microos.raft.log import size_of
+from microos.raft.log import entry_size
 from microos.raft.messages import (
-    Append,
+    AppendRequest,
+    InstallSnapshot,
     Message,
-    Snapshot,
     pack_for_epoch,
 )
 from microos.raft.notes import BecameLeader, LeaderChanged, Note
@@ -95,12 +95,12 @@ class RaftDriver:
         runtime: Runtime,
         settings: RaftSettings,
         raft: Raft,
-        machines: Machines,
+        machines: CompositeMachine,
         storage: RaftStorage,
         guard: CommandGuard,
         *,
         send: Callable[[NodeId, Channel, bytes], bool],
-        send_snapshot: Callable[[NodeId, Snapshot], Awaitable[bool]],
+        send_snapshot: Callable[[NodeId, InstallSnapshot], Awaitable[bool]],
         on_event: Callable[[int, object], None],
         on_note: Callable[[Note], None],
         why_undecided: Callable[[NodeId | None, Configuration], str],
@@ -121,7 +121,7 @@ class RaftDriver:
 
         self._last_sent: tuple[Message | None, bytes] = None, b""
         """The most recently sent message, and its frame."""
-        self._announcements: dict[NodeId, Append] = {}
+        self._announcements: dict[NodeId, AppendRequest] = {}
         """For each follower, an append without entries that only carries the commit index."""
         self._has_answered = False
         """Whether local callers have just received results, and may send their next commands."""
@@ -172,7 +172,7 @@ class RaftDriver:
             self.raft.forget_leader(self._clock.now())
             self._clock.call_at(self._clock.now() + 0.005 * rank, campaign)
 
-    def change(self, change: Change) -> object:
+    def change(self, change: ConfigurationChange) -> object:
         """Propose a change of the configuration; return Raft's answer."""
         outcome = self.raft.change(change, self._clock.now())
         self._want_turn()
@@ -292,11 +292,11 @@ class RaftDriver:
         """When the next turn is due on the node's clock, unless something arrives earlier."""
         return self.requests.next_retry(self.raft.deadline)
 
-    def _perform(self, effects: Effects) -> None:
+    def _perform(self, effects: RaftEffects) -> None:
         if effects.persist is not None:
             self._persist(effects.persist)
         for node, message in effects.messages:
-            if isinstance(message, Append):
+            if isinstance(message, AppendRequest):
                 # A probe has no commit index. It is sent now, because the leader needs the answer.
                 if effects.committed and message.commit and not message.entries:
                     self._announcements[node] = message
@@ -312,7 +312,7 @@ class RaftDriver:
                 self._report_progress()
             self._on_note(note)
 
-    def _persist(self, persist: Persist) -> None:
+    def _persist(self, persist: PersistBatch) -> None:
         if persist.snapshot is not None:
             chunks = self._arrived[persist.snapshot]
             self.storage.add_snapshot(persist.snapshot, chunks)
@@ -325,22 +325,22 @@ class RaftDriver:
         self.storage.unwritten.append(persist)
 
     def _dispatch(self, node: NodeId, message: Message) -> None:
-        if isinstance(message, Snapshot):
+        if isinstance(message, InstallSnapshot):
             self._nursery.start_soon(self._transfer, node, message)
             return
         if message != self._last_sent[0]:  # Followers often get equal messages.
             self._last_sent = message, pack_for_epoch(self._machines.epoch, encode(message))
         if not self._send(node, Channel.RAFT, self._last_sent[1]):
-            self.inbox.post(Unreachable(node))
+            self.inbox.post(PeerUnreachable(node))
 
-    async def _transfer(self, node: NodeId, message: Snapshot) -> None:
+    async def _transfer(self, node: NodeId, message: InstallSnapshot) -> None:
         ok = await self._send_snapshot(node, message)
         self.inbox.post(SnapshotSent(node, ok))
 
-    def _apply(self, entries: Sequence[Entry]) -> None:
+    def _apply(self, entries: Sequence[RaftEntry]) -> None:
         for entry in entries:
             done = self._machines.apply(entry)
-            self.storage.bytes_since_mark += size_of(entry)
+            self.storage.bytes_since_mark += entry_size(entry)
             pending = self.requests.commands.get((done.session, done.sequence))
             if pending is not None and done.result is not None:
                 pending.result = done.result
@@ -351,7 +351,7 @@ class RaftDriver:
             if self._machines.level > CLUSTER_VERSION:
                 self._check_level()
                 return
-        self.inbox.pass_on(Applied(entries[-1].index))
+        self.inbox.pass_on(EntriesApplied(entries[-1].index))
         self._report_progress()
         self.storage.snapshot_if_due()
 
@@ -377,7 +377,7 @@ class RaftDriver:
         batches = await self.storage.write_queued()
         self._is_awake = True
         for batch in batches:
-            self.inbox.pass_on(Persisted(batch.token))
+            self.inbox.pass_on(BatchPersisted(batch.token))
         self._is_awake = False
 
     def _end(self, error: Exception) -> None:

@@ -8,7 +8,7 @@ import msgspec
 
 from microos._base.codec import Decoder
 from microos._base.types import Index, NodeId
-from microos.raft.entry import Entry, SnapshotMark
+from microos.raft.entry import RaftEntry, SnapshotMark
 
 FEED = "microos.feed"
 """Endpoint of members: answers `FeedRequest` with a stream of `FeedSnapshotChunk` and `FeedEntries`."""
@@ -62,7 +62,7 @@ class FeedEntries(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     leader: NodeId
     """Empty if there is none."""
-    entries: tuple[Entry, ...]
+    entries: tuple[RaftEntry, ...]
 
 
 class CommitResponse(msgspec.Struct, frozen=True, array_like=True):

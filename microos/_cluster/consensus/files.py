@@ -22,15 +22,15 @@ from microos._base.types import Index, NodeId, Term
 from microos._cluster.notes import LogQuarantined
 from microos._cluster.runtime import Runtime
 from microos._storage.files import (
-    DamagedError,
-    Identity,
+    CorruptionError,
+    DirectoryIdentity,
     load_identity,
     quarantine,
     read_file,
     read_small,
     replace_file,
     save_identity,
-    storage_faults,
+    wrap_os_errors,
     write_small,
 )
 from microos._storage.snapshot import (
@@ -39,14 +39,14 @@ from microos._storage.snapshot import (
     read_snapshot,
     write_snapshot,
 )
-from microos._storage.wal import Wal, set_aside_older
+from microos._storage.wal import WriteAheadLog, set_aside_older
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberFile
-from microos.raft.bootstrap import Cluster
-from microos.raft.composite import Machines
-from microos.raft.entry import Configuration, HardState, Persist, SnapshotMark, Token
-from microos.raft.log import Log
-from microos.raft.machine import Machine
+from microos.raft.bootstrap import InitialCluster
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import Configuration, HardState, PersistBatch, PersistToken, SnapshotMark
+from microos.raft.log import RaftLog
+from microos.raft.machine import StateMachine
 
 CLUSTER_FILE = "cluster"
 """Small file with the cluster that this node belongs to."""
@@ -63,21 +63,21 @@ class OpenLog(msgspec.Struct):
 
     epoch: int
     """Of the cluster."""
-    wal: Wal
-    log: Log
+    wal: WriteAheadLog
+    log: RaftLog
     hard_state: HardState
     snapshot: tuple[bytes, ...]
     """State of the replicated machines at `log.mark`; empty without one, and after `replay`."""
 
 
-_decode_cluster: Decoder[Cluster] = Decoder(Cluster)
+_decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
 _decode_remembered: Decoder[MemberFile] = Decoder(MemberFile)
 
 
 class NodeFiles:
     """The files of one node."""
 
-    def __init__(self, runtime: Runtime, identity: Identity) -> None:
+    def __init__(self, runtime: Runtime, identity: DirectoryIdentity) -> None:
         self._runtime = runtime
         self._disk = runtime.disk
         self.identity = identity
@@ -111,7 +111,7 @@ class NodeFiles:
         try:
             data = await read_small(self._disk, "members")
             return None if data is None else _decode_remembered(data)
-        except (DamagedError, RemoteProtocolError):
+        except (CorruptionError, RemoteProtocolError):
             self._runtime.counters["members.file_unreadable"] += 1
             return None
 
@@ -121,12 +121,12 @@ class NodeFiles:
         if not identity.cluster:
             return None
         data = await read_small(self._disk, CLUSTER_FILE)
-        cluster = Cluster(id=identity.cluster, epoch=identity.epoch)
+        cluster = InitialCluster(id=identity.cluster, epoch=identity.epoch)
         if data is not None and (saved := _decode_cluster(data)).epoch == identity.epoch:
             cluster = saved  # Else `join` was interrupted before it saved the identity.
         try:
             return await self._open_log(cluster)
-        except DamagedError as error:
+        except CorruptionError as error:
             number = await quarantine(self._disk)
             self.identity = _new_identity(
                 self._runtime, identity.label, identity.cluster, identity.epoch
@@ -136,7 +136,7 @@ class NodeFiles:
             self._runtime.observe("node", LogQuarantined(number, str(error)))
             return await self._open_log(cluster)
 
-    async def join(self, cluster: Cluster) -> OpenLog:
+    async def join(self, cluster: InitialCluster) -> OpenLog:
         """Record the cluster that this node belongs to from now on, and begin its log."""
         # The cluster first: a crash after the identity is saved must not lose its voters.
         await write_small(self._disk, CLUSTER_FILE, encode(cluster))
@@ -147,7 +147,7 @@ class NodeFiles:
         return await self._open_log(cluster)
 
     async def begin_log(
-        self, cluster: Cluster, mark: SnapshotMark, state: Sequence[bytes]
+        self, cluster: InitialCluster, mark: SnapshotMark, state: Sequence[bytes]
     ) -> OpenLog:
         """Begin the log of a node that was an observer, with the state of a member.
 
@@ -158,9 +158,9 @@ class NodeFiles:
         vote = before.vote if before.term >= mark.term else NodeId("")
         hard_state = HardState(max(before.term, mark.term), vote, mark.index)
         await self._begin(log.wal, hard_state, mark, state)
-        return OpenLog(cluster.epoch, log.wal, Log((), mark), hard_state, tuple(state))
+        return OpenLog(cluster.epoch, log.wal, RaftLog((), mark), hard_state, tuple(state))
 
-    async def begin_epoch(self, epoch: int, machines: Machines) -> OpenLog:
+    async def begin_epoch(self, epoch: int, machines: CompositeMachine) -> OpenLog:
         """Begin a new epoch of the cluster, with this state and this node as the only voter.
 
         A crash leaves either the old epoch or the new one.
@@ -168,16 +168,16 @@ class NodeFiles:
         voters = (self.identity.node,)
         configuration = machines.configuration = Configuration(voters=voters)
         mark = SnapshotMark(machines.applied, Term(1), configuration, machines.time)
-        state = encode_snapshot(mark, machines.freeze())
-        with storage_faults(FIRST_STATE):
+        state = encode_snapshot(mark, machines.snapshot())
+        with wrap_os_errors(FIRST_STATE):
             await replace_file(self._disk, FIRST_STATE, [state])
-        return await self.join(Cluster(self.identity.cluster, epoch, voters))
+        return await self.join(InitialCluster(self.identity.cluster, epoch, voters))
 
-    async def _open_log(self, cluster: Cluster) -> OpenLog:
+    async def _open_log(self, cluster: InitialCluster) -> OpenLog:
         """Recover the log; one of the first voters begins it with a snapshot."""
         if cluster.epoch > 1:
             await set_aside_older(self._disk, self.identity)
-        wal, loaded = await Wal.open(self._disk, self.identity)
+        wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
         mark, hard_state = loaded.mark, loaded.hard_state
         snapshot: tuple[bytes, ...] = ()
         if mark is not None:
@@ -187,45 +187,45 @@ class NodeFiles:
             hard_state = HardState(Term(1), NodeId(""), mark.index)
             await self._begin(wal, hard_state, mark, snapshot)
             if cluster.epoch > 1:
-                with storage_faults(FIRST_STATE):
+                with wrap_os_errors(FIRST_STATE):
                     await self._disk.remove(FIRST_STATE)
-        return OpenLog(cluster.epoch, wal, Log(loaded.entries, mark), hard_state, snapshot)
+        return OpenLog(cluster.epoch, wal, RaftLog(loaded.entries, mark), hard_state, snapshot)
 
     async def _begin(
-        self, wal: Wal, hard_state: HardState, mark: SnapshotMark, state: Sequence[bytes]
+        self, wal: WriteAheadLog, hard_state: HardState, mark: SnapshotMark, state: Sequence[bytes]
     ) -> None:
         """Let a log begin with a state. Close it after an error, because the caller tries again."""
         try:
             await write_snapshot(self._disk, mark, state)
-            await wal.write([Persist(Token(0, Term(1)), (), hard_state, mark)])
+            await wal.write([PersistBatch(PersistToken(0, Term(1)), (), hard_state, mark)])
         except StorageError:
             await wal.close()
             raise
 
-    async def _first_state(self, cluster: Cluster) -> tuple[SnapshotMark, tuple[bytes, ...]]:
+    async def _first_state(self, cluster: InitialCluster) -> tuple[SnapshotMark, tuple[bytes, ...]]:
         """Return the state with which the log of a first voter begins."""
         if cluster.epoch > 1:
-            with storage_faults(FIRST_STATE):
+            with wrap_os_errors(FIRST_STATE):
                 data = await read_file(self._disk, FIRST_STATE)
             return decode_snapshot(data, FIRST_STATE)
         mark = cluster.mark()
-        machines = Machines(cluster.epoch, ())
+        machines = CompositeMachine(cluster.epoch, ())
         machines.begin(mark)
-        return mark, tuple(machines.freeze())
+        return mark, tuple(machines.snapshot())
 
 
-def _new_identity(runtime: Runtime, label: str, cluster: bytes, epoch: int) -> Identity:
+def _new_identity(runtime: Runtime, label: str, cluster: bytes, epoch: int) -> DirectoryIdentity:
     node = NodeId(runtime.entropy(16).hex())
-    return Identity(node=node, cluster=cluster, epoch=epoch, label=label)
+    return DirectoryIdentity(node=node, cluster=cluster, epoch=epoch, label=label)
 
 
-async def replay(log: OpenLog, machines: Sequence[Machine]) -> Machines:
+async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMachine:
     """Return the replicated machines with the snapshot and all committed entries applied.
 
     Call it before the node takes part: in a running node, a long replay delays heartbeats.
     Events of the machines are dropped, because they happened before the restart.
     """
-    state = Machines(log.epoch, machines)
+    state = CompositeMachine(log.epoch, machines)
     if log.snapshot:
         state.restore(log.snapshot)
         log.snapshot = ()  # It may be large, and the running node keeps `log`.

@@ -31,7 +31,7 @@ from microos._cluster.notes import DiskFull, DiskWritable
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import AccessDenied
 from microos.errors import NoQuorumError
-from microos.raft.composite import Machines
+from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
 from microos.raft.entry import Configuration
 from microos.raft.notes import BecameLeader, ConfigurationChanged, LeaderChanged, Note
@@ -60,7 +60,7 @@ class MemberGroup:
         self,
         parts: GroupParts,
         log: OpenLog,
-        machines: Machines,
+        machines: CompositeMachine,
         caught_up: trio.Event,
         sessions: SessionManager | None = None,
     ) -> None:
@@ -226,7 +226,7 @@ class MemberGroup:
         )
 
 
-def _restore_core(local: LocalNode, log: OpenLog, machines: Machines) -> Raft:
+def _restore_core(local: LocalNode, log: OpenLog, machines: CompositeMachine) -> Raft:
     now, settings = local.runtime.clock.now(), local.settings.raft
     return Raft(
         local.node_id,

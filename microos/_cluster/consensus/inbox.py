@@ -12,14 +12,14 @@ from microos._base.types import NodeId
 from microos._cluster.consensus.command_guard import CommandGuard
 from microos._cluster.consensus.storage import RaftStorage
 from microos._cluster.statistics import QueueStatistics
-from microos.raft.composite import Machines
+from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
 from microos.raft.effects import Event
 from microos.raft.messages import (
-    AppendAnswer,
-    HeartbeatAnswer,
-    Propose,
-    Snapshot,
+    AppendResponse,
+    HeartbeatResponse,
+    InstallSnapshot,
+    ProposeRequest,
     decode_message,
     unpack_epoch,
 )
@@ -34,7 +34,7 @@ class RaftInbox:
 
     _clock: Clock
     _raft: Raft
-    _machines: Machines
+    _machines: CompositeMachine
     _storage: RaftStorage
     _guard: CommandGuard
     _want_turn: Callable[[], None]
@@ -55,15 +55,15 @@ class RaftInbox:
         if epoch != self._machines.epoch:
             return
         message = decode_message(data)
-        if isinstance(message, Propose):
+        if isinstance(message, ProposeRequest):
             message = self._guard.filter_proposal(message, sender)
         if sender not in self._heard:
             group = self._machines.configuration.members()
             self._heard = {node: at for node, at in self._heard.items() if node in group}
         self._heard[sender] = self._clock.now()
-        if isinstance(message, Snapshot):
+        if isinstance(message, InstallSnapshot):
             return  # Accepted only with its data, by `Consensus.arrived`.
-        if isinstance(message, HeartbeatAnswer | AppendAnswer):
+        if isinstance(message, HeartbeatResponse | AppendResponse):
             self.pass_on(message, sender)
         else:
             self.post(message, sender)

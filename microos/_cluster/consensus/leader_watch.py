@@ -14,7 +14,7 @@ from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.tasks import NodeTasks
-from microos._net.links import Links
+from microos._net.links import LinkManager
 from microos._net.notes import LinkLost
 from microos.raft.configuration import voters as all_voters
 
@@ -28,7 +28,7 @@ class LeaderWatch:
 
     _local: LocalNode
     _tasks: NodeTasks
-    _links: Links
+    _links: LinkManager
     _members: MemberDirectory
     _log: ReplicatedLog
 

@@ -25,7 +25,7 @@ from microos._telemetry.durations import SpanDurations
 from microos.errors import NoQuorumError, UnavailableError
 from microos.raft.entry import Configuration
 from microos.raft.machine import TypedMachine
-from microos.raft.quorum import tolerated
+from microos.raft.quorum import failure_tolerance
 
 C = TypeVar("C")
 R = TypeVar("R")
@@ -266,7 +266,9 @@ class ReplicatedLog:
     def staying_voters_have_quorum(self) -> bool:
         """Return whether the log could still commit if every stopping member were gone."""
         staying = [member.node for member in self._members.staying()]
-        return bool(self.configuration.voters) and tolerated(self.configuration, staying) >= 0
+        return (
+            bool(self.configuration.voters) and failure_tolerance(self.configuration, staying) >= 0
+        )
 
     # Rolling upgrades.
 

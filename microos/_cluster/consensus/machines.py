@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from microos._cluster.telemetry import NodeTelemetry
-from microos.raft.machine import Machine
+from microos.raft.machine import StateMachine
 
 
 class MachineRegistry:
@@ -13,7 +13,7 @@ class MachineRegistry:
 
     def __init__(self, telemetry: NodeTelemetry) -> None:
         self._telemetry = telemetry
-        self.all: list[Machine] = []
+        self.all: list[StateMachine] = []
         self.members_only: dict[int, None] = {}
         """The numbers of the machines that clients and observers don't hold."""
         self.handlers: dict[int, Callable[[object], None]] = {}
@@ -22,7 +22,11 @@ class MachineRegistry:
         self._on_cluster_replaced: list[Callable[[], None]] = []
 
     def register(
-        self, machine: Machine, on_event: Callable[[object], None], *, members_only: bool = False
+        self,
+        machine: StateMachine,
+        on_event: Callable[[object], None],
+        *,
+        members_only: bool = False,
     ) -> None:
         """Add a replicated state machine.
 

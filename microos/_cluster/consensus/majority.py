@@ -9,18 +9,18 @@ most have returned without their data   ─▶ the majority is lost: `microos-no
 from collections.abc import Mapping, Sequence
 
 from microos._base.types import NodeId
-from microos.gossip.members import Member, SavedMember, State
-from microos.raft.autopilot import MemberView
+from microos.gossip.members import GossipMember, MemberState, SavedMember
+from microos.raft.autopilot import MemberHealth
 from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import Configuration
-from microos.raft.quorum import tolerated
+from microos.raft.quorum import failure_tolerance
 
 
 def explain_unavailability(
     leader: NodeId | None,
     configuration: Configuration,
-    members: Sequence[Member],
-    group: Mapping[NodeId, MemberView],
+    members: Sequence[GossipMember],
+    group: Mapping[NodeId, MemberHealth],
     former: Sequence[SavedMember],
 ) -> str:
     """Say in one sentence why the group has not answered, and what helps.
@@ -29,7 +29,7 @@ def explain_unavailability(
         group: The members, as the autopilot sees them.
         former: The members known before this node was started.
     """
-    known: dict[NodeId, Member | SavedMember] = {member.node: member for member in former}
+    known: dict[NodeId, GossipMember | SavedMember] = {member.node: member for member in former}
     known |= {member.node: member for member in members}
     if leader:
         return f"leader {known[leader].name if leader in known else leader} has not answered"
@@ -41,7 +41,7 @@ def explain_unavailability(
     voters = all_voters(configuration)
     alive = [node for node, view in group.items() if view.state in ("alive", "suspect")]
     able = [node for node in alive if group[node].writable]
-    if tolerated(configuration, able) >= 0:
+    if failure_tolerance(configuration, able) >= 0:
         return f"no majority of the {len(voters)} voters has answered yet"
 
     def listed(nodes: Sequence[NodeId]) -> str:
@@ -53,13 +53,13 @@ def explain_unavailability(
 
     missing = [node for node in voters if node not in able]
     # A process without its data is a new member with the old name.
-    names = {member.name for member in members if member.state is State.ALIVE}
+    names = {member.name for member in members if member.state is MemberState.ALIVE}
     replaced = [
         node
         for node in missing
         if node not in alive and node in known and known[node].name in names
     ]
-    if tolerated(configuration, set(voters) - set(replaced)) < 0:
+    if failure_tolerance(configuration, set(voters) - set(replaced)) < 0:
         return (
             f"the majority is lost: {len(replaced)} of {len(voters)} voters have returned without "
             f"their data: {listed(replaced)}. Stop this node and run `microos-node recover`"

@@ -59,8 +59,8 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.raft.composite import Machines
-from microos.raft.entry import Command
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import LogCommand
 from microos.raft.sessions import CLUSTER_VERSION
 
 RETRY = 0.1
@@ -124,7 +124,7 @@ class ClientGroup:
         """Id of the cluster that the state comes from."""
         self._belongs = False
         """This client refuses members of other clusters."""
-        self.machines = Machines(
+        self.machines = CompositeMachine(
             1, [m for m in registry.all if m.number not in registry.members_only]
         )
         self.leader: NodeId | None = None
@@ -271,7 +271,7 @@ class ClientGroup:
                     if message.is_last and message.mark is not None:
                         if not self._is_taken or message.mark.index < self.machines.applied:
                             raise RemoteProtocolError("expected no state that begins a log")
-                        Machines(1, self._registry.all).check_snapshot(message.mark, chunks)
+                        CompositeMachine(1, self._registry.all).check_snapshot(message.mark, chunks)
                         self._whole = message, chunks
                         return
                     if message.is_last:
@@ -340,10 +340,10 @@ class ClientGroup:
     def leads(self, term: Term | None = None) -> bool:
         return False
 
-    def propose_as_leader(self, command: Command) -> bool:
+    def propose_as_leader(self, command: LogCommand) -> bool:
         return False
 
-    async def submit(self, command: Command, deadline: float) -> bytes:
+    async def submit(self, command: LogCommand, deadline: float) -> bytes:
         """Commit one command through a member; return its result once it is applied here.
 
         It is repeated under the same (session, sequence), so it is applied once.

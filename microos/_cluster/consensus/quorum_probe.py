@@ -32,7 +32,7 @@ from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos.errors import MicroosError
 from microos.raft.configuration import voters
-from microos.raft.quorum import tolerated
+from microos.raft.quorum import failure_tolerance
 
 PING = "microos.ping"
 """Endpoint that returns a `QuorumPong`."""
@@ -140,7 +140,7 @@ class QuorumProbe:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(confirm)
             present = await self.ping(voters(configuration))
-            if configuration.voters and tolerated(configuration, present) >= 0:
+            if configuration.voters and failure_tolerance(configuration, present) >= 0:
                 is_confirmed = True
             else:
                 await self._clock.sleep_until(began + BARRIER_TIMEOUT)

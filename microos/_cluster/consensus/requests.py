@@ -20,11 +20,11 @@ from microos._base.types import Index, NodeId, SessionId, Term
 from microos._cluster.calls.capacity import WeightedSemaphore
 from microos._cluster.consensus.storage import RaftStorage
 from microos.errors import LimitError, NoQuorumError, OverloadedError, RejectedError, UncertainError
-from microos.raft.composite import Machines
+from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
-from microos.raft.effects import Dropped, Effects
-from microos.raft.election import Role
-from microos.raft.entry import Command, Configuration
+from microos.raft.effects import ProposalDropped, RaftEffects
+from microos.raft.election import ElectionRole
+from microos.raft.entry import Configuration, LogCommand
 from microos.settings import RaftSettings
 
 
@@ -59,7 +59,7 @@ class RaftRequests:
     _clock: Clock
     _settings: RaftSettings
     _raft: Raft
-    _machines: Machines
+    _machines: CompositeMachine
     _storage: RaftStorage
     _want_turn: Callable[[], None]
     _why_undecided: Callable[[NodeId | None, Configuration], str]
@@ -76,7 +76,7 @@ class RaftRequests:
 
     # What sessions use (`LogAccess`).
 
-    async def submit(self, command: Command, deadline: float) -> bytes:
+    async def submit(self, command: LogCommand, deadline: float) -> bytes:
         """Commit one command and return its result from this node's own machines.
 
         A lost command is sent again under the same (session, sequence), so it is applied once.
@@ -148,11 +148,11 @@ class RaftRequests:
             raise NoQuorumError(f"not confirmed by a majority: {self.reason()}")
         return read.index
 
-    def propose_as_leader(self, command: Command) -> bool:
+    def propose_as_leader(self, command: LogCommand) -> bool:
         """Append a command if this node leads; never forward it. Return whether it was appended."""
         proposal = self._raft.propose([encode(command)], self._clock.now(), leader_only=True)
         self._want_turn()
-        return not isinstance(proposal, Dropped)
+        return not isinstance(proposal, ProposalDropped)
 
     @property
     def leader(self) -> NodeId | None:
@@ -171,7 +171,7 @@ class RaftRequests:
 
     def leads(self, term: Term | None = None) -> bool:
         """Return whether this node leads, in `term` if one is given."""
-        return self._raft.role is Role.LEADER and term in (None, self._raft.term)
+        return self._raft.role is ElectionRole.LEADER and term in (None, self._raft.term)
 
     def reason(self) -> str:
         """Say in one sentence why nothing can be committed, or that it can."""
@@ -199,7 +199,7 @@ class RaftRequests:
         if not due:
             return
         outcome = self._raft.propose([p.data for p in due], now)
-        dropped = outcome.reason if isinstance(outcome, Dropped) else ""
+        dropped = outcome.reason if isinstance(outcome, ProposalDropped) else ""
         wait = self._raft.election_timeout * (0.125 if dropped else 1.0)
         for pending in due:
             pending.retry_at = now + wait
@@ -229,7 +229,7 @@ class RaftRequests:
                 if pending.result is not None:
                     pending.done()
 
-    def complete_reads(self, effects: Effects) -> None:
+    def complete_reads(self, effects: RaftEffects) -> None:
         """Record the read indexes of a turn, and wake the reads whose index has been applied."""
         for ready in effects.reads:
             read = self.reads.get(ready.context)

@@ -46,9 +46,9 @@ from microos._cluster.readiness import NodeReadiness
 from microos._cluster.shutdown.sequence import ShutdownSequence
 from microos._net.wire import Channel
 from microos.errors import MicroosError, StorageError
-from microos.raft.autopilot import holders
-from microos.raft.bootstrap import Cluster
-from microos.raft.composite import SYSTEM, Machines, Restored
+from microos.raft.autopilot import log_holders
+from microos.raft.bootstrap import InitialCluster
+from microos.raft.composite import SYSTEM, CompositeMachine, MachineRestored
 from microos.raft.configuration import voters as all_voters
 
 HAS_VACANCY = "microos.place"
@@ -67,7 +67,7 @@ _decode_bool: Decoder[bool] = Decoder(bool)
 
 G = TypeVar("G", bound=MemberGroup | ClientGroup | None)
 
-Replayed = tuple[OpenLog, Machines]
+Replayed = tuple[OpenLog, CompositeMachine]
 """A log, and the machines with all of its committed entries applied."""
 
 
@@ -138,7 +138,7 @@ class RaftRole:
 
     # With a log.
 
-    async def _hold_log(self, log: OpenLog, machines: Machines) -> Replayed | None:
+    async def _hold_log(self, log: OpenLog, machines: CompositeMachine) -> Replayed | None:
         """Take part in the Raft group of one cluster epoch.
 
         Return the log with which this node takes part again, in the next epoch or after a time as
@@ -174,7 +174,7 @@ class RaftRole:
         await group.consensus.end()
         return await self._open(open_next)
 
-    def _enter_group(self, log: OpenLog, machines: Machines) -> MemberGroup:
+    def _enter_group(self, log: OpenLog, machines: CompositeMachine) -> MemberGroup:
         identity, earlier = self._local.files.identity, self._log.group
         if earlier is None:
             self._telemetry.note("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
@@ -185,7 +185,7 @@ class RaftRole:
         if isinstance(earlier, ClientGroup):
             earlier.end()
         for machine in self._parts.machines.all:
-            self._parts.machines.dispatch(machine.number, Restored(machines.applied))
+            self._parts.machines.dispatch(machine.number, MachineRestored(machines.applied))
         self._log.joined.set()
         return group
 
@@ -214,7 +214,7 @@ class RaftRole:
         configuration = group.machines.configuration
         if call.caller in configuration.members():
             return encode(True)
-        replicas = holders(configuration, self._members.adverts.group())
+        replicas = log_holders(configuration, self._members.adverts.group())
         return encode(len(replicas) < self._local.settings.raft.copies)
 
     async def _submit_for_another(self, call: IncomingCall) -> bytes:
@@ -231,7 +231,7 @@ class RaftRole:
 
         async def begin_log(last: FeedSnapshotChunk, state: list[bytes]) -> bool:
             nonlocal log
-            mark, cluster = last.mark, Cluster(last.cluster, last.epoch)
+            mark, cluster = last.mark, InitialCluster(last.cluster, last.epoch)
             assert mark is not None
             try:
                 log = await self._local.files.begin_log(cluster, mark, state)
@@ -253,7 +253,7 @@ class RaftRole:
         for machine in registry.all:
             if machine.number in registry.members_only:
                 machine.restore(b"")  # Frees the memory.
-                registry.dispatch(machine.number, Restored(Index(0)))
+                registry.dispatch(machine.number, MachineRestored(Index(0)))
         await self._follow(group)
         return None if log is None else await self.replay(log)
 

@@ -18,9 +18,15 @@ from microos._base.codec import encode
 from microos._base.types import Index, NodeId, SessionId, Term
 from microos._cluster.runtime import Runtime
 from microos.errors import NoQuorumError
-from microos.raft.composite import Machines
-from microos.raft.entry import Command
-from microos.raft.sessions import Checkpoint, Expire, SessionChanged, SessionEnded, SessionOpened
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import LogCommand
+from microos.raft.sessions import (
+    CheckpointSession,
+    ExpireSessions,
+    SessionChanged,
+    SessionEnded,
+    SessionOpened,
+)
 from microos.settings import RaftSettings
 
 
@@ -35,9 +41,9 @@ class LogAccess(Protocol):
     def waiting_reads(self) -> int: ...
     def leads(self, term: Term | None = None) -> bool: ...
     def reason(self) -> str: ...
-    async def submit(self, command: Command, deadline: float) -> bytes: ...
+    async def submit(self, command: LogCommand, deadline: float) -> bytes: ...
     async def barrier(self, deadline: float) -> Index: ...
-    def propose_as_leader(self, command: Command) -> bool: ...
+    def propose_as_leader(self, command: LogCommand) -> bool: ...
 
 
 _Ids = Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_WINDOW)]
@@ -74,7 +80,7 @@ class SessionExpiry:
     _runtime: Runtime
     _settings: RaftSettings
     _consensus: LogAccess
-    _machines: Machines
+    _machines: CompositeMachine
     _respond: Callable[[KeepAliveResponse, NodeId], None]
 
     def __post_init__(self) -> None:
@@ -186,20 +192,20 @@ class SessionExpiry:
         )[: limits.SESSION_WINDOW]
 
     def _expire(self, due: tuple[SessionId, ...]) -> None:
-        if due and self._propose(Expire(due)):
+        if due and self._propose(ExpireSessions(due)):
             self._unsettled.update(dict.fromkeys(due))
 
     def _checkpoint(self, silent: tuple[SessionId, ...]) -> None:
         now = self._clock.now()
         for id in silent:
             left = max(0.0, self._deadlines[id] - now)
-            if self._propose(Checkpoint(id, min(left, self._machines.sessions()[id].ttl))):
+            if self._propose(CheckpointSession(id, min(left, self._machines.sessions()[id].ttl))):
                 self._unsettled[id] = None
 
-    def _propose(self, command: Expire | Checkpoint) -> bool:
+    def _propose(self, command: ExpireSessions | CheckpointSession) -> bool:
         """Propose a command, provided that this node still leads; it is never forwarded."""
         nonce = self._runtime.random("sessions").randrange(1 << 62)
-        return self._consensus.propose_as_leader(Command(0, 0, nonce, 0, encode(command)))
+        return self._consensus.propose_as_leader(LogCommand(0, 0, nonce, 0, encode(command)))
 
     async def _acknowledge(
         self, message: KeepAliveRequest, sender: NodeId, arrival: float, term: Term
@@ -216,6 +222,6 @@ class SessionExpiry:
         for id in heard:
             until = arrival + known[id].ttl
             self._deadlines[id] = max(self._deadlines.get(id, -inf), until)
-            if known[id].checkpoint is not None and self._propose(Checkpoint(id, None)):
+            if known[id].checkpoint is not None and self._propose(CheckpointSession(id, None)):
                 self._unsettled[id] = None
         self._respond(KeepAliveResponse(message.number, renewed, gone, message.origin), sender)

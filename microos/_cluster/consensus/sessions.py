@@ -54,12 +54,12 @@ from microos._cluster.consensus.session_expiry import (
 )
 from microos._net.wire import Channel
 from microos.errors import NoQuorumError, OverloadedError, UnavailableError, UncertainError
-from microos.raft.composite import Machines, Restored
-from microos.raft.entry import Command
-from microos.raft.machine import Refused
+from microos.raft.composite import CompositeMachine, MachineRestored
+from microos.raft.entry import LogCommand
+from microos.raft.machine import CommandRejected
 from microos.raft.sessions import (
-    Open,
-    Opened,
+    OpenSession,
+    OpenSessionResult,
     SessionEnded,
     decode_system_result,
 )
@@ -118,7 +118,7 @@ def retry_interval(election_timeout: float) -> float:
 class SessionManager:
     """Opens and renews the sessions of one node. `expiry` is the leader's side."""
 
-    def __init__(self, parts: GroupParts, consensus: LogAccess, machines: Machines) -> None:
+    def __init__(self, parts: GroupParts, consensus: LogAccess, machines: CompositeMachine) -> None:
         self._runtime = runtime = parts.local.runtime
         self._clock = runtime.clock
         self._settings = parts.local.settings.raft
@@ -146,7 +146,7 @@ class SessionManager:
 
         self.move(consensus, machines)
 
-    def move(self, consensus: LogAccess, machines: Machines) -> None:
+    def move(self, consensus: LogAccess, machines: CompositeMachine) -> None:
         """Continue with another part in the same Raft group, because this node's role changes."""
         self._consensus, self._machines = consensus, machines
         self.expiry = SessionExpiry(
@@ -204,12 +204,12 @@ class SessionManager:
             known = self._machines.sessions().items()
             earlier = [s for s, i in known if i.node == self._node and i.boot != self._boot]
             ended = tuple(earlier[: limits.SESSION_WINDOW])
-        body = encode(Open(ttl, self._node, self._boot, ended))
-        answer = await self._submit(Command(0, 0, nonce, 0, body), deadline)
+        body = encode(OpenSession(ttl, self._node, self._boot, ended))
+        answer = await self._submit(LogCommand(0, 0, nonce, 0, body), deadline)
         match decode_system_result(answer):
-            case Opened(session):
+            case OpenSessionResult(session):
                 return NodeSession(session, ttl, self._until(sent, ttl), self._clock.now)
-            case Refused() as refusal:
+            case CommandRejected() as refusal:
                 raise refusal.to_error()
             case other:
                 raise AssertionError(f"expected an answer to open, found {other!r}")
@@ -243,7 +243,7 @@ class SessionManager:
                 raise NoQuorumError(f"not sent: {self._consensus.reason()}")
         sequence = session.begin()
         try:
-            command = Command(machine, session.id, sequence, session.answered, body)
+            command = LogCommand(machine, session.id, sequence, session.answered, body)
             if not at_leader:
                 return await self._submit(command, deadline)
             leader = self._consensus.leader or self._choose_forwarder()
@@ -253,7 +253,7 @@ class SessionManager:
         finally:
             session.finish(sequence)
 
-    async def _submit(self, command: Command, deadline: float) -> bytes:
+    async def _submit(self, command: LogCommand, deadline: float) -> bytes:
         was_sent = False
         while True:
             consensus = self._consensus
@@ -425,7 +425,7 @@ class SessionManager:
 
     def on_event(self, event: object) -> None:
         """Process an event of the system machine."""
-        if isinstance(event, Restored):
+        if isinstance(event, MachineRestored):
             known = self._machines.sessions()
             self._lose(lambda each: each not in known)
             return

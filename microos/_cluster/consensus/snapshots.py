@@ -26,7 +26,7 @@ from microos._net.wire import Channel
 from microos._storage.disk import Disk
 from microos._storage.snapshot import decode_snapshot, read_snapshot_bytes
 from microos.errors import RemoteProtocolError, StorageError
-from microos.raft.messages import Snapshot, check_mark
+from microos.raft.messages import InstallSnapshot, check_mark
 
 WINDOW = 8
 """Pieces in flight; 512 KiB."""
@@ -41,7 +41,7 @@ class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Begins a transfer; it replaces the one that was in progress."""
 
     transfer: int
-    message: Snapshot
+    message: InstallSnapshot
     size: Annotated[int, msgspec.Meta(ge=1, le=limits.SNAPSHOT_MAX)]
     digest: int
 
@@ -67,7 +67,7 @@ _decode: Decoder[SnapshotOffer | SnapshotPiece | SnapshotAck] = Decoder(
 class ReceivedSnapshot(msgspec.Struct, frozen=True):
     """A complete snapshot."""
 
-    message: Snapshot
+    message: InstallSnapshot
     sender: NodeId
     chunks: tuple[bytes, ...]
     """The state."""
@@ -123,7 +123,7 @@ class SnapshotTransfers:
             QueueStatistics("snapshots.incoming_bytes", size, limits.SNAPSHOT_MAX, "latest", 0),
         )
 
-    async def send(self, node: NodeId, message: Snapshot) -> bool:
+    async def send(self, node: NodeId, message: InstallSnapshot) -> bool:
         """Send the snapshot of `message` to `node`; return whether it arrived as a whole."""
         try:
             data = await read_snapshot_bytes(self._disk, message.mark)

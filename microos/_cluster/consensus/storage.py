@@ -17,12 +17,12 @@ from microos._cluster.consensus.disk_retry import RETRY_DELAY
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
 from microos._storage.snapshot import drop_older, write_snapshot
-from microos._storage.wal import Wal
+from microos._storage.wal import WriteAheadLog
 from microos.errors import LimitError, StorageError, UnavailableError
-from microos.raft.composite import Machines
+from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
-from microos.raft.entry import Persist, SnapshotMark
-from microos.raft.log import size_of
+from microos.raft.entry import PersistBatch, SnapshotMark
+from microos.raft.log import entry_size
 from microos.raft.replication import INFLIGHT_BYTES_MAX
 from microos.settings import RaftSettings
 
@@ -54,8 +54,8 @@ class RaftStorage:
         runtime: Runtime,
         settings: RaftSettings,
         raft: Raft,
-        wal: Wal,
-        machines: Machines,
+        wal: WriteAheadLog,
+        machines: CompositeMachine,
         *,
         on_status: Callable[[Storage], None],
         save_files: Callable[[], Awaitable[None]] | None = None,
@@ -68,7 +68,7 @@ class RaftStorage:
         self._machines = machines
         self._on_status = on_status
         self._save_files = save_files
-        self._writing: list[Persist] = []
+        self._writing: list[PersistBatch] = []
         self._mark = raft.log.mark
         """The position of the newest snapshot on disk."""
         self._restoring: dict[SnapshotMark, tuple[bytes, ...]] = {}
@@ -76,11 +76,11 @@ class RaftStorage:
         self._snapshotting = False
         self._nursery: trio.Nursery
         self._want_turn: Callable[[], None]
-        self.unwritten: list[Persist] = []
+        self.unwritten: list[PersistBatch] = []
         self.compaction: SnapshotMark | None = None
         """A new snapshot. The next turn drops the entries that it covers."""
         since_mark = Index(self._mark.index + 1 if self._mark else 1)
-        self.bytes_since_mark = sum(map(size_of, raft.log.slice(since_mark, machines.applied)))
+        self.bytes_since_mark = sum(map(entry_size, raft.log.slice(since_mark, machines.applied)))
         self.status: Storage = "ok"
         self.failure = ""
         """Why `status` isn't `ok`."""
@@ -132,7 +132,7 @@ class RaftStorage:
                 reason="storage",
             )
 
-    async def write_queued(self) -> Sequence[Persist]:
+    async def write_queued(self) -> Sequence[PersistBatch]:
         """Write all queued batches with one sync, and return those that are now durable.
 
         If the disk is full, the batches stay queued, and this returns after a pause.
@@ -201,7 +201,7 @@ class RaftStorage:
         if term is None or self._raft.log.pending is not None:
             return  # A received snapshot is about to replace log and state.
         mark = SnapshotMark(applied, term, self._machines.configuration, self._machines.time)
-        state = self._machines.freeze()
+        state = self._machines.snapshot()
         if self._save_files is not None:
             await self._save_files()
         await write_snapshot(self._runtime.disk, mark, state)

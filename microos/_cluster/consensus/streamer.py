@@ -40,9 +40,9 @@ from microos.errors import (
     RejectedError,
     UnavailableError,
 )
-from microos.raft.composite import Machines
-from microos.raft.entry import Entry, Kind, SnapshotMark, decode_command
-from microos.raft.log import size_of
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import EntryKind, RaftEntry, SnapshotMark, decode_command
+from microos.raft.log import entry_size
 
 FEED_WAIT = 1.0
 """Entries that concern only members wait so long for others before a client gets them [s]."""
@@ -58,10 +58,10 @@ FEED_BYTES = 256 * limits.KIB
 class _SharedSnapshot:
     """A copy of the replicated state, which several streams share."""
 
-    def __init__(self, machines: Machines, members_only: Collection[int]) -> None:
+    def __init__(self, machines: CompositeMachine, members_only: Collection[int]) -> None:
         self.epoch = machines.epoch
         self.index = machines.applied
-        self.chunks = machines.freeze(members_only)
+        self.chunks = machines.snapshot(members_only)
 
 
 class StateStreamer:
@@ -203,25 +203,27 @@ class StateStreamer:
             size = 0
         if last < applied:
             for entry in log.slice(Index(last + 1), applied):
-                size += size_of(entry)
+                size += entry_size(entry)
                 if self._concerns_clients(entry) or size >= FEED_WAIT_BYTES:
                     newest, size = entry.index, 0
             last = applied
         self._searched = group, last, newest, size
         return newest
 
-    def _concerns_clients(self, entry: Entry) -> bool:
+    def _concerns_clients(self, entry: RaftEntry) -> bool:
         # The first element of a `Command` is the number of its machine.
-        return entry.kind != Kind.COMMAND or entry.data[1] not in self._members_only
+        return entry.kind != EntryKind.COMMAND or entry.data[1] not in self._members_only
 
-    def _for_client(self, entry: Entry) -> Entry:
+    def _for_client(self, entry: RaftEntry) -> RaftEntry:
         """Return an entry without a command that concerns only members."""
         if self._concerns_clients(entry):
             return entry
         command = msgspec.structs.replace(decode_command(entry.data), body=b"")
         return msgspec.structs.replace(entry, data=encode(command))
 
-    def _snapshot_after(self, position: Index, machines: Machines, first: Index) -> _SharedSnapshot:
+    def _snapshot_after(
+        self, position: Index, machines: CompositeMachine, first: Index
+    ) -> _SharedSnapshot:
         """Return a copy of the state from which the log in memory continues."""
         snapshot = self._snapshot()
         if (

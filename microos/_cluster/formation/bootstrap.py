@@ -24,7 +24,7 @@ from microos.raft.bootstrap import (
     Bootstrap,
     BootstrapMessage,
     BootstrapState,
-    Cluster,
+    InitialCluster,
     decode_bootstrap_message,
 )
 
@@ -63,7 +63,7 @@ class Bootstrapper:
         self._inbox: deque[tuple[BootstrapMessage, Address]] = deque(maxlen=INBOX)
         self._drops = 0
         self._awake = trio.Event()
-        self._found: Cluster | None = None
+        self._found: InitialCluster | None = None
 
     def receive(self, body: bytes, sender: Address) -> None:
         """Process one frame of the bootstrap channel.
@@ -80,7 +80,7 @@ class Bootstrapper:
         size = len(self._inbox)
         return (QueueStatistics("bootstrap.inbox", size, INBOX, "drop_oldest", self._drops),)
 
-    def cluster_found(self, cluster: Cluster) -> None:
+    def cluster_found(self, cluster: InitialCluster) -> None:
         """End the bootstrap, because another member already belongs to a cluster."""
         self._found = cluster
         self._awake.set()
@@ -89,7 +89,7 @@ class Bootstrapper:
         """Take a turn, because other acceptors may be reachable now."""
         self._awake.set()
 
-    async def run(self) -> Cluster:
+    async def run(self) -> InitialCluster:
         """Take part until this node belongs to a cluster; return the cluster."""
         while True:
             now = self._clock.now()

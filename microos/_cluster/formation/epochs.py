@@ -25,12 +25,12 @@ from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.statistics import names_of
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UncertainError
-from microos.raft.bootstrap import Cluster
+from microos.raft.bootstrap import InitialCluster
 from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import SnapshotMark
 
 CONFIRM = "microos.epoch"
-"""Endpoint of members: answers with their `Cluster`."""
+"""Endpoint of members: answers with their `InitialCluster`."""
 
 MISSED_MAX = 1 << 16
 """Maximum number of epochs by which the cluster of a member may be ahead, so that no faulty member
@@ -42,7 +42,7 @@ SILENCE = 5.0
 CONFIRM_TIMEOUT = 2.0
 """Longest wait for the confirmation of an epoch [s]."""
 
-_decode_cluster: Decoder[Cluster] = Decoder(Cluster)
+_decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
 
 
 class EpochMonitor:
@@ -83,7 +83,7 @@ class EpochMonitor:
         faulty member that does not vote cannot end an epoch that works.
         """
         identity = self._files.identity
-        ours = Cluster(identity.cluster, identity.epoch)
+        ours = InitialCluster(identity.cluster, identity.epoch)
         heard_at = self._clock.now()
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
@@ -101,7 +101,7 @@ class EpochMonitor:
                     continue
                 if found.id == ours.id and 0 < found.epoch - ours.epoch <= MISSED_MAX:
                     # Only the node that begins an epoch votes in it from the beginning.
-                    self._end(partial(self._files.join, Cluster(found.id, found.epoch)))
+                    self._end(partial(self._files.join, InitialCluster(found.id, found.epoch)))
                     return
 
     async def _confirm(self, call: IncomingCall) -> bytes:
@@ -111,7 +111,7 @@ class EpochMonitor:
         """
         group = await self._log.wait_member(call.deadline)
         await group.barrier(call.deadline)
-        return encode(Cluster(self._files.identity.cluster, self._files.identity.epoch))
+        return encode(InitialCluster(self._files.identity.cluster, self._files.identity.epoch))
 
     # Copy the state, and replace it.
 
@@ -137,7 +137,7 @@ class EpochMonitor:
         if not machines.applied:
             raise NoQuorumError(f"this node has no state of the cluster yet: {group.reason()}")
         mark = SnapshotMark(machines.applied, Term(1), machines.configuration, machines.time)
-        return machines.epoch, mark, machines.freeze_only(numbers)
+        return machines.epoch, mark, machines.snapshot_only(numbers)
 
     async def replace_state(
         self,

@@ -27,11 +27,17 @@ from microos._cluster.transport import NodeTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 from microos.gossip.core import Gossip
-from microos.gossip.members import State
-from microos.raft.bootstrap import AcceptorsDiffer, Bootstrap, BootstrapState, Cluster, solo
+from microos.gossip.members import MemberState
+from microos.raft.bootstrap import (
+    AcceptorsDiffer,
+    Bootstrap,
+    BootstrapState,
+    InitialCluster,
+    single_node_cluster,
+)
 
 STATE_CLUSTER = 1
-"""Kind of the user state in which a member announces its `Cluster`, without voters."""
+"""Kind of the user state in which a member announces its `InitialCluster`, without voters."""
 
 
 class BootstrappedAlone(msgspec.Struct, frozen=True):
@@ -42,7 +48,7 @@ class BootstrappedAlone(msgspec.Struct, frozen=True):
     seed: Address
 
 
-_decode_cluster: Decoder[Cluster] = Decoder(Cluster)
+_decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
 
 
 def cluster_tag(id: bytes) -> int:
@@ -52,7 +58,7 @@ def cluster_tag(id: bytes) -> int:
 
 def announce_cluster(id: bytes, epoch: int) -> Callable[[Gossip, float], None]:
     """Return a request to gossip that announces this node's cluster."""
-    advert = encode(Cluster(id, epoch))
+    advert = encode(InitialCluster(id, epoch))
 
     def request(gossip: Gossip, now: float) -> None:
         gossip.set_cluster(cluster_tag(id), now)
@@ -88,7 +94,7 @@ class ClusterFinder:
             for sender, acceptors in self._differing.items()
         ]
 
-    async def run(self, on_disk: Callable[[DiskFull | DiskWritable], None]) -> Cluster:
+    async def run(self, on_disk: Callable[[DiskFull | DiskWritable], None]) -> InitialCluster:
         """Return the cluster that this node belongs to from now on.
 
         Args:
@@ -104,8 +110,8 @@ class ClusterFinder:
             self._runtime.observe("bootstrap", note)
 
         if self._settings.bootstrap == "solo" or not self._settings.seeds:
-            return solo(self._node, self._runtime.entropy(16))
-        found: list[Cluster] = []
+            return single_node_cluster(self._node, self._runtime.entropy(16))
+        found: list[InitialCluster] = []
         if not self.seeds.resolved.is_set():
             # All nodes must use the same list of acceptors, so wait until all names are resolved.
             async with trio.open_nursery() as nursery:
@@ -122,7 +128,7 @@ class ClusterFinder:
         acceptors = self.seeds.acceptors()
         if acceptors == (self._address,):
             self._runtime.observe("bootstrap", BootstrappedAlone(self._address))
-            return solo(self._node, self._runtime.entropy(16))
+            return single_node_cluster(self._node, self._runtime.entropy(16))
         return await self._bootstrap(acceptors, await read_state(self._runtime.disk), on_note)
 
     async def _bootstrap(
@@ -130,7 +136,7 @@ class ClusterFinder:
         acceptors: tuple[Address, ...],
         state: BootstrapState | None,
         on_note: Callable[[object], None],
-    ) -> Cluster:
+    ) -> InitialCluster:
         self.bootstrapper = Bootstrapper(
             runtime=self._runtime,
             core=Bootstrap(
@@ -168,7 +174,7 @@ class ClusterFinder:
         live = {
             m.address: m.node
             for m in self._members.all()
-            if m.state == State.ALIVE and m.node in group
+            if m.state == MemberState.ALIVE and m.node in group
         }
         by_acceptor = {acceptor: live[acceptor] for acceptor in acceptors if acceptor in live}
         durable = [node for node in live.values() if group[node].durable]
@@ -186,20 +192,20 @@ class ClusterFinder:
             self.bootstrapper.cluster_found(found)
         self.bootstrapper.members_changed()
 
-    def in_later_epoch(self, cluster: Cluster) -> list[NodeId]:
+    def in_later_epoch(self, cluster: InitialCluster) -> list[NodeId]:
         """Return the live members that announce a later epoch of this cluster."""
         announced = self._announced().items()
         return [n for n, its in announced if its.id == cluster.id and its.epoch > cluster.epoch]
 
-    def _announced(self) -> dict[NodeId, Cluster]:
+    def _announced(self) -> dict[NodeId, InitialCluster]:
         """Return the cluster that each live member announces."""
         announced = {}
         for member in self._members.all():
             body = dict(member.states).get(STATE_CLUSTER)
-            if body is not None and member.state is State.ALIVE:
+            if body is not None and member.state is MemberState.ALIVE:
                 try:
                     found = _decode_cluster(body)
-                    announced[member.node] = Cluster(found.id, found.epoch)
+                    announced[member.node] = InitialCluster(found.id, found.epoch)
                 except RemoteProtocolError:
                     self._runtime.counters["gossip.malformed_state"] += 1
         return announced

@@ -18,11 +18,11 @@ import msgspec
 from microos._base.types import Index
 from microos._cluster.consensus.files import NodeFiles, OpenLog
 from microos.errors import StorageError
-from microos.gossip.members import State
-from microos.raft.composite import Machines
+from microos.gossip.members import MemberState
+from microos.raft.composite import CompositeMachine
 from microos.raft.configuration import voters
-from microos.raft.entry import Entry, Kind, decode_command
-from microos.raft.machine import Machine
+from microos.raft.entry import EntryKind, RaftEntry, decode_command
+from microos.raft.machine import StateMachine
 
 
 class SkippedEntry(msgspec.Struct, frozen=True):
@@ -56,7 +56,7 @@ class RecoveryReport(msgspec.Struct, frozen=True):
 async def recover(
     files: NodeFiles,
     log: OpenLog | None,
-    machines: Sequence[Machine],
+    machines: Sequence[StateMachine],
     save_files: Callable[[], Awaitable[None]],
     *,
     confirmed: bool,
@@ -91,7 +91,7 @@ async def recover(
         log.log.last_term,
         log.log.last_index,
         tuple(names.get(node, node) for node in voters(state.configuration)),
-        tuple((m.node, m.name) for m in members if m.state is not State.LEFT),
+        tuple((m.node, m.name) for m in members if m.state is not MemberState.LEFT),
         log.log.last_index - min(log.hard_state.commit, log.log.last_index),
         left_out,
     )
@@ -104,12 +104,12 @@ async def recover(
 
 
 def replay_all(
-    log: OpenLog, machines: Sequence[Machine]
-) -> tuple[Machines, tuple[SkippedEntry, ...]]:
+    log: OpenLog, machines: Sequence[StateMachine]
+) -> tuple[CompositeMachine, tuple[SkippedEntry, ...]]:
     """Return the state after all entries, and the entries that cannot be applied."""
     left_out: dict[Index, SkippedEntry] = {}
     while True:
-        state = Machines(log.epoch, machines)
+        state = CompositeMachine(log.epoch, machines)
         state.restore(log.snapshot)
         for entry in log.log.slice(Index(state.applied + 1), log.log.last_index):
             if entry.index in left_out:
@@ -125,9 +125,11 @@ def replay_all(
             return state, tuple(left_out.values())
 
 
-def _skipped_entry(entry: Entry, error: Exception, machines: Sequence[Machine]) -> SkippedEntry:
+def _skipped_entry(
+    entry: RaftEntry, error: Exception, machines: Sequence[StateMachine]
+) -> SkippedEntry:
     name = "sessions"
-    if entry.kind == Kind.COMMAND:
+    if entry.kind == EntryKind.COMMAND:
         number = decode_command(entry.data).machine
         name = next((machine.name for machine in machines if machine.number == number), name)
     return SkippedEntry(entry.index, name, f"{type(error).__name__}: {error}")

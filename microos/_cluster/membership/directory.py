@@ -13,7 +13,7 @@ from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import HealthAnnouncer, health_of
 from microos._cluster.membership.ring_membership import RingMembership
 from microos.errors import LimitError
-from microos.gossip.members import Member, State
+from microos.gossip.members import GossipMember, MemberState
 
 THROTTLE_ABOVE = 50
 """In clusters with more members than this, change notifications are throttled. Handling one costs
@@ -49,7 +49,7 @@ class MemberDirectory:
         self.is_departing = False
         """Whether this node has finished draining, completely or not, and must not rejoin."""
 
-    def all(self) -> tuple[Member, ...]:
+    def all(self) -> tuple[GossipMember, ...]:
         """Return an immutable snapshot of all known members, including this node."""
         return self.gossip.members
 
@@ -65,7 +65,7 @@ class MemberDirectory:
         """Return whether a live member has a data directory, and will therefore get a vote."""
         return any(v.durable and v.state == "alive" for v in self.adverts.group().values())
 
-    def possibly_running(self) -> list[Member]:
+    def possibly_running(self) -> list[GossipMember]:
         """Return the other members that this node's shutdown must take into account.
 
         Suspects count, because packet loss can make every member a suspect. So does a member that
@@ -77,12 +77,16 @@ class MemberDirectory:
             for m in self.all()
             if m.node != self._local.node_id
             and (
-                m.state <= State.SUSPECT
-                or (m.state is State.DEAD and m.since > self.shutdown_began and not m.is_refused)
+                m.state <= MemberState.SUSPECT
+                or (
+                    m.state is MemberState.DEAD
+                    and m.since > self.shutdown_began
+                    and not m.is_refused
+                )
             )
         ]
 
-    def staying(self) -> list[Member]:
+    def staying(self) -> list[GossipMember]:
         """Return those of `possibly_running` that are neither clients nor stopping."""
         running = self.possibly_running()
         return [m for m in running if not m.is_client and health_of(m).phase != "draining"]

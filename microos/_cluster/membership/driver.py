@@ -29,23 +29,23 @@ from microos._base.types import Address, BootId, NodeId
 from microos._cluster.membership.replay_guard import ReplayGuard
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
-from microos._net.links import Links
-from microos._net.network import Udp
+from microos._net.links import LinkManager
+from microos._net.network import UdpSocket
 from microos._net.wire import Channel, Datagram, WrongClusterError, pack_datagram, unpack_datagram
 from microos._security.keyring import DecryptionError, Keyring
 from microos._storage.files import write_small
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
-from microos.gossip.members import Member, MemberFile
+from microos.gossip.members import GossipMember, MemberFile
 from microos.gossip.messages import (
     STATE_KINDS,
-    Dialled,
-    LinkLost,
-    Sender,
+    DialCompleted,
+    GossipSender,
+    LinkClosed,
     decode_datagram,
     decode_link,
 )
-from microos.gossip.outbox import Dial
+from microos.gossip.outbox import DialRequest
 
 MEMBER_FILE_INTERVAL = 10.0
 """Least time between two writes of the member file [s]."""
@@ -64,8 +64,8 @@ class GossipDriver:
     core: Gossip
     boot: BootId
     label: int
-    udp: Udp
-    links: Links
+    udp: UdpSocket
+    links: LinkManager
     keyring: Keyring | None = None
     on_note: Callable[[object], None]
     on_error: Callable[[str, Exception], None]
@@ -75,9 +75,9 @@ class GossipDriver:
         self._replay_guard = ReplayGuard(self.boot, self.runtime.entropy)
         self.on_change: Callable[[], None] = do_nothing
         self._counter = 0
-        self.members: tuple[Member, ...] = self.core.members()
+        self.members: tuple[GossipMember, ...] = self.core.members()
         """Every known member as of the last turn: an immutable snapshot."""
-        self._by_id: dict[NodeId, Member] = {}
+        self._by_id: dict[NodeId, GossipMember] = {}
         self._next_change = -inf
         """When a change of many members may be passed on again [s]."""
         self._is_change_due = False
@@ -154,7 +154,7 @@ class GossipDriver:
             self._refuse(source, "foreign")
             return
         self.runtime.counters["datagrams.skipped_messages"] += skipped
-        sender = Sender(packet.sender, source, None)
+        sender = GossipSender(packet.sender, source, None)
         self.core.receive_batch(messages, sender, self._clock.now())
 
     def _send(self, payload: bytes, to: Address, *, is_contact: bool = False) -> None:
@@ -175,13 +175,13 @@ class GossipDriver:
             RemoteProtocolError: The frame breaks the protocol.
         """
         message = decode_link(body)
-        self.core.receive(message, Sender(boot, address, node), self._clock.now())
+        self.core.receive(message, GossipSender(boot, address, node), self._clock.now())
         self.turn()
 
     def link_lost(self, node: NodeId, boot: BootId, clean: bool) -> None:
         address = self.address_of(node) or Address("", 0)
-        lost = LinkLost(node, boot, clean)
-        self.core.receive(lost, Sender(boot, address, node), self._clock.now())
+        lost = LinkClosed(node, boot, clean)
+        self.core.receive(lost, GossipSender(boot, address, node), self._clock.now())
         self.turn()
 
     def ask(self, request: Callable[[Gossip, float], None]) -> None:
@@ -231,10 +231,10 @@ class GossipDriver:
         self._is_change_due = False
         self.turn()
 
-    async def _dial(self, dial: Dial) -> None:
+    async def _dial(self, dial: DialRequest) -> None:
         result = await self.links.dial(dial.address, dial.node, dial.timeout)
-        dialled = Dialled(dial.address, result.node, result.boot, result.outcome)
-        sender = Sender(result.boot or BootId(0), dial.address, result.node)
+        dialled = DialCompleted(dial.address, result.node, result.boot, result.outcome)
+        sender = GossipSender(result.boot or BootId(0), dial.address, result.node)
         self.core.receive(dialled, sender, self._clock.now())
         self.turn()
 

@@ -18,7 +18,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
 from microos._cluster.membership.driver import GossipDriver
 from microos.errors import RemoteProtocolError
-from microos.gossip.members import Member
+from microos.gossip.members import GossipMember
 
 STATE_HEALTH = 3
 """Kind of the user state that holds a `HealthAdvert`."""
@@ -63,7 +63,7 @@ class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
 _decode_advert: Decoder[HealthAdvert] = Decoder(HealthAdvert)
 
 
-def health_of(member: Member) -> HealthAdvert:
+def health_of(member: GossipMember) -> HealthAdvert:
     """Return the last announcement of a member, also of one that has died or left."""
     for kind, body in member.states:
         if kind == STATE_HEALTH:

@@ -13,7 +13,7 @@ from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.ring_ownership import REPORT, OwnershipMachine, OwnershipProposer
 from microos._cluster.telemetry import NodeTelemetry
-from microos.raft.composite import Restored
+from microos.raft.composite import MachineRestored
 from microos.raft.notes import BecameLeader, LeaderChanged
 from microos.ring.epochs import RingState
 from microos.ring.notes import CopiesLost, OwnersGone
@@ -87,7 +87,7 @@ class RingOwnership:
             has_data = self.has_application_data(event.owners)
             event = msgspec.structs.replace(event, application_data=has_data)
         # A node that is catching up applies old entries, whose events other nodes have logged.
-        if self._log.caught_up.is_set() and not isinstance(event, Restored):
+        if self._log.caught_up.is_set() and not isinstance(event, MachineRestored):
             self._runtime.observe("ring", event)
 
     def _changed(self, ring: Ring) -> None:

@@ -23,8 +23,8 @@ from microos._cluster.consensus.autopilot import STATES
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import health_of
 from microos.errors import RemoteProtocolError
-from microos.gossip.members import OBSERVER, Member, State
-from microos.raft.autopilot import MemberView
+from microos.gossip.members import OBSERVER, GossipMember, MemberState
+from microos.raft.autopilot import MemberHealth
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.planner import MemberTable, View
 from microos.settings import RingSettings
@@ -66,7 +66,7 @@ NO_ADVERT = RingAdvert(participate=False)
 """Stands for an announcement that is missing or does not decode."""
 
 
-def advert_of(member: Member) -> RingAdvert:
+def advert_of(member: GossipMember) -> RingAdvert:
     """Return what a member announces about itself, or `NO_ADVERT`."""
     for kind, body in member.states:
         if kind == STATE_RING:
@@ -77,7 +77,7 @@ def advert_of(member: Member) -> RingAdvert:
     return NO_ADVERT
 
 
-def _may_hold_log(member: Member) -> bool:
+def _may_hold_log(member: GossipMember) -> bool:
     return not member.is_client and OBSERVER not in member.labels
 
 
@@ -146,7 +146,7 @@ class RingMembership:
         able = [
             member
             for member in self._membership.members
-            if member.state is State.ALIVE
+            if member.state is MemberState.ALIVE
             and _may_hold_log(member)
             and self._advert(member).has_log
         ]
@@ -157,7 +157,7 @@ class RingMembership:
         """Return whether a member announces that it has no copy of the log. Cost: O(members)."""
         return any(m.node == node and not self._advert(m).has_log for m in self._membership.members)
 
-    def group(self) -> dict[NodeId, MemberView]:
+    def group(self) -> dict[NodeId, MemberHealth]:
         """Return all members as the choice of voters sees them. Cost: O(members)."""
         return {
             member.node: self._group_view(member)
@@ -165,13 +165,13 @@ class RingMembership:
             if _may_hold_log(member)
         }
 
-    def _group_view(self, member: Member) -> MemberView:
+    def _group_view(self, member: GossipMember) -> MemberHealth:
         advert = self._advert(member)
         departure = advert.departure
         # A node that gives up its vote announces that, and waits, before it leaves gossip.
-        has_stopped = departure == "stop" or (departure == "" and member.state is State.LEFT)
+        has_stopped = departure == "stop" or (departure == "" and member.state is MemberState.LEFT)
         has_left = departure == "leave" or self._is_excluded(member.node)
-        return MemberView(
+        return MemberHealth(
             "left" if has_left else "stopped" if has_stopped else STATES[member.state],
             member.since,
             None if advert is NO_ADVERT else advert.durable,
@@ -194,15 +194,17 @@ class RingMembership:
         can use the address, so the old one has ended, and its copies with it.
         """
         members = self._membership.members
-        newest = {(m.name, m.address): m.incarnation for m in members if m.state is State.ALIVE}
-        dead = [member for member in members if member.state is State.DEAD]
+        newest = {
+            (m.name, m.address): m.incarnation for m in members if m.state is MemberState.ALIVE
+        }
+        dead = [member for member in members if member.state is MemberState.DEAD]
         names = Counter(member.name for member in dead)
         addresses = Counter(member.address for member in dead)
         views = []
         for member in members:
             advert = self._advert(member)
             is_replaced = (
-                member.state is State.DEAD
+                member.state is MemberState.DEAD
                 and newest.get((member.name, member.address), 0) > member.incarnation
             )
             views.append(
@@ -223,7 +225,7 @@ class RingMembership:
             )
         return tuple(views)
 
-    def _advert(self, member: Member) -> RingAdvert:
+    def _advert(self, member: GossipMember) -> RingAdvert:
         """Return a member's announcement. Each one is decoded only once."""
         for kind, body in member.states:
             if kind == STATE_RING:

@@ -26,7 +26,7 @@ from microos._base.exceptions import error_from_name
 from microos._base.types import NodeId, Revision, SessionId, pack_position
 from microos._cluster.calls.peer import DeferredResponder
 from microos.errors import MicroosError
-from microos.raft.entry import Stamp
+from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.ring.epochs import (
     Applied,
@@ -73,7 +73,7 @@ class OwnershipMachine(TypedMachine[Command, Done, msgspec.Raw]):
         self._frozen = b""
 
     def execute(
-        self, command: Command, session: SessionId, stamp: Stamp, events: list[object]
+        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Done:
         """Apply one command. Cost: 5 to 20 ms for `Propose`, 2 ms for others."""
         applied = self._apply(

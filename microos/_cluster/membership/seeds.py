@@ -16,7 +16,7 @@ import trio
 from microos._base.types import Address, is_loopback, parse_address
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.runtime import Runtime
-from microos.gossip.reconnect import Answer
+from microos.gossip.reconnect import JoinOutcome
 from microos.settings import Settings
 
 
@@ -76,7 +76,7 @@ class SeedResolver:
             return ()
         return tuple(sorted(self._addresses()))
 
-    def problems(self, me: Address, name: str, missing: Mapping[Address, Answer]) -> list[str]:
+    def problems(self, me: Address, name: str, missing: Mapping[Address, JoinOutcome]) -> list[str]:
         """Return one sentence for each known problem of the seeds.
 
         Args:
@@ -105,7 +105,7 @@ class SeedResolver:
             ]
         return []
 
-    def _problem(self, answer: Answer, me: Address, name: str) -> str:
+    def _problem(self, answer: JoinOutcome, me: Address, name: str) -> str:
         """Explain the answer of a seed; return an empty string if it only needs more time."""
         label = self._settings.cluster
         match answer.outcome:

@@ -28,7 +28,7 @@ from microos._cluster.shutdown.vote_handover import VoteHandover
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
 from microos.errors import ShutdownError
-from microos.gossip.notes import LeaveDone
+from microos.gossip.notes import LeaveCompleted
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the handovers."""
@@ -77,7 +77,7 @@ class ShutdownSequence:
         """Set if the node gave up a handover that was possible."""
         self.has_successor = False
         """Whether a sibling worker will restart this node from its files after it has stopped."""
-        telemetry.follow(LeaveDone, self._departure_spread)
+        telemetry.follow(LeaveCompleted, self._departure_spread)
 
     def on_stop(self, task: Callable[[float], Awaitable[None]]) -> None:
         """Run `task` when a shutdown begins, to end application code.
@@ -129,7 +129,7 @@ class ShutdownSequence:
             handovers.poll(now)
             self.error = handovers.conclude(self._name, "aborted")
 
-    def _departure_spread(self, note: LeaveDone) -> None:
+    def _departure_spread(self, note: LeaveCompleted) -> None:
         self._is_acknowledged = note.acknowledged > 0
         self._is_spread.set()
 

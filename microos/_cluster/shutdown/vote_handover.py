@@ -24,9 +24,9 @@ from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.notes import MajorityStopped
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import names_of
-from microos.raft.autopilot import MemberView
+from microos.raft.autopilot import MemberHealth
 from microos.raft.configuration import is_voter, voters
-from microos.raft.quorum import tolerated
+from microos.raft.quorum import failure_tolerance
 
 STOP_TIMEOUT = 5.0
 """Seconds that a node which keeps its vote waits while no leader is working on a replacement."""
@@ -122,7 +122,7 @@ class VoteHandover:
             member.durable is not False and not is_voter(configuration, node)
             for node, member in staying.items()
         )
-        return not spares or tolerated(configuration, staying) + spares < 0
+        return not spares or failure_tolerance(configuration, staying) + spares < 0
 
     def backlog(self) -> HandoverBacklog | None:
         """Return the vote as a backlog if it could have moved and hasn't."""
@@ -144,7 +144,7 @@ class VoteHandover:
         stopped = [names.get(node, node) for node in voters(configuration) if node not in running]
         return MajorityStopped(tuple(stopped), tuple(names.get(node, node) for node in running))
 
-    def _staying(self) -> Mapping[NodeId, MemberView]:
+    def _staying(self) -> Mapping[NodeId, MemberHealth]:
         """Return the running nodes that haven't announced their departure from the group."""
         views = self._members.adverts.group()
         return {
@@ -159,7 +159,7 @@ class VoteHandover:
         """Return whether a majority of the voters has confirmed that it isn't departing."""
         confirmed = [node for node, pong in self._pongs.items() if not pong.is_departing]
         configuration = self._log.configuration
-        return bool(configuration.voters) and tolerated(configuration, confirmed) >= 0
+        return bool(configuration.voters) and failure_tolerance(configuration, confirmed) >= 0
 
     def _may_any_return(self) -> bool:
         """Return whether a member of the group counts as dead, but could take part again.

@@ -31,7 +31,7 @@ from microos._cluster.workers.siblings import (
 )
 from microos._storage.system import SystemDisk
 from microos.errors import MicroosError, ShutdownError, StorageError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.ring.epochs import Gone
 from microos.settings import Settings
 
@@ -213,9 +213,9 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
     if not member.readiness.is_ready:
         return False
     state = next((each.state for each in member.members.all() if each.node == node_id), None)
-    if state is State.ALIVE:
+    if state is MemberState.ALIVE:
         return False  # Gossip hasn't noticed yet, or this directory is a copy.
-    if state in (State.SUSPECT, State.DEAD):
+    if state in (MemberState.SUSPECT, MemberState.DEAD):
         member.members.forget(node_id)
         return False
     ring = member.ring.current()[1]

@@ -15,16 +15,16 @@ from microos._cluster.admission.registry import (
     RegistryCommand,
     RotateTrafficKey,
 )
-from microos._net.handshake import Registered
+from microos._net.handshake import RegisteredMember
 from microos._security.access import AuditContext
-from microos.raft.entry import Stamp
-from microos.raft.machine import Refused
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandRejected
 
 ABOUT = AuditContext(1_000_000, "ann", "a")
 
 
-def member(name: str, number: int) -> Registered:
-    return Registered(NodeId(name), name, number.to_bytes(64, "big"), Address("10.0.0.1", 1))
+def member(name: str, number: int) -> RegisteredMember:
+    return RegisteredMember(NodeId(name), name, number.to_bytes(64, "big"), Address("10.0.0.1", 1))
 
 
 class Log:
@@ -37,12 +37,12 @@ class Log:
 
     def do(self, command: RegistryCommand) -> str:
         self.time += 1_000_000
-        stamp = Stamp(1, Index(self.time), Term(1), self.time)
+        stamp = CommandStamp(1, Index(self.time), Term(1), self.time)
         answer = MemberRegistry.decode_result(
             self.registry.apply(SessionId(1), encode(command), stamp).result
         )
         self.registry.check()
-        return answer.reason if isinstance(answer, Refused) else ""
+        return answer.reason if isinstance(answer, CommandRejected) else ""
 
     def offer(self, secret: bytes, uses: int = 1) -> None:
         assert (

@@ -14,8 +14,8 @@ from microos._base.clock import SystemClock
 from microos._base.types import NodeId
 from microos._cluster.consensus.autopilot import AutopilotDriver
 from microos._cluster.consensus.driver import RaftDriver
-from microos.raft.autopilot import MemberView
-from microos.raft.entry import Change, Configuration
+from microos.raft.autopilot import MemberHealth
+from microos.raft.entry import Configuration, ConfigurationChange
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.settings import Settings
 
@@ -24,7 +24,7 @@ RAFT = replace(Settings.local().raft, dead_after=3.0)
 E = RAFT.election_timeout_max
 
 
-ALIVE = MemberView("alive", 0.0)
+ALIVE = MemberHealth("alive", 0.0)
 
 
 class Group:
@@ -36,7 +36,7 @@ class Group:
         self.level = CLUSTER_VERSION
         self.configuration = Configuration(voters=(A, B, C))
         self.silent: dict[NodeId, float] = {}
-        self.changes: list[Change] = []
+        self.changes: list[ConfigurationChange] = []
         self.transfers: list[NodeId] = []
         self.looks = 0
         self.leader = A
@@ -44,7 +44,7 @@ class Group:
     def leads(self) -> bool:
         return self.leading
 
-    def change(self, change: Change) -> None:
+    def change(self, change: ConfigurationChange) -> None:
         self.changes.append(change)
 
     def transfer(self, to: NodeId) -> None:
@@ -71,7 +71,7 @@ class Group:
         )
 
 
-def autopilot(group: Group, members: dict[NodeId, MemberView]) -> AutopilotDriver:
+def autopilot(group: Group, members: dict[NodeId, MemberHealth]) -> AutopilotDriver:
     return AutopilotDriver(
         clock=SystemClock(),
         settings=RAFT,
@@ -116,13 +116,13 @@ async def test_a_voter_that_left_is_replaced_at_once_and_a_dead_one_after_dead_a
     group.configuration = Configuration(voters=(A, B, C), learners=(D,))
     now = trio.current_time()
     group.silent[C] = now
-    careful = autopilot(group, {A: ALIVE, B: ALIVE, C: MemberView(state, now), D: ALIVE})
+    careful = autopilot(group, {A: ALIVE, B: ALIVE, C: MemberHealth(state, now), D: ALIVE})
 
     await run_for(careful, RAFT.dead_after - E)
     early = list(group.changes)
     await run_for(careful, 2 * E)
 
-    wanted = Change(add_voters=(D,), remove=(C,))
+    wanted = ConfigurationChange(add_voters=(D,), remove=(C,))
     assert early[:1] == ([wanted] if state == "left" else [])
     assert wanted in group.changes
 
@@ -133,7 +133,7 @@ async def test_no_change_is_proposed_without_an_answering_majority(
     group = Group()
     group.configuration = Configuration(voters=(A, B, C), learners=(D,))
     group.silent = {B: trio.current_time(), C: trio.current_time()}
-    members = {A: ALIVE, B: ALIVE, C: MemberView("left", 0.0), D: ALIVE}
+    members = {A: ALIVE, B: ALIVE, C: MemberHealth("left", 0.0), D: ALIVE}
     await trio.sleep(2 * E)
 
     await run_for(autopilot(group, members), 10 * RAFT.dead_after)

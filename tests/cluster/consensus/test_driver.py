@@ -9,7 +9,7 @@ from microos._base.types import NodeId
 from microos._cluster.consensus.driver import RaftDriver
 from microos._cluster.consensus.group import MemberGroup
 from microos.errors import NoQuorumError
-from microos.raft.messages import Append, Message
+from microos.raft.messages import AppendRequest, Message
 from microos.testing._sim.simulation import SECOND
 from tests.sim.disk_faults import set_disk_fault
 from tests.sim.scenario import Cluster, run_cluster
@@ -22,7 +22,7 @@ def test_the_next_command_brings_followers_the_commit_index(
     dispatch = RaftDriver._dispatch
 
     def record(self: RaftDriver, node: NodeId, message: Message) -> None:
-        if isinstance(message, Append) and not message.entries:
+        if isinstance(message, AppendRequest) and not message.entries:
             without_entries.append(node)
         dispatch(self, node, message)
 

@@ -14,7 +14,7 @@ from microos._cluster.consensus.files import NodeFiles
 from microos._cluster.runtime import Runtime
 from microos._storage.memory import MemoryDisk, MemoryFile
 from microos.errors import StorageError
-from microos.raft.bootstrap import Cluster
+from microos.raft.bootstrap import InitialCluster
 from microos.raft.entry import Configuration, SnapshotMark
 
 
@@ -40,7 +40,7 @@ async def test_each_failed_beginning_of_a_log_closes_its_files(
     own = await NodeFiles.load(cast("Runtime", runtime), "local")
     mark = SnapshotMark(Index(5), Term(2), Configuration((NodeId("a"),)), 0)
     with pytest.raises(StorageError, match="the disk is full"):
-        await own.begin_log(Cluster(bytes(16), 1), mark, [b"state"])
+        await own.begin_log(InitialCluster(bytes(16), 1), mark, [b"state"])
 
     assert files
     assert all(file._closed for file in files)

@@ -13,7 +13,7 @@ from microos._base.types import SessionId
 from microos._cluster.consensus.session import NodeSession
 from microos._cluster.consensus.sessions import SessionManager
 from microos.errors import NoQuorumError, UncertainError
-from microos.raft.entry import Command
+from microos.raft.entry import LogCommand
 
 
 class Watch:
@@ -119,4 +119,4 @@ async def test_a_command_sent_before_a_change_of_role_is_never_reported_as_not_s
     sessions: Any = SimpleNamespace(_consensus=SimpleNamespace(submit=as_member))
 
     with pytest.raises(UncertainError, match="role changed"):
-        await SessionManager._submit(sessions, Command(0, 0, 1, 0, b""), 1.0)
+        await SessionManager._submit(sessions, LogCommand(0, 0, 1, 0, b""), 1.0)

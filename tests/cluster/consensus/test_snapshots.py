@@ -27,11 +27,11 @@ from microos._storage.memory import MemoryDisk
 from microos._storage.snapshot import encode_snapshot, write_snapshot
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import Configuration, SnapshotMark
-from microos.raft.messages import Snapshot
+from microos.raft.messages import InstallSnapshot
 
 LEADER, FOLLOWER = NodeId("a" * 32), NodeId("b" * 32)
 MARK = SnapshotMark(Index(9), Term(2), Configuration(voters=(LEADER,)), 5)
-MESSAGE = Snapshot(Term(3), MARK)
+MESSAGE = InstallSnapshot(Term(3), MARK)
 STATE = tuple(bytes([n]) * limits.SNAPSHOT_CHUNK for n in range(30))
 
 
@@ -134,7 +134,7 @@ async def test_a_lost_frame_ends_the_transfer_and_the_next_one_succeeds(
 async def test_a_snapshot_that_does_not_match_its_digest_or_mark_is_refused() -> None:
     wire = await wire_with_snapshot()
     data = encode_snapshot(MARK, (b"state",))
-    other = Snapshot(Term(3), SnapshotMark(Index(10), Term(2), MARK.configuration, 5))
+    other = InstallSnapshot(Term(3), SnapshotMark(Index(10), Term(2), MARK.configuration, 5))
     for offer in (
         SnapshotOffer(1, MESSAGE, len(data), xxh3(data) ^ 1),
         SnapshotOffer(2, other, len(data), xxh3(data)),

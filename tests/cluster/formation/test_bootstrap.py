@@ -18,7 +18,13 @@ from microos._net.wire import Channel
 from microos._storage.files import read_small
 from microos._storage.memory import MemoryDisk
 from microos.errors import RemoteProtocolError
-from microos.raft.bootstrap import Ballot, Bootstrap, BootstrapState, Cluster, Prepare
+from microos.raft.bootstrap import (
+    Bootstrap,
+    BootstrapPrepare,
+    BootstrapState,
+    InitialCluster,
+    PaxosBallot,
+)
 from microos.settings import Settings
 from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules
@@ -76,8 +82,8 @@ class Acceptors:
             on_note=lambda note: None,
         )
 
-    async def run(self) -> list[Cluster]:
-        found: list[Cluster] = []
+    async def run(self) -> list[InitialCluster]:
+        found: list[InitialCluster] = []
 
         async def one(bootstrapper: Bootstrapper) -> None:
             found.append(await bootstrapper.run())
@@ -125,7 +131,7 @@ async def test_an_acceptor_answers_only_after_its_promise_is_on_disk(
     acceptors.disks[1]._platter.before = before
     bootstrapper = acceptors.bootstrappers[1]
     bootstrapper._send = send
-    bootstrapper.receive(encode(Prepare(Ballot(1, 0), ADDRESSES)), ADDRESSES[0])
+    bootstrapper.receive(encode(BootstrapPrepare(PaxosBallot(1, 0), ADDRESSES)), ADDRESSES[0])
     with trio.move_on_after(0.5):
         await bootstrapper.run()
 
@@ -137,7 +143,9 @@ async def test_the_inbox_is_bounded_and_malformed_messages_are_refused() -> None
     with pytest.raises(RemoteProtocolError):
         bootstrapper.receive(b"\xff", ADDRESSES[1])
     for number in range(INBOX + 10):
-        bootstrapper.receive(encode(Prepare(Ballot(number, 1), ADDRESSES)), ADDRESSES[1])
+        bootstrapper.receive(
+            encode(BootstrapPrepare(PaxosBallot(number, 1), ADDRESSES)), ADDRESSES[1]
+        )
 
     (queue,) = bootstrapper.queues()
     assert (queue.size, queue.bound, queue.drops) == (INBOX, INBOX, 10)

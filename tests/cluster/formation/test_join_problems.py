@@ -10,7 +10,7 @@ from microos._cluster.formation.join import BootstrappedAlone
 from microos._cluster.notes import NodeNotReady
 from microos._security.keyring import format_key
 from microos.errors import NoQuorumError
-from microos.gossip.members import State, listed_members
+from microos.gossip.members import MemberState, listed_members
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
 from tests.sim.scenario import Cluster, run_cluster
@@ -123,7 +123,7 @@ def test_a_node_that_returns_without_its_disk_is_listed_once() -> None:
         last = cluster[2].id
         cluster.crash(2)
         await cluster.wait_until(lambda: cluster[0].statistics().members_dead == 1, 30.0)
-        [dead] = [m for m in listed_members(cluster[0].members()) if m.state is State.DEAD]
+        [dead] = [m for m in listed_members(cluster[0].members()) if m.state is MemberState.DEAD]
         assert dead.node == last
 
     run_cluster(scenario, 3, seed=6)

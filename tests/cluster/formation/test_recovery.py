@@ -19,7 +19,7 @@ from microos._cluster.membership.driver import MEMBER_FILE_INTERVAL
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._node.recover import recover_in_runtime
 from microos._storage.memory import MemoryDisk
-from microos._storage.wal import Wal
+from microos._storage.wal import WriteAheadLog
 from microos.auth._machine import AuthMachine
 from microos.config._machine import ConfigMachine
 from microos.errors import MicroosError, StorageError
@@ -27,8 +27,8 @@ from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
 from microos.kv._durable_machine import DurableMachine, DurableNames
 from microos.kv._losses import LossMachine
-from microos.raft.entry import Stamp
-from microos.raft.machine import Outcome
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandOutcome
 from microos.sync._machine import LockMachine
 from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb
@@ -149,7 +149,9 @@ def test_recovery_leaves_out_an_entry_that_cannot_be_applied(
 ) -> None:
     apply = ConfigMachine.apply
 
-    def fail(self: ConfigMachine, session: SessionId, command: bytes, stamp: Stamp) -> Outcome:
+    def fail(
+        self: ConfigMachine, session: SessionId, command: bytes, stamp: CommandStamp
+    ) -> CommandOutcome:
         outcome = apply(self, session, command, stamp)
         if b"poison" in command:
             raise KeyError("poison")
@@ -175,7 +177,7 @@ def test_recovery_leaves_out_an_entry_that_cannot_be_applied(
 
 def test_a_crash_during_recovery_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     # The simulated disk copies whole segments.
-    defaults = Wal.open.__kwdefaults__ or {}
+    defaults = WriteAheadLog.open.__kwdefaults__ or {}
     monkeypatch.setitem(defaults, "segment_bytes", 64 * KIB)
 
     async def scenario(cluster: Cluster) -> None:

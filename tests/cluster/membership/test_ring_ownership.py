@@ -17,8 +17,8 @@ from microos._cluster.membership.ring_ownership import (
     OwnershipProposer,
 )
 from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, UncertainError
-from microos.raft.entry import Stamp
-from microos.raft.machine import Refused
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import CommandRejected
 from microos.ring.epochs import Command, Done, Pause, Resume, RingState, Settle
 from microos.ring.notes import EpochProposed, PlannerNote, RemovalsHeld
 from microos.ring.planner import MemberTable, Report, View
@@ -40,7 +40,7 @@ class Log:
 
     def apply(self, command: bytes) -> bytes:
         self.index += 1
-        stamp = Stamp(self.epoch, Index(self.index), Term(1), 10 * self.index)
+        stamp = CommandStamp(self.epoch, Index(self.index), Term(1), 10 * self.index)
         outcomes = [machine.apply(SESSION, command, stamp) for machine in self.machines]
         for machine in self.machines:
             machine.check()
@@ -48,7 +48,7 @@ class Log:
         self.events += outcomes[0].events
         return outcomes[0].result
 
-    def do(self, command: Command) -> Done | Refused:
+    def do(self, command: Command) -> Done | CommandRejected:
         return OwnershipMachine.decode_result(self.apply(encode(command)))
 
 
@@ -86,14 +86,14 @@ def test_every_member_refuses_a_malformed_command_in_the_same_way(command: bytes
 
     refused = OwnershipMachine.decode_result(log.apply(command))
 
-    assert isinstance(refused, Refused) and refused.reason == "bad_request"
-    assert log.machines[0].freeze() == b""
+    assert isinstance(refused, CommandRejected) and refused.reason == "bad_request"
+    assert log.machines[0].snapshot() == b""
 
 
 def test_a_refused_command_returns_a_result() -> None:
     refused = Log(OwnershipMachine()).do(proposal(9, "abc"))
 
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, CommandRejected)
     assert (refused.error, refused.reason) == ("ConflictError", "version")
 
 
@@ -104,25 +104,25 @@ def test_a_restored_state_behaves_like_the_original() -> None:
         log.do(proposal(machine.state.number + 1, names))
     log.do(Settle(slot_set(range(0, SLOTS, 2)), machine.state.revision))
 
-    restored.restore(machine.freeze())
+    restored.restore(machine.snapshot())
 
     restored.check()
-    assert (restored.state, restored.freeze()) == (machine.state, machine.freeze())
+    assert (restored.state, restored.snapshot()) == (machine.state, machine.snapshot())
     both = Log(machine, restored)
     both.index = log.index
     both.do(proposal(4, "abde"))
-    assert restored.freeze() == machine.freeze()
+    assert restored.snapshot() == machine.snapshot()
 
 
 def test_the_empty_state_is_frozen_as_no_bytes() -> None:
     told: list[Ring] = []
     machine = OwnershipMachine(told.append)
-    assert machine.freeze() == b""
+    assert machine.snapshot() == b""
     Log(machine).do(proposal(1, "abc"))
 
     machine.restore(b"")
 
-    assert (machine.state, machine.freeze()) == (RingState(), b"")
+    assert (machine.state, machine.snapshot()) == (RingState(), b"")
     assert told[-1] == Ring()
 
 
@@ -141,10 +141,10 @@ def test_restoring_malformed_bytes_is_refused_and_changes_nothing(data: bytes) -
 def test_different_states_are_frozen_as_different_bytes() -> None:
     machine = OwnershipMachine()
     log = Log(machine)
-    frozen = [machine.freeze()]
+    frozen = [machine.snapshot()]
     for command in (proposal(1, "abc"), Pause("x"), Resume(), proposal(2, "abd")):
         log.do(command)
-        frozen.append(machine.freeze())
+        frozen.append(machine.snapshot())
 
     assert len({*frozen}) == len(frozen)
 
@@ -152,7 +152,7 @@ def test_different_states_are_frozen_as_different_bytes() -> None:
 def test_the_ring_ignores_ended_sessions() -> None:
     machine = OwnershipMachine()
     Log(machine).do(proposal(1, "abc"))
-    stamp = Stamp(1, Index(2), Term(1), 10**12)
+    stamp = CommandStamp(1, Index(2), Term(1), 10**12)
 
     assert machine.ended((SESSION,), stamp) == ()
 

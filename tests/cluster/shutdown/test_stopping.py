@@ -9,7 +9,7 @@ from msgspec.structs import replace
 import microos
 from microos._base.types import Address
 from microos.errors import MicroosError
-from microos.gossip.members import State
+from microos.gossip.members import MemberState
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -104,7 +104,7 @@ def test_the_only_voter_hands_its_vote_over_to_a_node_that_it_suspects() -> None
         await cluster.wait_until(lambda: members.is_departing, 30.0, "its keys have moved")
         cluster.partition([only], [other])
         await cluster.wait_until(
-            lambda: any(member.state is State.SUSPECT for member in cluster[only].members()),
+            lambda: any(member.state is MemberState.SUSPECT for member in cluster[only].members()),
             10.0,
             "it suspects the other node",
         )
@@ -202,7 +202,7 @@ def test_the_only_voter_does_not_leave_while_the_last_other_node_is_cut_off() ->
         cluster.partition([only], [other])
         await cluster.wait_until(
             lambda: all(
-                any(member.state is State.DEAD for member in node.members())
+                any(member.state is MemberState.DEAD for member in node.members())
                 for node in cluster.nodes
             ),
             30.0,

@@ -18,8 +18,8 @@ import msgspec
 
 from microos._base.hashing import xxh3
 from microos._cluster.notes import ClusterEstablished
-from microos.gossip.notes import Died
-from microos.raft.notes import BecameLeader, Committed
+from microos.gossip.notes import MemberDied
+from microos.raft.notes import BecameLeader, CommitAdvanced
 from microos.settings import GossipSettings
 from microos.testing._sim.machine import NodeMachine
 from microos.testing._sim.simulation import Simulation
@@ -65,9 +65,9 @@ class ClusterChecks:
                 self._cluster[note.node] = f"{cluster}/{epoch}"
             case BecameLeader(term):
                 self._lead(term, note)
-            case Committed(index) if index % DIGEST_EVERY == 0:
+            case CommitAdvanced(index) if index % DIGEST_EVERY == 0:
                 self._compare(note.node)
-            case Died(node) if node in self._departed:
+            case MemberDied(node) if node in self._departed:
                 self._sim.fail(
                     "safety", "gossip.left_is_not_dead", f"n{note.node} reports {node} dead"
                 )
@@ -91,7 +91,7 @@ class ClusterChecks:
         has_log, group = node._kernel.log.is_local, node._kernel.log.group
         if not has_log and group is not None:
             # It lacks the machine of events, and has results of that only from snapshots.
-            digest = xxh3(b"".join(group.machines.freeze_only(group.machines._machines)))
+            digest = xxh3(b"".join(group.machines.snapshot_only(group.machines._machines)))
         key = (self._cluster[number], applied, has_log)
         other = self._digests.setdefault(key, (number, digest))
         if other[1] != digest:

@@ -33,8 +33,8 @@ from microos.event._group_machine import (
 from microos.event._machine import ChunkRemoved, PublishEvents, PublishResult
 from microos.event._record import FAILED_GROUP, PARTITIONS, decode_record, key_hash
 from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches
-from microos.raft.composite import Done
-from microos.raft.entry import Entry, Kind, decode_command
+from microos.raft.composite import ApplyResult
+from microos.raft.entry import EntryKind, RaftEntry, decode_command
 from microos.testing._sim.simulation import SECOND, Simulation
 
 RESTS = 5 * SECOND
@@ -103,12 +103,12 @@ class EventChecker:
 
     # Committed entries.
 
-    def committed(self, entry: Entry, done: Done) -> None:
+    def committed(self, entry: RaftEntry, done: ApplyResult) -> None:
         """Follow one entry, which the oracle has just applied."""
         for _, event in done.events:
             if isinstance(event, GroupChanged) and event.group in self._groups:
                 self._moved(event.group)
-        if entry.kind != Kind.COMMAND or done.result is None:
+        if entry.kind != EntryKind.COMMAND or done.result is None:
             return
         command = decode_command(entry.data)
         if not command.session:

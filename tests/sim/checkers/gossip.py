@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from microos._base.types import NodeId
-from microos.gossip.members import State
-from microos.gossip.notes import Died
+from microos.gossip.members import MemberState
+from microos.gossip.notes import MemberDied
 from microos.testing._sim.simulation import Simulation
 from tests.sim.gossip_driver import GossipDriver
 
@@ -35,7 +35,7 @@ class GossipChecker:
 
     def noted(self, name: str, note: object) -> None:
         """Check a note of the process `name`."""
-        if isinstance(note, Died) and self.settled_ns is not None:
+        if isinstance(note, MemberDied) and self.settled_ns is not None:
             for gossip in self._gossips():
                 running = gossip.host.id == note.node and gossip.boot == note.boot
                 if running and self._sim.now >= self.settled_ns:
@@ -60,12 +60,12 @@ class GossipChecker:
             gone: Members that have crashed for good.
         """
         gossips = self._gossips()
-        running = {r.host.id: (r.boot, _record(r), State.ALIVE) for r in gossips}
+        running = {r.host.id: (r.boot, _record(r), MemberState.ALIVE) for r in gossips}
         for gossip in gossips:
             gossip.gossip.check()
             seen = {m.node: m for m in gossip.gossip.members()}
             for node in gone:
-                if node in seen and seen[node].state in (State.ALIVE, State.SUSPECT):
+                if node in seen and seen[node].state in (MemberState.ALIVE, MemberState.SUSPECT):
                     detail = f"{gossip.host.name} has {seen[node]}"
                     self._fail("completeness", detail, kind="liveness")
             for node, wanted in running.items():

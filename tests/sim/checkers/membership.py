@@ -1,7 +1,7 @@
 """Invariant `gossip.forgotten`: members remember dead members.
 
-When a dead member returns, the others report it as `Refuted` or `Restarted`. They may report
-`Joined` only after half of the time for which dead members are remembered. If a member is forgotten
+When a dead member returns, the others report it as `MemberRefuted` or `MemberRestarted`. They may report
+`MemberJoined` only after half of the time for which dead members are remembered. If a member is forgotten
 too early, old updates bring it back again and again. Also, no member tries to reconnect to it after
 a partition has healed.
 """
@@ -9,7 +9,13 @@ a partition has healed.
 from __future__ import annotations
 
 from microos._base.types import NodeId
-from microos.gossip.notes import Died, Joined, Left, Refuted, Restarted
+from microos.gossip.notes import (
+    MemberDied,
+    MemberJoined,
+    MemberLeft,
+    MemberRefuted,
+    MemberRestarted,
+)
 from microos.testing._sim.simulation import SECOND, Simulation
 
 
@@ -24,16 +30,16 @@ class MembershipChecker:
         self._sim = sim
         self._lifetime = int(lifetime * SECOND)
         self._dead: dict[tuple[str, int, NodeId], int] = {}
-        """(observer, its boot, dead member): the time of `Died` [ns]."""
+        """(observer, its boot, dead member): the time of `MemberDied` [ns]."""
 
     def noted(self, name: str, boot: int, note: object) -> None:
         """Check a note of the process `name`."""
         match note:
-            case Died(node):
+            case MemberDied(node):
                 self._dead[name, boot, node] = self._sim.now
-            case Refuted(node) | Restarted(node) | Left(node):
+            case MemberRefuted(node) | MemberRestarted(node) | MemberLeft(node):
                 self._dead.pop((name, boot, node), None)
-            case Joined(node):
+            case MemberJoined(node):
                 since = self._dead.pop((name, boot, node), None)
                 # Half, because clocks drift and the update about the death may have been delayed.
                 if since is not None and self._sim.now - since < self._lifetime // 2:

@@ -1,6 +1,6 @@
 """Invariants of complete nodes: one log, a linearizable history, one owner per lock.
 
-At each `Committed` note the checker reads the committed entries from the node. The first node to
+At each `CommitAdvanced` note the checker reads the committed entries from the node. The first node to
 commit an index defines its entry. An oracle, a separate set of state machines, applies the entry
 at that instant. All other nodes must agree with it.
 """
@@ -25,10 +25,10 @@ from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
 from microos.kv._durable_machine import DurableMachine, DurableNames
 from microos.kv._losses import LossMachine
-from microos.raft.composite import Machines
+from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
-from microos.raft.entry import Entry
-from microos.raft.notes import BecameLeader, Committed
+from microos.raft.entry import RaftEntry
+from microos.raft.notes import BecameLeader, CommitAdvanced
 from microos.ring.core import StoreCore
 from microos.settings import GossipSettings
 from microos.sync._machine import NUMBER as SYNC
@@ -82,7 +82,7 @@ class NodesChecker(LogChecker):
             DurableNames(),
             LossMachine(),
         )
-        super().__init__(sim, Machines(EPOCH, machines))
+        super().__init__(sim, CompositeMachine(EPOCH, machines))
         self.events = EventChecker(sim, groups)
         self.auth = AuthChecker(sim)
         self.features = features
@@ -117,7 +117,7 @@ class NodesChecker(LogChecker):
             return
         if isinstance(note, BecameLeader):
             self._elected(process.name, raft, note.term)
-        elif isinstance(note, Committed):
+        elif isinstance(note, CommitAdvanced):
             self._follow(process, node, raft, note.index)
 
     def _follow(self, process: SimulatedProcess, node: Node, raft: Raft, commit: Index) -> None:
@@ -143,7 +143,7 @@ class NodesChecker(LogChecker):
         self.oracle.begin(mark)
         self.last_index = mark.index
 
-    def _first_committed(self, name: str, entry: Entry) -> None:
+    def _first_committed(self, name: str, entry: RaftEntry) -> None:
         queues = {key: [*lock.waiters] for key, lock in self._locks._locks.items()}
         done = self._commit(name, entry)
         if done is None:

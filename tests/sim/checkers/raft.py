@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from microos._base.types import Index, NodeId, Term
-from microos._storage.recovery import Recovered
-from microos.raft.composite import Done, Machines
+from microos._storage.recovery import RecoveredLog
+from microos.raft.composite import ApplyResult, CompositeMachine
 from microos.raft.core import Raft
-from microos.raft.election import Role
-from microos.raft.entry import Configuration, Entry, HardState, Persist, SnapshotMark
-from microos.raft.messages import AppendAnswer, Message, Vote, VoteAnswer
-from microos.raft.notes import BecameLeader, Committed, ConfigurationChanged, Note
+from microos.raft.election import ElectionRole
+from microos.raft.entry import Configuration, HardState, PersistBatch, RaftEntry, SnapshotMark
+from microos.raft.messages import AppendResponse, Message, VoteRequest, VoteResponse
+from microos.raft.notes import BecameLeader, CommitAdvanced, ConfigurationChanged, Note
 from microos.testing._sim.simulation import Simulation
 from tests.sim.host import Host
 
@@ -34,7 +34,7 @@ class _Durable:
         self.offset = 0
         """Index of the last entry in the snapshot."""
         self.terms: list[Term] = []
-        self.pending: list[Persist] = []
+        self.pending: list[PersistBatch] = []
         """Batches handed to storage and not yet reported durable."""
 
     @property
@@ -56,7 +56,7 @@ class _Durable:
                 return batch.snapshot.term if index == batch.snapshot.index else None
         return self.term(index)
 
-    def take(self, batch: Persist) -> None:
+    def take(self, batch: PersistBatch) -> None:
         if batch.snapshot is not None:
             self.offset, self.terms = batch.snapshot.index, []
         if batch.entries:
@@ -77,15 +77,15 @@ class LogChecker:
         oracle: State machines in their initial state.
     """
 
-    def __init__(self, sim: Simulation, oracle: Machines) -> None:
+    def __init__(self, sim: Simulation, oracle: CompositeMachine) -> None:
         self._sim = sim
         self.oracle = oracle
-        self.committed: dict[Index, Entry] = {}
+        self.committed: dict[Index, RaftEntry] = {}
         """All entries that at least one member has committed."""
         self.last_index = Index(0)
         self._leaders: dict[Term, str] = {}
 
-    def _commit(self, name: str, entry: Entry) -> Done | None:
+    def _commit(self, name: str, entry: RaftEntry) -> ApplyResult | None:
         """Let the oracle apply an entry when the first member commits it."""
         if entry.index != self.last_index + 1:
             detail = f"{name} commits {entry.index}, the last was {self.last_index}"
@@ -119,16 +119,16 @@ class RaftChecker(LogChecker):
     def __init__(
         self,
         sim: Simulation,
-        oracle: Machines,
-        on_commit: Callable[[Entry, Done], None] | None = None,
+        oracle: CompositeMachine,
+        on_commit: Callable[[RaftEntry, ApplyResult], None] | None = None,
     ) -> None:
         super().__init__(sim, oracle)
         self._on_commit = on_commit
-        self._dones: dict[Index, Done] = {}
+        self._dones: dict[Index, ApplyResult] = {}
         self._digests: dict[Index, int] = {}
         self._first_mark: SnapshotMark | None = None
         self._votes: dict[tuple[NodeId, Term], NodeId] = {}
-        self._entries: dict[tuple[Index, Term], tuple[Term, Entry]] = {}
+        self._entries: dict[tuple[Index, Term], tuple[Term, RaftEntry]] = {}
         self._durable: dict[NodeId, _Durable] = {}
         self._terms: dict[NodeId, Term] = {}
         self._configurations: dict[NodeId, Configuration] = {}
@@ -153,7 +153,7 @@ class RaftChecker(LogChecker):
             self._digests[mark.index] = self.oracle.digest()
         assert self._first_mark == mark
 
-    def handed(self, host: Host, batch: Persist) -> None:
+    def handed(self, host: Host, batch: PersistBatch) -> None:
         """Check a batch handed to storage for log matching.
 
         Entries with equal index and term are equal, and so are the terms before them.
@@ -169,7 +169,7 @@ class RaftChecker(LogChecker):
                     self._fail("log_matching", f"{host.name} has {entry} where others {known[1]}")
             previous = entry.term
 
-    def durable(self, host: Host, batch: Persist) -> None:
+    def durable(self, host: Host, batch: PersistBatch) -> None:
         """Record a batch that storage has reported durable."""
         durable = self.durable_of(host)
         assert durable.pending and durable.pending[0] is batch
@@ -183,7 +183,7 @@ class RaftChecker(LogChecker):
             del durable.terms[: mark.index - durable.offset]
             durable.offset = mark.index
 
-    def recovered(self, host: Host, found: Recovered) -> None:
+    def recovered(self, host: Host, found: RecoveredLog) -> None:
         """Check that a restarted member has recovered everything that was reported durable."""
         durable = self.durable_of(host)
         mark = found.mark.index if found.mark is not None else 0
@@ -221,11 +221,11 @@ class RaftChecker(LogChecker):
         """Check that a vote or acknowledgement is durable, and that no member votes twice."""
         if to == host.id:
             self._fail("message_to_oneself", f"{host.name} sends {message}")
-        if isinstance(message, VoteAnswer) and message.granted:
+        if isinstance(message, VoteResponse) and message.granted:
             self._voted(host, message.term, to)
-        elif isinstance(message, Vote):
+        elif isinstance(message, VoteRequest):
             self._voted(host, message.term, host.id)
-        elif isinstance(message, AppendAnswer) and not message.reject:
+        elif isinstance(message, AppendResponse) and not message.reject:
             durable = self.durable_of(host)
             if message.index > durable.last:
                 self._fail(
@@ -251,7 +251,7 @@ class RaftChecker(LogChecker):
             self._elected(host.name, raft, note.term)
         elif isinstance(note, ConfigurationChanged):
             self._configurations[host.id] = note.configuration
-        elif isinstance(note, Committed) and raft.role is Role.LEADER:
+        elif isinstance(note, CommitAdvanced) and raft.role is ElectionRole.LEADER:
             self._on_majorities(configuration, note.index, raft.log.term(note.index))
 
     def _on_majorities(self, configuration: Configuration, index: Index, term: Term | None) -> None:
@@ -269,7 +269,9 @@ class RaftChecker(LogChecker):
 
     # Applied entries.
 
-    def applied(self, host: Host, machines: Machines, entry: Entry, done: Done) -> None:
+    def applied(
+        self, host: Host, machines: CompositeMachine, entry: RaftEntry, done: ApplyResult
+    ) -> None:
         """Check that all members apply the same entry at each index, with the same result."""
         known = self.committed.get(entry.index)
         if known is None:
@@ -287,7 +289,7 @@ class RaftChecker(LogChecker):
         if entry.index % DIGEST_EVERY == 0:
             self._same_digest(host, machines)
 
-    def _first_applied(self, host: Host, entry: Entry) -> None:
+    def _first_applied(self, host: Host, entry: RaftEntry) -> None:
         done = self._commit(host.name, entry)
         if done is None:
             return
@@ -297,24 +299,24 @@ class RaftChecker(LogChecker):
         if self._on_commit is not None:
             self._on_commit(entry, done)
 
-    def restored(self, host: Host, machines: Machines) -> None:
+    def restored(self, host: Host, machines: CompositeMachine) -> None:
         """Check that a restored snapshot equals the state that the log produces."""
         if machines.applied % DIGEST_EVERY == 0:
             self._same_digest(host, machines)
 
-    def _same_digest(self, host: Host, machines: Machines) -> None:
+    def _same_digest(self, host: Host, machines: CompositeMachine) -> None:
         wanted = self._digests.get(machines.applied)
         if wanted is not None and wanted != machines.digest():
             self._fail("digest", f"{host.name} differs at {machines.applied}")
 
-    def final(self, host: Host, machines: Machines) -> None:
+    def final(self, host: Host, machines: CompositeMachine) -> None:
         """Check that a member that has applied all entries has the oracle's state."""
         machines.check()
         if machines.applied == self.oracle.applied and machines.digest() != self.oracle.digest():
             self._fail("digest", f"{host.name} differs at the end, at {machines.applied}")
 
 
-def newest_before(term: Term, committed: Mapping[Index, Entry], last: Index) -> Index:
+def newest_before(term: Term, committed: Mapping[Index, RaftEntry], last: Index) -> Index:
     """Return the highest committed index with an earlier term than `term`, or 0.
 
     The leader of a term must have all entries up to this index. It may lack later ones: if its

@@ -22,9 +22,9 @@ from microos._base.types import Index, Revision, Version
 from microos.config import _messages as config
 from microos.config._machine import NUMBER as CONFIG
 from microos.errors import MicroosError
-from microos.raft.composite import SYSTEM, Done
-from microos.raft.entry import Command, Entry, Kind, decode_command
-from microos.raft.machine import Refused
+from microos.raft.composite import SYSTEM, ApplyResult
+from microos.raft.entry import EntryKind, LogCommand, RaftEntry, decode_command
+from microos.raft.machine import CommandRejected
 from microos.raft.sessions import SessionEnded, SessionOpened
 from microos.sync._machine import NUMBER as SYNC
 from microos.sync._machine import LockMachine
@@ -64,7 +64,7 @@ class Witness:
 
     # Committed entries, each at the instant of its commit.
 
-    def committed(self, entry: Entry, done: Done) -> None:
+    def committed(self, entry: RaftEntry, done: ApplyResult) -> None:
         for machine, event in done.events:
             if machine == SYSTEM:
                 self._session_event(event)
@@ -88,7 +88,7 @@ class Witness:
                         f"{agent.host.name} uses {event.session} until {agent.session.deadline}",
                     )
 
-    def _command(self, entry: Entry, command: Command, done: Done) -> None:
+    def _command(self, entry: RaftEntry, command: LogCommand, done: ApplyResult) -> None:
         """Check that a repeated command has no effect, and a new one the expected result."""
         key = (command.session, command.sequence)
         if key in self._first or command.session not in self._sessions:
@@ -119,7 +119,7 @@ class Witness:
         present = self._present.get(change.name, False)
         wanted = change.if_version
         if wanted is not None and wanted != count and (wanted != 0 or present):
-            return encode(Refused("ConflictError", "version", ""))
+            return encode(CommandRejected("ConflictError", "version", ""))
         if isinstance(change, config.PutDocument):
             if change.document in self._documents:
                 self._fail("safety", "exactly_once", f"{change.document!r} written twice")
@@ -133,7 +133,7 @@ class Witness:
 
     # Locks.
 
-    def _queue(self, command: Command, result: bytes) -> None:
+    def _queue(self, command: LogCommand, result: bytes) -> None:
         body = msgspec.msgpack.decode(command.body)
         name, owner = body[2], body[3]
         queue = self._queues.setdefault(name, [])
@@ -225,8 +225,8 @@ class Witness:
             )
 
 
-def _command(entry: Entry) -> Command | None:
-    if entry.kind != Kind.COMMAND:
+def _command(entry: RaftEntry) -> LogCommand | None:
+    if entry.kind != EntryKind.COMMAND:
         return None
     try:
         return decode_command(entry.data)

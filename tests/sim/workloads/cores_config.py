@@ -24,10 +24,15 @@ from microos._cluster.consensus.session import NodeSession
 from microos.config import _machine as config
 from microos.config._messages import DeleteDocument, PutDocument
 from microos.errors import MicroosError, UncertainError
-from microos.raft.composite import SYSTEM, Restored
-from microos.raft.election import Role
-from microos.raft.entry import Command
-from microos.raft.sessions import Expire, Open, Opened, decode_system_result
+from microos.raft.composite import SYSTEM, MachineRestored
+from microos.raft.election import ElectionRole
+from microos.raft.entry import LogCommand
+from microos.raft.sessions import (
+    ExpireSessions,
+    OpenSession,
+    OpenSessionResult,
+    decode_system_result,
+)
 from microos.sync import _machine as sync
 from microos.sync._machine import LockMachine
 from microos.sync._messages import (
@@ -133,10 +138,10 @@ class Agent:
         while True:
             await self._think()
             sent = self._now()
-            body = Open(self._drawn.ttl, self.host.id, BootId(self.host.boot))
+            body = OpenSession(self._drawn.ttl, self.host.id, BootId(self.host.boot))
             opened = await self._commit(self._system_command(body))
             answer = None if opened is None else decode_system_result(opened)
-            if not isinstance(answer, Opened):
+            if not isinstance(answer, OpenSessionResult):
                 continue
             # Count from the time of sending: the leader counts from the later time of applying.
             session = self.session = NodeSession(
@@ -156,8 +161,8 @@ class Agent:
     def _lease(self) -> float:
         return self._drawn.ttl * (1 - DRIFT_MAX)
 
-    def _system_command(self, body: Open | Expire) -> Command:
-        return Command(SYSTEM, 0, self._chance.getrandbits(60), 0, encode(body))
+    def _system_command(self, body: OpenSession | ExpireSessions) -> LogCommand:
+        return LogCommand(SYSTEM, 0, self._chance.getrandbits(60), 0, encode(body))
 
     def relies_on(self, name: str) -> bool:
         """Return whether a client of this process would use the lock `name` at this instant."""
@@ -240,7 +245,7 @@ class Agent:
             return
         if isinstance(event, LockGranted):
             self._granted(event.name, event.session, event.owner, event.token)
-        elif isinstance(event, Restored):
+        elif isinstance(event, MachineRestored):
             for info in self.member.locks.owners():
                 self._granted(info.name, info.session, info.owner, info.token)
 
@@ -272,7 +277,7 @@ class Agent:
         sequence = session.begin()
         operation = Operation(kind, client, name, self._sim.now, session.id, sequence)
         self._history.append(operation)
-        command = Command(machine, session.id, sequence, session.answered, body)
+        command = LogCommand(machine, session.id, sequence, session.answered, body)
         # An abandoned release would leave the lock taken until the session ends.
         is_patient = kind in (Kind.RELEASE, Kind.CANCEL)
         result = await self._commit(command, inf if is_patient else self._timeout)
@@ -284,7 +289,7 @@ class Agent:
             self.host.trigger("answer")
         return result
 
-    async def _commit(self, command: Command, timeout: float | None = None) -> bytes | None:
+    async def _commit(self, command: LogCommand, timeout: float | None = None) -> bytes | None:
         """Commit a command; return its result, or None if the outcome is unknown."""
         if self.member.consensus is None:
             return None
@@ -332,7 +337,7 @@ class Agent:
     def term_led(self) -> Term | None:
         """Return the term that this member leads, once it has applied an entry of that term."""
         raft, term = self.member.raft, None
-        if raft is not None and raft.role is Role.LEADER:
+        if raft is not None and raft.role is ElectionRole.LEADER:
             term = raft.term if raft.log.term(self.member.machines.applied) == raft.term else None
         if term != self._term:
             self._term, self._heard, self._expiring = term, {}, {}
@@ -352,7 +357,7 @@ class Agent:
                     due.append(session)
             # The member refuses the command during a transfer of the leadership. Then repeat it.
             if due and self.member.consensus.requests.propose_as_leader(
-                self._system_command(Expire(tuple(due)))
+                self._system_command(ExpireSessions(tuple(due)))
             ):
                 self._expiring.update(dict.fromkeys(due))
                 self._sim.sometimes("client.session_expired")

@@ -25,7 +25,7 @@ from microos.event._machine import (
     SetRetention,
 )
 from microos.event._record import EventRecord, decode_record
-from microos.raft.machine import Refused
+from microos.raft.machine import CommandRejected
 from microos.testing._sim.simulation import MILLISECOND, SECOND, exponential
 from tests.sim.checkers.events import EventChecker
 from tests.sim.layer import Layer
@@ -204,12 +204,14 @@ class GroupMember:
         self._is_reporting = True
         self._reports += 1
         report = CommitOffsets(GROUP, self._number, self._reports, self._core.report())
-        if isinstance(await self._submit(report), Refused):
+        if isinstance(await self._submit(report), CommandRejected):
             self._session.end("revoked")
         self._core.reported()
         self._is_reporting, self._report_at = False, self._now() + REPORT_INTERVAL
 
-    async def _submit(self, command: Command) -> group_machine.GroupCommandApplied | Refused | None:
+    async def _submit(
+        self, command: Command
+    ) -> group_machine.GroupCommandApplied | CommandRejected | None:
         """Commit a command in the session; return None if the session is lost."""
         while not self._session.lost:
             try:
