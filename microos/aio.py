@@ -20,7 +20,7 @@ from typing import Any, cast
 from microos._base.exports import dir_of_exports
 from microos._node.node import Node, current_node
 from microos._node.open import opener
-from microos._portal.event_loop import AsyncioBridge, Block
+from microos._portal.event_loop import AsyncioBlock, AsyncioBridge
 from microos._portal.node_thread import NodeThread
 from microos._portal.proxy import OnEntered, RunningBlock
 from microos.service._service import Service
@@ -50,5 +50,5 @@ def open(
         manager = open_node(lambda portal, threads: AsyncioBridge(portal, loop, threads))
         return NodeThread(manager, entered, done)
 
-    block = Block(start, attrgetter("_for_program"), abort=Node.abort_shutdown)
+    block = AsyncioBlock(start, attrgetter("_for_program"), abort=Node.abort_shutdown)
     return cast(AbstractAsyncContextManager[Node, None], block)

@@ -28,7 +28,7 @@ from microos._node.node import Node
 from microos._node.open import opener
 from microos._portal.node_thread import NodeThread
 from microos._portal.proxy import OnEntered, RunningBlock, handle_of
-from microos._portal.threads import Block
+from microos._portal.threads import ThreadBlock
 from microos.service._current import lazy_nodes
 from microos.service._service import Service
 from microos.settings import Settings
@@ -55,7 +55,7 @@ def open(
     def start(entered: OnEntered, done: Callable[[], None]) -> RunningBlock:
         return NodeThread(open_node(lambda portal, threads: threads), entered, done)
 
-    return Block(start, attrgetter("_for_program"), abort=Node.abort_shutdown)
+    return ThreadBlock(start, attrgetter("_for_program"), abort=Node.abort_shutdown)
 
 
 def lazy(
@@ -113,14 +113,14 @@ def __getattr__(name: str) -> Any:
 class LazyNode:
     """The node of this process; opened when one of its attributes is first used."""
 
-    def __init__(self, open_now: Callable[[], Block]) -> None:
+    def __init__(self, open_now: Callable[[], ThreadBlock]) -> None:
         self._open_now = open_now
         self._forget()
         lazy_nodes[self] = LazyNode._opened
 
     def _forget(self) -> None:
         self._lock = threading.Lock()
-        self._block: Block | None = None
+        self._block: ThreadBlock | None = None
         self._node: Any = None
         self._latest: Any = None
         """The node that was opened last, even if it is closing."""

@@ -49,8 +49,15 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.rpc.failure import error_of
-from microos.rpc.messages import FOREVER_MS, Answer, Call, Cancel, CancelReason, Failure
+from microos.rpc.failure import frame_to_error
+from microos.rpc.messages import (
+    FOREVER_MS,
+    CallFrame,
+    CancelFrame,
+    CancelReason,
+    FailureFrame,
+    ResponseFrame,
+)
 
 if TYPE_CHECKING:
     from microos._admin.tls_socket import SealedSocket
@@ -135,7 +142,7 @@ class Client(AbstractContextManager["Client"]):
         self._last_id += 1
         budget_ms = ceil(min(1000 * self.timeout, FOREVER_MS))
         body = encode_body(arguments, "request")
-        call = Call(self._last_id, operation, budget_ms, 1, None, 0, body, token=self._token)
+        call = CallFrame(self._last_id, operation, budget_ms, 1, None, 0, body, token=self._token)
         self._send(pack_message(call))
         return call.id
 
@@ -147,7 +154,7 @@ class Client(AbstractContextManager["Client"]):
             # The node may have sent a reason before it closed the connection.
             raise self._pending_error() or self._closed(error) from error
 
-    def _response(self, operation: str, request: int, deadline: float) -> Answer:
+    def _response(self, operation: str, request: int, deadline: float) -> ResponseFrame:
         """Return the next response to a request, or raise the error that the node has sent.
 
         Raises:
@@ -164,9 +171,9 @@ class Client(AbstractContextManager["Client"]):
                         reason=error.reason,
                     ) from error
                 raise
-            if isinstance(reply, Failure) and reply.id in (CONNECTION_ID, request):
-                raise error_of(reply)
-            if isinstance(reply, Answer) and reply.id == request:
+            if isinstance(reply, FailureFrame) and reply.id in (CONNECTION_ID, request):
+                raise frame_to_error(reply)
+            if isinstance(reply, ResponseFrame) and reply.id == request:
                 return reply
 
     def _next_reply(self, deadline: float) -> ControlMessage:
@@ -210,7 +217,7 @@ class Client(AbstractContextManager["Client"]):
             reply = self._next_reply(time.monotonic() + GRACE)
         except MicroosError as error:
             return error
-        return error_of(reply) if isinstance(reply, Failure) else None
+        return frame_to_error(reply) if isinstance(reply, FailureFrame) else None
 
     def _closed(self, error: OSError | None) -> UnavailableError:
         why = f": {error.strerror or error}" if error else ""
@@ -259,7 +266,7 @@ class Stream(AbstractContextManager["Stream"], Iterator[Any]):
     def cancel(self) -> None:
         """Ask the node to end the stream. Iteration then stops. Callable from any thread."""
         if not self._over:
-            self._client._send(pack_message(Cancel(self._request, CancelReason.CALLER)))
+            self._client._send(pack_message(CancelFrame(self._request, CancelReason.CALLER)))
 
     def close(self) -> None:
         """End the stream and wait until the node has released its locks.

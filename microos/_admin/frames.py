@@ -14,9 +14,9 @@ the registry rather than among a node's handlers. Admin operations therefore can
 ordinary calls. The body of a call is a map of its arguments.
 
 Streams differ from those of RPC, because the client is a blocking socket that can't request items
-while it does something else. Each item is an `Answer` with the metadata `MORE`, and such an
-`Answer` without a body is a heartbeat. Every call ends with exactly one `Failure` or one `Answer`
-without that metadata, even after a `Cancel`, so that the client knows when its lock is released.
+while it does something else. Each item is an `ResponseFrame` with the metadata `MORE`, and such an
+`ResponseFrame` without a body is a heartbeat. Every call ends with exactly one `FailureFrame` or one `ResponseFrame`
+without that metadata, even after a `CancelFrame`, so that the client knows when its lock is released.
 """
 
 from __future__ import annotations
@@ -30,7 +30,14 @@ from microos._base import limits
 from microos._base.codec import ENCODE_ERRORS, Decoder, encode_in_order
 from microos._net.wire import Channel, pack_frame
 from microos.errors import LimitError, RejectedError, RemoteProtocolError
-from microos.rpc.messages import Answer, Call, Cancel, Chunk, Failure, decode_frame
+from microos.rpc.messages import (
+    CallFrame,
+    CancelFrame,
+    ChunkFrame,
+    FailureFrame,
+    ResponseFrame,
+    decode_frame,
+)
 
 HEARTBEAT_INTERVAL = 1.0
 """Seconds between the heartbeats of a stream."""
@@ -39,11 +46,11 @@ SILENCE = 5.0
 """Seconds without any frame after which the client gives up a stream."""
 
 CONNECTION_ID = (1 << 63) - 1
-"""The id of a `Failure` that concerns the whole connection, which the node then closes."""
+"""The id of a `FailureFrame` that concerns the whole connection, which the node then closes."""
 
 MORE = {"more": ""}
 
-ControlMessage = Call | Answer | Failure | Cancel
+ControlMessage = CallFrame | ResponseFrame | FailureFrame | CancelFrame
 
 decode_arguments: Decoder[dict[str, Any]] = Decoder(dict[str, Any])
 decode_value: Decoder[Any] = Decoder(Any)
@@ -75,10 +82,12 @@ def pack_message(message: ControlMessage) -> bytes:
     """Return the frames of a message. A long body continues in chunks, which follow immediately."""
     frames: list[object] = [message]
     size = limits.RPC_CHUNK
-    if isinstance(message, Call | Answer) and len(body := message.body) > size:
+    if isinstance(message, CallFrame | ResponseFrame) and len(body := message.body) > size:
         frames = [replace(message, size=len(body), body=body[:size])]
         frames += (
-            Chunk(message.id, isinstance(message, Call), offset, body[offset : offset + size])
+            ChunkFrame(
+                message.id, isinstance(message, CallFrame), offset, body[offset : offset + size]
+            )
             for offset in range(size, len(body), size)
         )
     return b"".join(pack_frame(Channel.CONTROL, encode_in_order(frame)) for frame in frames)
@@ -88,20 +97,25 @@ class MessageAssembler:
     """Decodes the frames of one connection and joins chunked bodies."""
 
     def __init__(self) -> None:
-        self._head: Call | Answer | None = None
+        self._head: CallFrame | ResponseFrame | None = None
         self._body = bytearray()
 
     def feed(self, data: bytes) -> Iterator[ControlMessage]:
         """Yield the message that a frame completes, if any, or raise RemoteProtocolError."""
         head = self._head
         match decode_frame(data):
-            case Call(size=0) | Answer(size=0) | Failure() | Cancel() as frame if head is None:
+            case (
+                CallFrame(size=0) | ResponseFrame(size=0) | FailureFrame() | CancelFrame() as frame
+            ) if head is None:
                 yield frame
-            case Call() | Answer() as frame if (
+            case CallFrame() | ResponseFrame() as frame if (
                 head is None and frame.size <= limits.CONTROL_BODY_MAX
             ):
                 self._head, self._body = frame, bytearray(frame.body)
-            case Chunk(id, _, offset, part) if head and (id, offset) == (head.id, len(self._body)):
+            case ChunkFrame(id, _, offset, part) if head and (id, offset) == (
+                head.id,
+                len(self._body),
+            ):
                 self._body += part
                 if len(self._body) >= head.size:
                     self._head = None

@@ -40,8 +40,8 @@ from microos.errors import (
     RemoteProtocolError,
     UnauthorizedError,
 )
-from microos.rpc.failure import failure_of
-from microos.rpc.messages import Answer, Call, Cancel
+from microos.rpc.failure import error_to_frame
+from microos.rpc.messages import CallFrame, CancelFrame, ResponseFrame
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -89,7 +89,7 @@ class ControlConnection:
         """Send an error after reading the request, because unread bytes would cause a reset."""
         with self._clock.timeout_at(self._clock.now() + WRITE_TIMEOUT):
             await self._stream.receive_some(limits.RPC_CHUNK)
-            await self._send(failure_of(CONNECTION_ID, error, None))
+            await self._send(error_to_frame(CONNECTION_ID, error, None))
 
     async def run(self) -> None:
         """Serve requests until the connection ends, and then cancel those that still run."""
@@ -102,7 +102,7 @@ class ControlConnection:
                         for message in assembler.feed(frame) if channel is Channel.CONTROL else ():
                             await self._dispatch(message, nursery)
             except ProtocolError as error:
-                await self._send(failure_of(CONNECTION_ID, error, None))
+                await self._send(error_to_frame(CONNECTION_ID, error, None))
             nursery.cancel_scope.cancel()
 
     async def _receive(self) -> bytes:
@@ -117,22 +117,22 @@ class ControlConnection:
 
     async def _dispatch(self, message: ControlMessage, nursery: trio.Nursery) -> None:
         match message:
-            case Cancel(id):
+            case CancelFrame(id):
                 if id in self._running:
                     self._running[id].cancel()
-            case Call(id):
+            case CallFrame(id):
                 async with self._writing:
                     pass  # Backpressure: a client that doesn't read gets no further responses.
                 try:
                     self._running[id] = self._admit(message)
                 except MicroosError as error:
-                    await self._send(failure_of(id, error, None))
+                    await self._send(error_to_frame(id, error, None))
                 else:
                     nursery.start_soon(self._serve, id, self._running[id])
             case _:
                 raise RemoteProtocolError(f"expected a request, found {type(message).__name__}")
 
-    def _admit(self, call: Call) -> _RunningRequest:
+    def _admit(self, call: CallFrame) -> _RunningRequest:
         if len(self._running) >= REQUESTS_MAX:
             raise OverloadedError(
                 f"{REQUESTS_MAX} requests are already running on this connection; wait for one "
@@ -149,7 +149,7 @@ class ControlConnection:
             )
 
         async def send_item(item: Any) -> None:
-            await self._send(Answer(call.id, None, 0, _encode(operation, item), MORE))
+            await self._send(ResponseFrame(call.id, None, 0, _encode(operation, item), MORE))
 
         caller = self._new_caller(max(call.budget_ms, 1) / 1000, call.token, send_item)
         return _RunningRequest(operation, decode_arguments(call.body), caller)
@@ -169,7 +169,7 @@ class ControlConnection:
                 del self._running[id]
             failure = request.denial or failure
             await self._send(
-                failure_of(id, failure, None) if failure else Answer(id, None, 0, body)
+                error_to_frame(id, failure, None) if failure else ResponseFrame(id, None, 0, body)
             )
         finally:
             if caller.after_response is not None:
@@ -193,7 +193,7 @@ class ControlConnection:
             streams = {id: each for id, each in self._running.items() if each.operation.is_stream}
             for id in streams:
                 if id in self._running:
-                    await self._send(Answer(id, None, 0, b"", MORE))
+                    await self._send(ResponseFrame(id, None, 0, b"", MORE))
             for stream in streams.values():
                 try:
                     await stream.caller.authorize(stream.operation, stream.arguments)

@@ -29,7 +29,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
 from microos._node.service_host import ServiceHost
 from microos._portal.portal import Portal
-from microos._portal.proxy import Adapter, OwnLoop, adapt_middleware
+from microos._portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
 from microos._portal.threads import ThreadBridge
 from microos._values import UNTYPED, Codec, codec_of
 from microos.auth._auth import Auth
@@ -51,15 +51,15 @@ from microos.metrics._history import History
 from microos.metrics._metrics import Metrics
 from microos.monitor._monitor import Monitor
 from microos.monitor._platform_events import PlatformEvents
-from microos.router._middleware import of_kind
+from microos.router._middleware import filter_middleware
 from microos.router._router import Router
 from microos.router._routes import Routes
-from microos.router._selection import Fallback, Selection, select
+from microos.router._selection import Fallback, InstanceSelector, select
 from microos.service import _current as current
 from microos.service._endpoint import JsonContract, TypedContract
 from microos.service._remote import contract_of
-from microos.service._service import Service, records
-from microos.service._serving import Runner, bind_checks, bind_leader_tasks
+from microos.service._service import Service, service_records
+from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks
 from microos.service._stream import Stream, call_with_arguments
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._lock import Sync
@@ -74,7 +74,7 @@ MakeAdapter = Callable[[Portal, ThreadBridge], Adapter]
 
 
 def in_own_loop(portal: Portal, threads: ThreadBridge) -> Adapter:
-    return OwnLoop()
+    return SameLoopAdapter()
 
 
 class Node(Handle):
@@ -133,10 +133,15 @@ class Node(Handle):
         """This node, as the program uses it."""
         self._for_threads = threads.wrap(self)
         middleware = [adapt_middleware(each, adapter) for each in middleware]
-        self._has_middleware = bool(of_kind("call", middleware) or of_kind("attempt", middleware))
+        self._has_middleware = bool(
+            filter_middleware("call", middleware) or filter_middleware("attempt", middleware)
+        )
 
         self.discovery = Discovery(kernel)
-        runners = Runner(adapter, self._for_program), Runner(threads, self._for_threads)
+        runners = (
+            HandlerRunner(adapter, self._for_program),
+            HandlerRunner(threads, self._for_threads),
+        )
         self._host = ServiceHost(kernel, self.discovery, *runners, middleware)
         self._create_features(services, middleware, adapter)
 
@@ -199,7 +204,7 @@ class Node(Handle):
     def _offer(self, service: Service) -> None:
         """Run a service of microos from now on."""
         self._host.serve([service])
-        own = Runner(OwnLoop(), None)
+        own = HandlerRunner(SameLoopAdapter(), None)
         clock = self._kernel.runtime.clock
         self.monitor._checks.add(bind_checks([service], program=own, threads=own, clock=clock))
         tasks = bind_leader_tasks([service], program=own, threads=own, clock=clock)
@@ -211,7 +216,7 @@ class Node(Handle):
 
     def _announce(self) -> None:
         """Announce the services. The node must have started."""
-        for record in records(self._services):
+        for record in service_records(self._services):
             self.discovery.announce(
                 record.name,
                 version=record.version,
@@ -342,7 +347,7 @@ class Node(Handle):
         *,
         idempotent: bool,
         timeout: float,
-        only: Selection | None,
+        only: InstanceSelector | None,
         lasts: float = math.inf,
     ) -> Coroutine[Any, Any, bytes] | Stream[bytes]:
         """Call an endpoint with plain values; the result, or each item, is a JSON text.

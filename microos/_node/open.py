@@ -214,9 +214,11 @@ async def _open_system(  # det: closed by its own `async with`
                 if is_async(endpoint.handler)
             }
             if handlers and node._for_program is node:
-                from microos._portal.blocked_loop import BlockedLoop  # A node alone needs none.
+                from microos._portal.blocked_loop import (
+                    BlockedLoopDetector,  # A node alone needs none.
+                )
 
-                node._kernel.tasks.spawn(BlockedLoop(handlers, runtime.observe).run)
+                node._kernel.tasks.spawn(BlockedLoopDetector(handlers, runtime.observe).run)
             if sharing is not None:
                 await sharing.start(node._kernel)
             if settings.client:
@@ -232,7 +234,7 @@ async def _open_system(  # det: closed by its own `async with`
                 from microos.trace._export import exporters_of  # Few programs need it.
 
                 node.trace._exporters = exporters_of(settings.trace, runtime.observe)
-            current.opened(node._for_program)
+            current.register_node(node._for_program)
             metrics = partial(_metrics_of, node)
             registry.add_source(metrics)
             recorders.append(node._kernel.telemetry.recorder)
@@ -245,7 +247,7 @@ async def _open_system(  # det: closed by its own `async with`
                     forks.exit_child(sys.exception())
                 registry.remove_source(metrics)
                 recorders.remove(node._kernel.telemetry.recorder)
-                current.closed(node._for_program)
+                current.unregister_node(node._for_program)
                 for exporter in node.trace._exporters:
                     exporter.stop()
                 if sharing is not None:

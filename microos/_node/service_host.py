@@ -13,11 +13,11 @@ from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
 from microos.event._record import Event
 from microos.event._transient import MessageSubscriber
-from microos.router._middleware import of_kind
-from microos.rpc.messages import Reply
+from microos.router._middleware import filter_middleware
+from microos.rpc.messages import HandlerResponse
 from microos.service._endpoint import Endpoint
 from microos.service._service import Service
-from microos.service._serving import Runner, bind_checks, bind_leader_tasks, serve_endpoints
+from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks, serve_endpoints
 
 
 class ServiceHost:
@@ -32,8 +32,8 @@ class ServiceHost:
         self,
         kernel: Kernel,
         discovery: Discovery,
-        program: Runner,
-        threads: Runner,
+        application: HandlerRunner,
+        threads: HandlerRunner,
         middleware: Sequence[Callable[..., Any]],
     ) -> None:
         self._kernel = kernel
@@ -45,16 +45,18 @@ class ServiceHost:
             "endpoint",
         )
         clock = kernel.runtime.clock
-        self.checks = partial(bind_checks, program=program, threads=threads, clock=clock)
-        self.tasks = partial(bind_leader_tasks, program=program, threads=threads, clock=clock)
+        self.checks = partial(bind_checks, application=application, threads=threads, clock=clock)
+        self.tasks = partial(
+            bind_leader_tasks, application=application, threads=threads, clock=clock
+        )
         self._bind = partial(
             serve_endpoints,
-            program=program,
+            application=application,
             threads=threads,
             clock=clock,
             observe=kernel.runtime.observe,
             entropy=kernel.runtime.entropy,
-            middleware=of_kind("handler", middleware),
+            middleware=filter_middleware("handler", middleware),
             settings=kernel.settings.rpc,
             access=kernel.access,
             instances=discovery._count_recent,
@@ -81,7 +83,7 @@ class ServiceHost:
         """Wrap a handler so that each run is recorded as a span and in the duration histogram."""
         recorder, durations = self._kernel.telemetry.recorder, self._durations
 
-        async def run(call: IncomingCall) -> bytes | Reply:
+        async def run(call: IncomingCall) -> bytes | HandlerResponse:
             with recorder.handler(name, call.span, call.metadata, durations):
                 return await handler(call)
 

@@ -19,12 +19,12 @@ from types import CodeType, FrameType
 import msgspec
 import trio
 
-BEAT = 0.2
+HEARTBEAT_INTERVAL = 0.2
 """[s]"""
-LOOK = 0.1
+POLL_INTERVAL = 0.1
 """How often the thread compares the last beat with the time [s]."""
 
-REPORTED = 0.5
+REPORT_THRESHOLD = 0.5
 """Shorter blocks are not reported [s]."""
 
 
@@ -40,7 +40,7 @@ class LoopBlocked(msgspec.Struct, frozen=True):
     advice: str = "define it with `def`, then it runs in a thread"
 
 
-class BlockedLoop:
+class BlockedLoopDetector:
     """Reports blocks of the event loop that runs `run`.
 
     Args:
@@ -55,7 +55,7 @@ class BlockedLoop:
         self._handlers = handlers
         self._beat = 0.0
         """When the event loop has last noted the time."""
-        self._found = ("", "")
+        self._culprit = ("", "")
         """The handler that has blocked the loop since then, and its line."""
 
     async def run(self) -> None:
@@ -63,25 +63,25 @@ class BlockedLoop:
         ended = threading.Event()
         self._beat = time.monotonic()
         loop = threading.get_ident()
-        threading.Thread(target=self._look, args=(loop, ended), daemon=True).start()
+        threading.Thread(target=self._monitor, args=(loop, ended), daemon=True).start()
         try:
             while True:
-                await trio.sleep(BEAT)
+                await trio.sleep(HEARTBEAT_INTERVAL)
                 now = time.monotonic()
-                blocked, found = now - self._beat - BEAT, self._found
-                self._beat, self._found = now, ("", "")
-                if blocked > REPORTED and found[0]:
+                blocked, found = now - self._beat - HEARTBEAT_INTERVAL, self._culprit
+                self._beat, self._culprit = now, ("", "")
+                if blocked > REPORT_THRESHOLD and found[0]:
                     self._observe("node", LoopBlocked(round(blocked, 1), *found))
         finally:
             ended.set()
 
-    def _look(self, loop: int, ended: threading.Event) -> None:
+    def _monitor(self, loop: int, ended: threading.Event) -> None:
         """Note which handler blocks the loop. Runs in a thread of its own."""
-        while not ended.wait(LOOK):
-            if time.monotonic() - self._beat > BEAT + LOOK:
+        while not ended.wait(POLL_INTERVAL):
+            if time.monotonic() - self._beat > HEARTBEAT_INTERVAL + POLL_INTERVAL:
                 frame = sys._current_frames().get(loop)
                 if frame is not None:
-                    self._found = self._handler_in(frame) or self._found
+                    self._culprit = self._handler_in(frame) or self._culprit
 
     def _handler_in(self, frame: FrameType) -> tuple[str, str] | None:
         """Return the handler that a frame belongs to, and the line at which it is."""

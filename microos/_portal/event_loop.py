@@ -27,7 +27,7 @@ from microos._base import forks
 from microos._base.handle import Handle, call_with_bridge, runs_in_caller
 from microos._portal.activity import current_activity
 from microos._portal.executor_jobs import ExecutorJobs
-from microos._portal.portal import Portal, Request
+from microos._portal.portal import Portal, PortalRequest
 from microos._portal.proxy import (
     Bridge,
     ForeignIterator,
@@ -37,11 +37,11 @@ from microos._portal.proxy import (
     block_starter,
     make_proxy,
     note_failure,
-    to_program,
+    to_application,
 )
 from microos._portal.threads import ThreadBridge
 
-TOGETHER_FROM = 4
+BATCH_THRESHOLD = 4
 """With fewer requests in flight, the program is woken at once for each answer."""
 
 CANCEL_TIMEOUT = 5.0
@@ -53,7 +53,7 @@ SAME_CANCELLATION = 0.1
 task again if the main task has cancelled it without waiting, and that must not abandon data."""
 
 
-class Mailbox:
+class LoopMailbox:
     """Runs functions in an event loop, which is woken once for all that wait.
 
     Args:
@@ -91,7 +91,7 @@ async def run_from_any_loop(portal: Portal, coroutine: Coroutine[Any, Any, Any])
     """Run a coroutine in the node's thread, from an event loop that has no bridge of its own."""
     loop = asyncio.get_running_loop()
     ended = loop.create_future()
-    request = portal.send(coroutine, partial(wake, loop, partial(_set, ended)))
+    request = portal.send(coroutine, partial(wake, loop, partial(_resolve, ended)))
     try:
         await ended
     except asyncio.CancelledError:
@@ -128,14 +128,14 @@ class AsyncioBridge(Bridge):
         self._loop = loop
         self._threads = threads
         threads.is_in_event_loop = lambda: asyncio._get_running_loop() is loop
-        self._mailbox = Mailbox(self._wake)
+        self._mailbox = LoopMailbox(self._wake)
         if isinstance(loop, asyncio.SelectorEventLoop):
             forks.close_in_children(loop, _unshare)
 
     def _wake(self, function: Callable[[], None]) -> None:
         """Wake the program at once, or under load once per turn of the node."""
         portal = self._portal
-        if len(portal.requests) < TOGETHER_FROM or portal.has_ended:
+        if len(portal.requests) < BATCH_THRESHOLD or portal.has_ended:
             wake(self._loop, function)
         else:
             portal.at_end_of_turn(partial(wake, self._loop, function))
@@ -144,9 +144,9 @@ class AsyncioBridge(Bridge):
 
     def wrap(self, handle: Any) -> Any:
         """Return a proxy of a handle."""
-        base = BlockProxy if hasattr(handle, "__aenter__") else Proxy
+        base = AsyncioBlockProxy if hasattr(handle, "__aenter__") else Proxy
         if hasattr(handle, "__anext__"):
-            base = IteratorProxy
+            base = AsyncioIteratorProxy
         return make_proxy(base, handle, self)
 
     async def run(
@@ -183,7 +183,9 @@ class AsyncioBridge(Bridge):
             raise
         return self.result(request)
 
-    def send(self, coroutine: Coroutine[Any, Any, Any]) -> tuple[Request, asyncio.Future[None]]:
+    def send(
+        self, coroutine: Coroutine[Any, Any, Any]
+    ) -> tuple[PortalRequest, asyncio.Future[None]]:
         """Begin to run a coroutine in the node's thread; return also a future for its end."""
         if asyncio.get_running_loop() is not self._loop:
             coroutine.close()
@@ -193,10 +195,10 @@ class AsyncioBridge(Bridge):
             )
         self._threads.check_thread(coroutine)
         ended = self._loop.create_future()
-        post = partial(self._mailbox.post, partial(_set, ended))
+        post = partial(self._mailbox.post, partial(_resolve, ended))
         return self._portal.send(coroutine, post), ended
 
-    def result(self, request: Request) -> Any:
+    def result(self, request: PortalRequest) -> Any:
         """Return the result of a request that has ended, or raise its exception."""
         value = request.result()
         return self.wrap(value) if isinstance(value, Handle) else value
@@ -243,7 +245,7 @@ class AsyncioBridge(Bridge):
 
         async def run(*arguments: Any) -> Any:
             own = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
-            call = _Call(self._loop, partial(function, *own), self._portal)
+            call = _AsyncioCall(self._loop, partial(function, *own), self._portal)
             self._mailbox.post(call.start)
             try:
                 await call.ended.wait()
@@ -256,7 +258,7 @@ class AsyncioBridge(Bridge):
         return run
 
 
-class _Call:
+class _AsyncioCall:
     """A coroutine function that runs in the program's event loop, for a task of the node.
 
     Args:
@@ -320,7 +322,7 @@ class _Call:
         elif self._task is not None:
             self._is_cancelled_by_node = True
             if self._jobs is not None:
-                self._jobs.add_those_of_child_tasks(self._loop)
+                self._jobs.add_child_task_jobs(self._loop)
             self._task.cancel()
 
     # In the node's thread.
@@ -348,12 +350,12 @@ def _came_from_signal_handler(error: BaseException) -> bool:
     return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
 
 
-def _set(future: asyncio.Future[None]) -> None:
+def _resolve(future: asyncio.Future[None]) -> None:
     if not (future.done() or future.get_loop().is_closed()):
         future.set_result(None)
 
 
-class Block(HeldBlock):
+class AsyncioBlock(HeldBlock):
     """Holds a block of the node while a block of the program runs.
 
     If the node's block ends first, the program's block is cancelled. It then raises the exception
@@ -370,7 +372,7 @@ class Block(HeldBlock):
         self._cancelling = task.cancelling()
         self._entered: asyncio.Future[Any] = loop.create_future()
         self._ended: asyncio.Future[None] = loop.create_future()
-        post = Mailbox(partial(wake, loop)).post
+        post = LoopMailbox(partial(wake, loop)).post
         self._held = self._start(
             lambda value, end: post(partial(self._on_entered, value, end)),
             lambda: post(self._on_ended),
@@ -379,7 +381,7 @@ class Block(HeldBlock):
             value = await self._entered
         except asyncio.CancelledError:
             self._held.cancel()
-            await _outlast(self._ended)
+            await _wait_shielded(self._ended)
             raise
         self._is_in_block = True
         if self._ended.done():
@@ -392,7 +394,7 @@ class Block(HeldBlock):
             self._entered.set_result(value)
 
     def _on_ended(self) -> None:
-        _set(self._ended)
+        _resolve(self._ended)
         if not self._entered.done():
             try:
                 self._held.result()
@@ -412,7 +414,7 @@ class Block(HeldBlock):
             return  # The block belongs to the parent, and the node's thread exists only there.
         self._begin_exit()
         abort = None if self._abort is None else partial(self._abort, self._value)
-        cancellation = await _outlast(self._ended, abort)
+        cancellation = await _wait_shielded(self._ended, abort)
         is_ours = self._was_interrupted and self._task.uncancel() <= self._cancelling
         if error is None or (is_ours and isinstance(error, asyncio.CancelledError)):
             if cancellation is None:
@@ -425,7 +427,7 @@ class Block(HeldBlock):
             raise cancellation
 
 
-async def _outlast(
+async def _wait_shielded(
     future: asyncio.Future[None], abort: Callable[[], None] | None = None
 ) -> asyncio.CancelledError | None:
     """Wait for a future even if this task is cancelled; return the cancellation, if any.
@@ -450,15 +452,15 @@ async def _outlast(
     return cancellation
 
 
-class BlockProxy(Proxy):
+class AsyncioBlockProxy(Proxy):
     """A context manager of the node."""
 
     _bridge: AsyncioBridge
 
     async def __aenter__(self) -> Any:
         bridge = self._bridge
-        block = Block(
-            block_starter(self._handle, bridge._portal), lambda value: to_program(value, bridge)
+        block = AsyncioBlock(
+            block_starter(self._handle, bridge._portal), lambda value: to_application(value, bridge)
         )
         value = await block.__aenter__()
         self.__dict__["_block"] = block
@@ -468,13 +470,13 @@ class BlockProxy(Proxy):
         await self._block.__aexit__(*exception)
 
 
-class IteratorProxy(BlockProxy):
+class AsyncioIteratorProxy(AsyncioBlockProxy):
     """An async iterator of the node."""
 
-    _next: tuple[Request, asyncio.Future[None]] | None = None
+    _next: tuple[PortalRequest, asyncio.Future[None]] | None = None
     """The request for the next item, also after the program was cancelled while it waited."""
 
-    def __aiter__(self) -> IteratorProxy:
+    def __aiter__(self) -> AsyncioIteratorProxy:
         return self
 
     async def __anext__(self) -> Any:

@@ -49,7 +49,7 @@ class ExecutorJobs:
             except BaseException as error:
                 step, value = running.throw, error
 
-    def add_those_of_child_tasks(self, loop: asyncio.AbstractEventLoop) -> None:
+    def add_child_task_jobs(self, loop: asyncio.AbstractEventLoop) -> None:
         """Record the jobs behind `gather`, `wait_for` or a task group. Cost: O(tasks)."""
         for task in asyncio.all_tasks(loop):
             self._add(getattr(task, "_fut_waiter", None))

@@ -14,7 +14,7 @@ import trio
 from microos._portal.proxy import OnEntered, run_block
 from microos.errors import SettingsError
 
-LOOK = 0.1
+POLL_INTERVAL = 0.1
 """How often the thread checks whether the program has ended [s]."""
 
 
@@ -69,7 +69,7 @@ class NodeThread:
         self._has_begun.set()
 
         def enter(value: Any, end: Callable[[], None]) -> None:
-            trio.lowlevel.spawn_system_task(_end_with_program, end)
+            trio.lowlevel.spawn_system_task(_stop_with_main_thread, end)
             self._entered(value, end)
 
         with self._scope:
@@ -89,8 +89,8 @@ class NodeThread:
             raise self._error
 
 
-async def _end_with_program(end: Callable[[], None]) -> None:
+async def _stop_with_main_thread(end: Callable[[], None]) -> None:
     """End the block once the main thread has ended, even if the program left the node open."""
     while threading.main_thread().is_alive():  # noqa: ASYNC110 - no event reports this
-        await trio.sleep(LOOK)
+        await trio.sleep(POLL_INTERVAL)
     end()

@@ -33,14 +33,14 @@ from microos._base import forks, limits
 from microos._base.contexts import in_context
 from microos.errors import MicroosError, NoQuorumError, UncertainError
 
-NEW, RUNNING, ENDED, REFUSED, CANCELLED = "new", "running", "ended", "refused", "cancelled"
+NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "refused", "cancelled"
 """States of a request."""
 
 WORKERS_IDLE = 64
 """Most tasks that are kept for later requests."""
 
 
-class Request:
+class PortalRequest:
     """A coroutine that runs in the thread of a node.
 
     Args:
@@ -82,11 +82,11 @@ class Request:
             self._scope = None
             self._finish()
 
-    def refuse(self) -> None:
+    def reject(self) -> None:
         """End it without running it, because the node has ended."""
         if self._state is not NEW:
             return
-        self._state = REFUSED
+        self._state = REJECTED
         self._coroutine.close()
         self._finish()
 
@@ -121,15 +121,15 @@ class Request:
             UncertainError: The node has stopped in the meantime, or the request was cancelled.
         """
         if self._state is not ENDED:
-            raise interrupted(self._state)
+            raise interruption_error(self._state)
         if self._error is not None:
             raise self._error
         return self._value
 
 
-def interrupted(state: str) -> MicroosError:
+def interruption_error(state: str) -> MicroosError:
     """Return the error for a request that ended in `state` without a result."""
-    if state is REFUSED:
+    if state is REJECTED:
         return NoQuorumError(
             "the node has stopped, so nothing was done; open a node again", reason="stopped"
         )
@@ -143,7 +143,7 @@ def interrupted(state: str) -> MicroosError:
     )
 
 
-Item = Request | Callable[[], object]
+Item = PortalRequest | Callable[[], object]
 
 
 class Portal:
@@ -157,7 +157,7 @@ class Portal:
         self._spawn = spawn
         self._process = forks.process
         self._token = trio.lowlevel.current_trio_token()
-        self.requests: dict[Request, None] = {}
+        self.requests: dict[PortalRequest, None] = {}
         """Those that have not ended."""
         self._inbox: deque[Item] = deque()
         self._is_woken = False
@@ -171,7 +171,9 @@ class Portal:
 
     # In other threads.
 
-    def send(self, coroutine: Coroutine[Any, Any, Any], done: Callable[[], object]) -> Request:
+    def send(
+        self, coroutine: Coroutine[Any, Any, Any], done: Callable[[], object]
+    ) -> PortalRequest:
         """Run a coroutine in the node's thread.
 
         Args:
@@ -185,7 +187,7 @@ class Portal:
         except RuntimeError:
             coroutine.close()
             raise
-        request = Request(self, coroutine, done)
+        request = PortalRequest(self, coroutine, done)
         self.requests[request] = None
         self.post(request)
         return request
@@ -211,7 +213,7 @@ class Portal:
         """Run a request, or a function that does not raise. If the node has ended, refuse it."""
         self._inbox.append(item)
         if self.has_ended:
-            self._refuse_all()
+            self._reject_all()
         elif not self._is_woken:
             try:
                 self._is_woken = True
@@ -228,12 +230,12 @@ class Portal:
     def close(self) -> None:
         """Refuse all requests from now on."""
         self.has_ended = True
-        self._refuse_all()
+        self._reject_all()
 
-    def _refuse_all(self) -> None:
-        while (item := _first(self._inbox)) is not None:
-            if isinstance(item, Request):
-                item.refuse()
+    def _reject_all(self) -> None:
+        while (item := _pop_first(self._inbox)) is not None:
+            if isinstance(item, PortalRequest):
+                item.reject()
             else:
                 with suppress(trio.RunFinishedError):
                     self._token.run_sync_soon(item)
@@ -290,7 +292,7 @@ class Portal:
                 while True:
                     if item is None:
                         item = await self._receive()
-                    if isinstance(item, Request):
+                    if isinstance(item, PortalRequest):
                         await item.run(scope)
                     else:
                         item()
@@ -314,18 +316,18 @@ class Portal:
         request: Item | None = await trio.lowlevel.wait_task_rescheduled(abort)
         return request
 
-    async def _receive(self) -> Request:
+    async def _receive(self) -> PortalRequest:
         """Wait for requests; return the first, and hand over the others."""
-        mine: Request | None = None
+        mine: PortalRequest | None = None
         while mine is None:
             await trio.lowlevel.wait_readable(self._pipe_reader)
             os.read(self._pipe_reader, 64)
             # Reset before reading: what is posted from now on wakes this thread again.
             self._is_woken = False
             for _ in range(limits.PORTAL_BATCH):
-                if (item := _first(self._inbox)) is None:
+                if (item := _pop_first(self._inbox)) is None:
                     break
-                if not isinstance(item, Request):
+                if not isinstance(item, PortalRequest):
                     item()
                 elif mine is None:
                     mine = item
@@ -345,7 +347,7 @@ class Portal:
             self._nursery.start_soon(self._work, request)
 
 
-def _first(queue: deque[Any]) -> Any:
+def _pop_first(queue: deque[Any]) -> Any:
     """Remove and return the first item; None if another thread has taken it."""
     try:
         return queue.popleft()

@@ -55,7 +55,7 @@ class Adapter(Protocol):
         """Call `respond` in the node's thread once the application's event loop has had a turn."""
 
 
-class OwnLoop:
+class SameLoopAdapter:
     """The program runs in the event loop of its node, so nothing changes threads."""
 
     def adapt(
@@ -129,7 +129,7 @@ class ForeignIterator:
         raise TypeError("an iterator can only be passed to an endpoint that takes a stream")
 
 
-def to_program(value: Any, bridge: Bridge) -> Any:
+def to_application(value: Any, bridge: Bridge) -> Any:
     """Return the result of a method as the program can use it."""
     if type(value) is CoroutineType:
         return bridge.run(value)
@@ -149,7 +149,7 @@ class Proxy:
         self._bridge.check_process()
         value = getattr(self._handle, name)
         if isinstance(value, MethodType):
-            value = self.__dict__[name] = _method(value, self._bridge)
+            value = self.__dict__[name] = _proxy_method(value, self._bridge)
         elif isinstance(value, Handle):
             value = self.__dict__[name] = self._bridge.wrap(value)
         return value
@@ -170,7 +170,7 @@ def make_proxy(base: type[Proxy], handle: Handle, bridge: Bridge) -> Proxy:
 @functools.cache
 def _proxy_class(base: type[Proxy], kind: type[Handle]) -> type[Proxy]:
     methods = {
-        name: _Documented(name, function)
+        name: _MethodStub(name, function)
         for name, function in getmembers(kind, isfunction)
         if not name.startswith("_") and not (name == "aclose" and hasattr(base, "close"))
     }
@@ -179,7 +179,7 @@ def _proxy_class(base: type[Proxy], kind: type[Handle]) -> type[Proxy]:
     )
 
 
-class _Documented:
+class _MethodStub:
     """Shows a handle's method on the proxy class, and leaves instances to `Proxy.__getattr__`."""
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
@@ -196,7 +196,7 @@ def handle_of(value: Any) -> Any:
     return value._handle if isinstance(value, Proxy) else value
 
 
-def _method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
+def _proxy_method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
     """Return a method of a handle as the program calls it."""
     function = method.__func__
     # Calling an `async def` function only creates a coroutine.
@@ -211,8 +211,10 @@ def _method(method: MethodType, bridge: Bridge) -> Callable[..., Any]:
         if takes_stream:
             arguments = tuple([bridge.to_node(argument) for argument in arguments])
         if is_safe_here:
-            return to_program(call_with_bridge(bridge, method, *arguments, **options), bridge)
-        return to_program(bridge.run_now(functools.partial(method, *arguments, **options)), bridge)
+            return to_application(call_with_bridge(bridge, method, *arguments, **options), bridge)
+        return to_application(
+            bridge.run_now(functools.partial(method, *arguments, **options)), bridge
+        )
 
     return call
 

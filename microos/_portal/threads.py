@@ -26,7 +26,7 @@ from microos._base import forks, limits
 from microos._base.exceptions import mark_as_request_error
 from microos._base.handle import Handle, call_depth, call_with_bridge, runs_in_caller
 from microos._portal.activity import current_activity
-from microos._portal.portal import CANCELLED, Portal, Request, interrupted
+from microos._portal.portal import CANCELLED, Portal, PortalRequest, interruption_error
 from microos._portal.proxy import (
     Bridge,
     ForeignIterator,
@@ -36,11 +36,11 @@ from microos._portal.proxy import (
     block_starter,
     make_proxy,
     note_failure,
-    to_program,
+    to_application,
 )
 from microos.errors import OverloadedError, UnavailableError
 
-ANSWER_TIMEOUT = 10.0
+RESPONSE_TIMEOUT = 10.0
 """Longest wait for a function that reads the state of the node [s]."""
 
 
@@ -60,11 +60,11 @@ _no_limit = trio.CapacityLimiter(inf)
 """For functions that a waiting thread has passed: there are never more than such threads."""
 
 
-class _Job:
+class _ThreadJob:
     """A function of the program that runs in a worker thread."""
 
     def __init__(self) -> None:
-        self.requests: dict[Request, None] = {}
+        self.requests: dict[PortalRequest, None] = {}
         """Those that the function waits for."""
         self._is_running = False
         self.is_abandoned = False
@@ -101,7 +101,7 @@ class _Job:
         while self.on_end:
             self.on_end.pop()()
 
-    def begin(self, request: Request) -> None:
+    def begin(self, request: PortalRequest) -> None:
         """Note a request of the function. Called in its thread."""
         self.requests[request] = None
         if self.is_abandoned:
@@ -117,10 +117,10 @@ class _Job:
             self._end()
 
 
-_job: ContextVar[_Job | None] = ContextVar("microos_job", default=None)
+_job: ContextVar[_ThreadJob | None] = ContextVar("microos_job", default=None)
 """The function that runs in this thread."""
 
-_abandoned: ContextVar[_Job | None] = ContextVar("microos_abandoned", default=None)
+_abandoned: ContextVar[_ThreadJob | None] = ContextVar("microos_abandoned", default=None)
 """The function that this task has abandoned last."""
 
 
@@ -140,7 +140,7 @@ class _HandlerPool:
         self._threads = [trio.CapacityLimiter(threads) for _ in range(limits.RPC_DEPTHS)]
         """By nesting depth, because a handler keeps its thread while it waits for a nested call."""
         self._observe = observe
-        self._abandoned: list[_Job] = []
+        self._abandoned: list[_ThreadJob] = []
         """Handlers that still ran after their deadline."""
         self._is_stuck = False
 
@@ -196,9 +196,9 @@ class ThreadBridge(Bridge):
 
     def wrap(self, handle: Any) -> Any:
         """Return a proxy of a handle."""
-        base = BlockProxy if hasattr(handle, "__aenter__") else Proxy
+        base = ThreadBlockProxy if hasattr(handle, "__aenter__") else Proxy
         if hasattr(handle, "__anext__"):
-            base = IteratorProxy
+            base = ThreadIteratorProxy
         return make_proxy(base, handle, self)
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
@@ -229,14 +229,14 @@ class ThreadBridge(Bridge):
         async def call() -> Any:
             return function()
 
-        return self._run(call(), ANSWER_TIMEOUT)
+        return self._run(call(), RESPONSE_TIMEOUT)
 
     def _run(self, coroutine: Coroutine[Any, Any, Any], timeout: float) -> Any:
         self.check_thread(coroutine)
         job = _job.get()
         if job is not None and job.is_abandoned:
             coroutine.close()
-            raise interrupted(CANCELLED)
+            raise interruption_error(CANCELLED)
         ended = allocate_lock()  # A plain lock wakes a thread faster than any other object.
         ended.acquire()
         request = self._portal.send(coroutine, ended.release)
@@ -331,13 +331,13 @@ def _exit_if_forked(function: Callable[[], Any]) -> Any:
 async def _run_in_thread(
     function: Callable[[], Any],
     limiter: trio.CapacityLimiter,
-    on_abandoned: Callable[[_Job], None] = lambda job: None,
+    on_abandoned: Callable[[_ThreadJob], None] = lambda job: None,
 ) -> Any:
     """Run a function in a worker thread.
 
     A thread cannot be cancelled. Instead, each use of the node fails there from then on.
     """
-    job = _Job()
+    job = _ThreadJob()
 
     def run() -> tuple[Any, Exception | None]:
         _job.set(job)
@@ -366,7 +366,7 @@ async def _run_in_thread(
         del error  # Its traceback refers to this frame.
 
 
-class Block(HeldBlock):
+class ThreadBlock(HeldBlock):
     """Holds a block of the node while a `with` block of the application runs."""
 
     def __enter__(self) -> Any:
@@ -376,31 +376,31 @@ class Block(HeldBlock):
                 "a thread"
             )
         self._process = forks.process
-        self._answers: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
+        self._updates: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
         """The value of the node's block and the function that ends it, then None at its end."""
         held = self._held = self._start(
-            lambda value, end: self._answers.put((value, end)), lambda: self._answers.put(None)
+            lambda value, end: self._updates.put((value, end)), lambda: self._updates.put(None)
         )
         # A handler's deadline cancels the wait to enter, but not the block: the thread keeps
         # running, so a lock must stay held until the thread leaves it.
         job = _job.get()
-        if job is not None and isinstance(held, Request):
+        if job is not None and isinstance(held, PortalRequest):
             job.begin(held)
         try:
-            entered = self._answers.get()
+            entered = self._updates.get()
         except BaseException:  # KeyboardInterrupt
             held.cancel()
             raise
         finally:
-            if job is not None and isinstance(held, Request):
+            if job is not None and isinstance(held, PortalRequest):
                 del job.requests[held]
         if entered is None:
             held.result()
             raise AssertionError("the block ended before it began, without an exception")
         if job is not None and job.is_abandoned:  # The cancellation may have crossed the entry.
             held.cancel()
-            self._answers.get()
-            raise interrupted(CANCELLED)
+            self._updates.get()
+            raise interruption_error(CANCELLED)
         self._value, self._end = entered
         return self._convert(self._value)
 
@@ -409,7 +409,7 @@ class Block(HeldBlock):
             return  # The block belongs to the parent, and the node's thread exists only there.
         self._begin_exit()
         try:
-            self._answers.get()
+            self._updates.get()
         except BaseException as interruption:  # Raised by a signal handler.
             if self._abort is not None:
                 self._abort(self._value)
@@ -421,15 +421,15 @@ class Block(HeldBlock):
             note_failure(self._held, error)
 
 
-class BlockProxy(Proxy):
+class ThreadBlockProxy(Proxy):
     """A context manager of the node."""
 
     _bridge: ThreadBridge
 
     def __enter__(self) -> Any:
         bridge = self._bridge
-        block = Block(
-            block_starter(self._handle, bridge._portal), lambda value: to_program(value, bridge)
+        block = ThreadBlock(
+            block_starter(self._handle, bridge._portal), lambda value: to_application(value, bridge)
         )
         value = block.__enter__()
         self.__dict__["_block"] = block
@@ -439,10 +439,10 @@ class BlockProxy(Proxy):
         self._block.__exit__(*exception)
 
 
-class IteratorProxy(BlockProxy):
+class ThreadIteratorProxy(ThreadBlockProxy):
     """An async iterator of the node."""
 
-    def __iter__(self) -> IteratorProxy:
+    def __iter__(self) -> ThreadIteratorProxy:
         return self
 
     def __next__(self) -> Any:

@@ -29,7 +29,7 @@ from microos._cluster.membership.ring_membership import advert_of
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import AccessDenied
 from microos.discovery._record import ServiceRecord, Subscription, decode_record, is_internal
-from microos.discovery._self_preservation import Guard
+from microos.discovery._self_preservation import SelfPreservation
 from microos.errors import LimitError, RemoteProtocolError, UnauthorizedError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 
@@ -174,7 +174,7 @@ class Discovery(Handle):
         self._watches = WatchRegistry()
         self._history: deque[Change] = deque(maxlen=limits.INSTANCE_CHANGES_MAX)
         """The changes of the last hour, oldest first."""
-        self._guard = Guard(kernel.settings.gossip)
+        self._self_preservation = SelfPreservation(kernel.settings.gossip)
         self._stop_timer: Callable[[], None] = do_nothing
         """Cancels the next `_rebuild` without a change of the members."""
         self._malformed = 0
@@ -346,7 +346,7 @@ class Discovery(Handle):
 
         The instances of the lost members then stay listed as `unreachable`, for up to an hour.
         """
-        return self._guard.is_stale
+        return self._self_preservation.is_stale
 
     @any_thread
     def watch(self, service: str) -> Watch[tuple[Instance, ...]]:
@@ -438,7 +438,7 @@ class Discovery(Handle):
         records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         members = self._kernel.members.all()
         self._recent.clear()
-        kept = self._guard.update(members, self._clock.now())
+        kept = self._self_preservation.update(members, self._clock.now())
         self._stop_timer()
         if kept:
             self._stop_timer = self._clock.call_at(min(kept.values()), self._rebuild)
@@ -524,7 +524,7 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
     )
 
 
-def nodes_with(discovery: Discovery, service: str) -> Collection[str] | None:
+def nodes_serving(discovery: Discovery, service: str) -> Collection[str] | None:
     """Return the ids of the nodes with a service; None, which means all nodes, if it is empty.
 
     Raises:

@@ -28,11 +28,11 @@ from microos.settings import GossipSettings
 MISSING_MIN = 2
 """A single missing member is removed, because single crashes are common."""
 
-KEPT_MAX = 3600.0
+RETENTION_MAX = 3600.0
 """Longest time that a dead member is kept [s]."""
 
 
-class Guard:
+class SelfPreservation:
     """The missing members, as one node sees them."""
 
     def __init__(self, settings: GossipSettings) -> None:
@@ -65,5 +65,5 @@ class Guard:
             self._until = now + window
         self._missing = dict.fromkeys(died) if self.is_stale or now < self._until else {}
         until = inf if suspects and missing >= MISSING_MIN else self._until
-        ends = {node: min(until, since + KEPT_MAX) for node, since in died.items()}
+        ends = {node: min(until, since + RETENTION_MAX) for node, since in died.items()}
         return {node: end for node, end in ends.items() if now < end}

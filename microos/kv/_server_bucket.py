@@ -26,7 +26,7 @@ from microos._base.handle import Executor, Handle, run_inline
 from microos._base.types import Version
 from microos._cluster.combiner import CONFLICT_BACKOFF
 from microos._portal.proxy import Bridge, Proxy, make_proxy
-from microos._portal.threads import IteratorProxy
+from microos._portal.threads import ThreadIteratorProxy
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -259,7 +259,7 @@ async def _in_worker_thread(function: Callable[[], R]) -> R:
     return await asyncio.to_thread(function)
 
 
-class _BlockingIterator(IteratorProxy):
+class _BlockingIterator(ThreadIteratorProxy):
     """An iterator of a bucket for threads, whose block needs no node."""
 
     def __enter__(self) -> Any:

@@ -18,7 +18,7 @@ from microos._cluster.calls.broadcast import call_all
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos.config._config import Config
-from microos.discovery._discovery import Discovery, nodes_with
+from microos.discovery._discovery import Discovery, nodes_serving
 from microos.errors import RejectedError
 from microos.log._levels import LevelOverrides
 from microos.log._logger import level_number
@@ -82,7 +82,7 @@ class Logs(Handle):
         query = LogQuery(level, dict(after or {}), text, limit, trace)
         # This checks the query.
         recent.read(msgspec.convert(msgspec.to_builtins(query), LogQuery), self._name)
-        nodes = nodes_with(self._discovery, service)
+        nodes = nodes_serving(self._discovery, service)
         asked = nodes
         if node:
             members = self._kernel.members.all()

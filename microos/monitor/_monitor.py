@@ -27,7 +27,7 @@ from microos._telemetry import process_metrics as process
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric_registry import Family
 from microos._telemetry.span_recorder import CANCELLED
-from microos.discovery._discovery import Discovery, nodes_with
+from microos.discovery._discovery import Discovery, nodes_serving
 from microos.discovery._record import decode_record, is_internal
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState, listed_members
@@ -220,7 +220,7 @@ class Monitor(Handle):
         Raises:
             ValueError: No node has the service.
         """
-        nodes = nodes_with(self._discovery, service)
+        nodes = nodes_serving(self._discovery, service)
         answers, missing = await call_all(
             self._kernel, CHECKS, b"", list[CheckResult], timeout, nodes=nodes
         )

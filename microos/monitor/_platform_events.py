@@ -43,7 +43,7 @@ from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._monitor import services_of
 from microos.raft.notes import BecameLeader
 from microos.ring.notes import EpochProposed
-from microos.router._breaker import BreakerMoved
+from microos.router._breaker import CircuitStateChanged
 from microos.sync._messages import LockLost
 
 START_PAUSE = 1.0
@@ -98,7 +98,7 @@ class PlatformEvents:
         kernel.members.on_change(self._members_changed)
         kernel.telemetry.follow(NodeReady, self._joined)
         kernel.telemetry.follow(BecameLeader, self._leads)
-        kernel.telemetry.follow(BreakerMoved, self._breaker_moved)
+        kernel.telemetry.follow(CircuitStateChanged, self._breaker_moved)
         kernel.telemetry.follow(DocumentChanged, self._config_changed)
         kernel.telemetry.follow(EpochProposed, self._ring_changed)
         kernel.telemetry.follow(LockLost, self._lock_lost)
@@ -188,7 +188,7 @@ class PlatformEvents:
             if new != old:
                 self._add("service.health", service, {**value, "health": new, "before": old})
 
-    def _breaker_moved(self, note: BreakerMoved) -> None:
+    def _breaker_moved(self, note: CircuitStateChanged) -> None:
         if (note.before, note.after) == ("closed", "open"):
             value = {"endpoint": note.endpoint, "node": self._name_of(note.node), "by": self._name}
             self._add("breaker.opened", note.endpoint, value)

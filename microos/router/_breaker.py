@@ -38,7 +38,7 @@ from microos._base.types import RandomSource
 from microos.router._pick import Candidate
 from microos.router._policy import COOLDOWN_MAX, Breaker
 
-SUCCESSES_WANTED = 3
+SUCCESSES_TO_CLOSE = 3
 """Successes in a row that close a half-open circuit."""
 
 SLOW_START = 10.0
@@ -53,7 +53,7 @@ PROBE_WAIT = 0.1
 NO_PENALTIES: Mapping[str, float] = MappingProxyType({})
 
 
-class State:
+class CircuitState:
     """The states of a circuit. They are plain texts, because every call compares them."""
 
     CLOSED = "closed"
@@ -61,7 +61,7 @@ class State:
     HALF_OPEN = "half_open"
 
 
-class BreakerMoved(msgspec.Struct, frozen=True):
+class CircuitStateChanged(msgspec.Struct, frozen=True):
     """A circuit has changed its state."""
 
     endpoint: str
@@ -78,7 +78,7 @@ class Circuit:
 
     def __init__(self, settings: Breaker) -> None:
         self._settings = settings
-        self.state = State.CLOSED
+        self.state = CircuitState.CLOSED
         self.generation = 0
         """Counts the changes of state."""
         self.probes = 0
@@ -95,16 +95,16 @@ class Circuit:
         self._calls = [0.0, 0.0]
         self._failures = [0.0, 0.0]
 
-    def lets_through(self, now: float) -> bool:
+    def allows_call(self, now: float) -> bool:
         """Return whether a call may be sent now."""
-        if self.state == State.CLOSED:
+        if self.state == CircuitState.CLOSED:
             return True
-        if self.state == State.OPEN:
+        if self.state == CircuitState.OPEN:
             return now >= self.until
         return self.probes < self._settings.probes
 
     def is_cooling(self, now: float) -> bool:
-        return self.state == State.OPEN and now < self.until
+        return self.state == CircuitState.OPEN and now < self.until
 
     def weight(self, now: float) -> float:
         """Return the share of its usual calls that the instance should get. Range 0.1..1."""
@@ -114,30 +114,30 @@ class Circuit:
 
     def begin(self, now: float) -> bool:
         """Count a call that is sent now."""
-        moved = self.state == State.OPEN and now >= self.until
+        moved = self.state == CircuitState.OPEN and now >= self.until
         if moved:
-            self._become(State.HALF_OPEN)
-        if self.state == State.HALF_OPEN:
+            self._transition_to(CircuitState.HALF_OPEN)
+        if self.state == CircuitState.HALF_OPEN:
             self.probes += 1
         return moved
 
     def drop(self) -> None:
         """Forget a call of this generation that ended without a result."""
-        if self.state == State.HALF_OPEN:
+        if self.state == CircuitState.HALF_OPEN:
             self.probes -= 1
 
     def succeed(self, now: float) -> bool:
         """Count an answer to a call of this generation."""
-        if self.state == State.CLOSED:
+        if self.state == CircuitState.CLOSED:
             self._consecutive = 0.0
             if now >= self._half_ends:
                 self._begin_half(now)
             self._calls[0] += 1
-        elif self.state == State.HALF_OPEN:
+        elif self.state == CircuitState.HALF_OPEN:
             self.probes -= 1
             self._successes += 1
-            if self._successes >= SUCCESSES_WANTED:
-                self._become(State.CLOSED)
+            if self._successes >= SUCCESSES_TO_CLOSE:
+                self._transition_to(CircuitState.CLOSED)
                 self.closed_at = now
                 self._openings = 0
                 return True
@@ -149,7 +149,7 @@ class Circuit:
         Args:
             weight: Of this failure, compared with a usual one. Above 0, at most 1.
         """
-        if self.state == State.CLOSED:
+        if self.state == CircuitState.CLOSED:
             self._consecutive += weight
             if now >= self._half_ends:
                 self._begin_half(now)
@@ -158,7 +158,7 @@ class Circuit:
             if self._consecutive >= self._settings.consecutive or self._is_ratio_reached():
                 self._open(now, random)
                 return True
-        elif self.state == State.HALF_OPEN:
+        elif self.state == CircuitState.HALF_OPEN:
             self._open(now, random)
             return True
         return False
@@ -167,9 +167,9 @@ class Circuit:
         cooldown = Backoff(self._settings.cooldown, COOLDOWN_MAX, jitter=(0.5, 1.5))
         self.until = now + cooldown.jittered_delay(self._openings, random)
         self._openings += 1
-        self._become(State.OPEN)
+        self._transition_to(CircuitState.OPEN)
 
-    def _become(self, state: str) -> None:
+    def _transition_to(self, state: str) -> None:
         self.state = state
         self.generation += 1
         self.probes = self._successes = 0
@@ -188,20 +188,20 @@ class Circuit:
 
     def _is_ratio_reached(self) -> bool:
         calls = sum(self._calls)
-        wanted = self._settings.failure_ratio * calls
-        return calls >= self._settings.minimum and sum(self._failures) >= wanted
+        threshold = self._settings.failure_ratio * calls
+        return calls >= self._settings.minimum and sum(self._failures) >= threshold
 
     def check(self) -> None:
         """Assert all invariants."""
         assert 0 <= self.probes <= self._settings.probes
-        assert self.probes == 0 or self.state == State.HALF_OPEN
-        assert 0 <= self._successes < SUCCESSES_WANTED
+        assert self.probes == 0 or self.state == CircuitState.HALF_OPEN
+        assert 0 <= self._successes < SUCCESSES_TO_CLOSE
         assert 0.0 <= self._consecutive < self._settings.consecutive
         assert all(f <= c for f, c in zip(self._failures, self._calls, strict=True))
-        assert (self._openings == 0) == (self.state == State.CLOSED)
+        assert (self._openings == 0) == (self.state == CircuitState.CLOSED)
 
 
-class Permit:
+class CircuitPermit:
     """A call in flight through a circuit. Only its first outcome counts."""
 
     __slots__ = ("_circuit", "_circuits", "_generation", "_node")
@@ -218,7 +218,7 @@ class Permit:
         if circuit is None or circuit.generation != self._generation:
             return
         if circuit.succeed(now):
-            self._circuits.moved(self._node, circuit, State.HALF_OPEN, now)
+            self._circuits.report_transition(self._node, circuit, CircuitState.HALF_OPEN, now)
 
     def failed(self, now: float, weight: float = 1.0) -> None:
         """Count a failure: the instance has not answered, or is overloaded."""
@@ -226,7 +226,7 @@ class Permit:
         if circuit is not None:
             before = circuit.state
             if circuit.fail(now, weight, self._circuits.random):
-                self._circuits.moved(self._node, circuit, before, now)
+                self._circuits.report_transition(self._node, circuit, before, now)
 
     def dropped(self) -> None:
         """Count neither. Harmless after an outcome."""
@@ -240,7 +240,7 @@ class Permit:
         return circuit if current else None
 
 
-class Circuits:
+class EndpointCircuits:
     """The circuits of one endpoint, by node."""
 
     def __init__(
@@ -275,18 +275,18 @@ class Circuits:
         closed, cooling = 0, 0
         for instance in instances:
             circuit = self._unhealthy.get(instance.node)
-            if circuit is None or circuit.state == State.CLOSED:
+            if circuit is None or circuit.state == CircuitState.CLOSED:
                 closed += 1
             elif circuit.is_cooling(now):
                 cooling += 1
         if closed == len(instances):
             return instances
         panic = closed > 0 and cooling > self._settings.eject_max * len(instances)
-        return [i for i in instances if self._lets_through(i.node, now, panic)]
+        return [i for i in instances if self._allows_call(i.node, now, panic)]
 
-    def _lets_through(self, node: str, now: float, panic: bool) -> bool:
+    def _allows_call(self, node: str, now: float, panic: bool) -> bool:
         circuit = self._unhealthy.get(node)
-        if circuit is None or circuit.lets_through(now):
+        if circuit is None or circuit.allows_call(now):
             return True
         return panic and circuit.is_cooling(now)
 
@@ -294,7 +294,7 @@ class Circuits:
         """Return the factor by which to increase the score of each instance in slow start."""
         penalties = {}
         for node, circuit in list(self._unhealthy.items()):
-            if circuit.state == State.CLOSED:
+            if circuit.state == CircuitState.CLOSED:
                 weight = circuit.weight(now)
                 if weight < 1.0:
                     penalties[node] = 1.0 / weight
@@ -307,23 +307,23 @@ class Circuits:
         circuits = [self._circuits[instance.node] for instance in instances]
         return min(c.until - now if c.is_cooling(now) else PROBE_WAIT for c in circuits)
 
-    def begin(self, node: str, now: float) -> Permit:
+    def begin(self, node: str, now: float) -> CircuitPermit:
         """Count a call that is sent to an instance returned by `usable`."""
         circuit = self._circuits.get(node)
         if circuit is None:
             circuit = self._circuits[node] = Circuit(self._settings)
-        if circuit.state != State.CLOSED and circuit.begin(now):
-            self.moved(node, circuit, State.OPEN, now)
-        return Permit(self, node, circuit)
+        if circuit.state != CircuitState.CLOSED and circuit.begin(now):
+            self.report_transition(node, circuit, CircuitState.OPEN, now)
+        return CircuitPermit(self, node, circuit)
 
-    def moved(self, node: str, circuit: Circuit, before: str, now: float) -> None:
-        """Report a change of state. For `Permit`."""
+    def report_transition(self, node: str, circuit: Circuit, before: str, now: float) -> None:
+        """Report a change of state. For `CircuitPermit`."""
         if self._circuits.get(node) is not circuit:
             return  # The instance left during the call.
         self._unhealthy[node] = circuit
-        wait = circuit.until - now if circuit.state == State.OPEN else 0.0
+        wait = circuit.until - now if circuit.state == CircuitState.OPEN else 0.0
         after = circuit.state
-        self._observe(BreakerMoved(self._endpoint, node, before, after, wait))
+        self._observe(CircuitStateChanged(self._endpoint, node, before, after, wait))
 
     def forget(self, node: str) -> None:
         """Remove the circuit of an instance that is gone. Its calls in flight have no effect."""
@@ -342,5 +342,5 @@ class Circuits:
         """Assert all invariants."""
         for node, circuit in self._circuits.items():
             circuit.check()
-            assert circuit.state == State.CLOSED or self._unhealthy[node] is circuit
+            assert circuit.state == CircuitState.CLOSED or self._unhealthy[node] is circuit
         assert all(self._circuits[node] is circuit for node, circuit in self._unhealthy.items())

@@ -23,7 +23,7 @@ RESERVE = 10
 """Retries allowed in ten seconds, regardless of the number of calls."""
 
 
-class Budget:
+class RetryBudget:
     """The retry budget of one caller for one service."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Budget:
         self._ends = 0.0
         """When the next slot begins [s]."""
 
-    def called(self, now: float) -> None:
+    def record_call(self, now: float) -> None:
         """Count one logical call."""
         if now >= self._ends:
             self._advance(now)

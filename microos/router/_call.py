@@ -28,12 +28,18 @@ from microos._security.access import actor
 from microos._telemetry.durations import SpanDurations
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.router._error_classes import has_application_errors, restore
-from microos.router._hedges import Hedgeable, Hedges, post_request
-from microos.router._middleware import CallMiddleware, Contract, OutgoingCall, compose, of_kind
-from microos.router._retry import Tries, lacks_endpoint, never_started
-from microos.router._selection import Selection
-from microos.router._view import Attempt, EndpointView
-from microos.rpc.messages import COMMAND, Answer
+from microos.router._hedges import HedgeableRequest, HedgedRequest, post_request
+from microos.router._middleware import (
+    CallMiddleware,
+    EndpointContract,
+    OutgoingCall,
+    compose,
+    filter_middleware,
+)
+from microos.router._retry import RetryState, lacks_endpoint, never_started
+from microos.router._selection import InstanceSelector
+from microos.router._view import CallAttempt, EndpointView
+from microos.rpc.messages import COMMAND, ResponseFrame
 from microos.rpc.metadata import Metadata
 
 
@@ -61,7 +67,7 @@ HEDGE_INTERVAL = 0.05
 """How often the requests in flight are checked for late ones [s]."""
 
 
-class Caller:
+class CallDispatcher:
     """Makes logical calls.
 
     Args:
@@ -87,14 +93,16 @@ class Caller:
         self._access = kernel.access
         self._random = random
         self._endpoint = endpoint
-        self._attempt_middleware = of_kind("attempt", middleware)
-        self._chain = compose(of_kind("call", middleware), self._innermost)
-        self.has_middleware = bool(of_kind("call", middleware) or self._attempt_middleware)
+        self._attempt_middleware = filter_middleware("attempt", middleware)
+        self._chain = compose(filter_middleware("call", middleware), self._innermost)
+        self.has_middleware = bool(
+            filter_middleware("call", middleware) or self._attempt_middleware
+        )
         self._timeout = timeout
         self._executor = executor
-        self._hedgeable: dict[OutcomeWaiter, Hedgeable] = {}
+        self._hedgeable: dict[OutcomeWaiter, HedgeableRequest] = {}
         """Requests in flight that may be hedged, oldest first."""
-        self._hedges: dict[OutcomeWaiter, Hedges] = {}
+        self._hedges: dict[OutcomeWaiter, HedgedRequest] = {}
         """Of the late requests."""
         self._is_check_scheduled = False
         self._durations = SpanDurations(
@@ -106,11 +114,11 @@ class Caller:
 
     async def call(
         self,
-        contract: Contract,
+        contract: EndpointContract,
         arguments: tuple[Any, ...],
         timeout: float | None,
         key: str | None,
-        only: Selection | None,
+        only: InstanceSelector | None,
         streams: CallerStreams | None,
     ) -> Any:
         """Return the result. Arguments and errors are those of `Router._call`."""
@@ -131,7 +139,7 @@ class Caller:
         try:
             if self.has_middleware:
                 with span._as_current():
-                    result = await self._bounded(call)
+                    result = await self._run_middleware(call)
             else:
                 result = await self._run_attempts(call, endpoint, now)
         except BaseException as error:
@@ -145,7 +153,7 @@ class Caller:
         endpoint.successes += 1
         return result
 
-    def _deadline(self, contract: Contract, timeout: float | None, now: float) -> float:
+    def _deadline(self, contract: EndpointContract, timeout: float | None, now: float) -> float:
         """Return the deadline of a call that starts now [s].
 
         Raises:
@@ -167,14 +175,14 @@ class Caller:
                 )
         return now + timeout
 
-    async def _bounded(self, call: OutgoingCall) -> Any:
+    async def _run_middleware(self, call: OutgoingCall) -> Any:
         """Run the middleware, and cancel it if it exceeds the deadline."""
         with self._clock.timeout_at(call.deadline + MIDDLEWARE_GRACE):
             try:
                 return await self._chain(call)
             except UnavailableError as error:
                 if call._started:
-                    raise _interrupted(call, error) from error
+                    raise _interrupted_error(call, error) from error
                 raise
         message = (
             f"{call.endpoint!r} has no result: its middleware did not end by the deadline; "
@@ -198,7 +206,7 @@ class Caller:
             call._only = endpoint.view.select(call._only, call.key, call.metadata, self._random)
         budget = endpoint.view.budget
         deadline = call.deadline
-        tries = Tries(
+        retry_state = RetryState(
             endpoint.policy.retry, idempotent=call._contract.idempotent, deadline=deadline
         )
         if now >= deadline:
@@ -206,46 +214,54 @@ class Caller:
                 f"{call.endpoint!r} was not called: its deadline has passed; use a longer timeout",
                 reason="deadline",
             )
-        budget.called(now)
+        budget.record_call(now)
         has_new_token = False
         while True:
             try:
                 candidate = endpoint.choose(
-                    now, key=call.key, only=call._only, tried=tries.nodes, drained=tries.drained
+                    now,
+                    key=call.key,
+                    only=call._only,
+                    tried=retry_state.nodes,
+                    drained=retry_state.drained,
                 )
             except MicroosError as error:
-                if tries.last is not None:
-                    error.__cause__ = tries.last
-                raise tries.ending(error)  # noqa: B904 - `from` would replace a handler's cause
+                if retry_state.last is not None:
+                    error.__cause__ = retry_state.last
+                raise retry_state.final_error(error)  # noqa: B904 - `from` would replace a handler's cause
             if candidate is None:
-                assert tries.last is not None
-                raise tries.ending(tries.last)
-            attempt = Attempt(endpoint, candidate, now)
+                assert retry_state.last is not None
+                raise retry_state.final_error(retry_state.last)
+            attempt = CallAttempt(endpoint, candidate, now)
             call.attempt += 1
             call.instance = attempt.instance
             try:
                 if self._attempt_middleware:
-                    return await self._through_middleware(call, body, endpoint, tries, attempt)
-                return await self._attempt(call, body, endpoint, tries, attempt)
+                    return await self._through_middleware(
+                        call, body, endpoint, retry_state, attempt
+                    )
+                return await self._attempt(call, body, endpoint, retry_state, attempt)
             except MicroosError as error:
                 if call._streams is not None and call._streams.have_begun:
-                    raise tries.ending(error)  # noqa: B904
+                    raise retry_state.final_error(error)  # noqa: B904
                 if not has_new_token and self._access.was_refused(call.endpoint, error):
                     token = await self._access.renewed(call._token, deadline)
                     if token:
                         call._token, has_new_token, now = token, True, self._clock.now()
                         continue
-                tries.failed(call.instance.node, error)
+                retry_state.failed(call.instance.node, error)
                 if lacks_endpoint(error) and endpoint.is_missing:
-                    raise tries.ending(endpoint.missing())  # noqa: B904
+                    raise retry_state.final_error(endpoint.missing_endpoint_error())  # noqa: B904
                 now = self._clock.now()
-                has_others = any(c.node not in tries.nodes for c in endpoint.selected(call._only))
-                pause = tries.pause(now, budget, self._random, has_others=has_others)
-                if pause is None:
-                    raise tries.ending(error)  # noqa: B904
+                has_untried = any(
+                    c.node not in retry_state.nodes for c in endpoint.selected(call._only)
+                )
+                delay = retry_state.delay(now, budget, self._random, has_untried=has_untried)
+                if delay is None:
+                    raise retry_state.final_error(error)  # noqa: B904
             endpoint.retries += 1
-            if pause > 0.0:
-                await self._clock.sleep_until(now + pause)
+            if delay > 0.0:
+                await self._clock.sleep_until(now + delay)
                 now = self._clock.now()
 
     async def _through_middleware(
@@ -253,20 +269,20 @@ class Caller:
         call: OutgoingCall,
         body: bytes,
         endpoint: EndpointView,
-        tries: Tries,
-        attempt: Attempt,
+        retry_state: RetryState,
+        attempt: CallAttempt,
     ) -> Any:
         """Make one attempt through the middleware of attempts."""
 
         async def innermost(call: OutgoingCall) -> Any:
-            return await self._attempt(call, body, endpoint, tries, attempt)
+            return await self._attempt(call, body, endpoint, retry_state, attempt)
 
         started = call._started
         try:
             return await compose(self._attempt_middleware, innermost)(call)
         except MicroosError as error:
             if call._started > started and never_started(error):
-                raise _interrupted(call, error) from error
+                raise _interrupted_error(call, error) from error
             raise
         finally:
             attempt.close()
@@ -276,8 +292,8 @@ class Caller:
         call: OutgoingCall,
         body: bytes,
         endpoint: EndpointView,
-        tries: Tries,
-        attempt: Attempt,
+        retry_state: RetryState,
+        attempt: CallAttempt,
     ) -> Any:
         """Send the request; report its outcome to the pick, the circuit breaker and the span.
 
@@ -290,9 +306,9 @@ class Caller:
         call._started += 1
         try:
             if call.idempotent and streams is None:
-                answer = await self._hedged(call, body, endpoint, tries, attempt)
+                response = await self._hedged(call, body, endpoint, retry_state, attempt)
             else:
-                answer = await self._kernel.calls.attempt(
+                response = await self._kernel.calls.attempt(
                     attempt.node,
                     call.endpoint,
                     body,
@@ -306,16 +322,16 @@ class Caller:
                     token=call._token,
                     streams=streams,
                     fail_if_peer_dead=(
-                        partial(_can_move, call, endpoint, tries) if streams else False
+                        partial(_can_fail_over, call, endpoint, retry_state) if streams else False
                     ),
                 )
             now = self._clock.now()
             if streams is None:
-                attempt.answered(answer.load, now)
+                attempt.record_response(response.load, now)
         except BaseException as error:
             now = self._clock.now()
             call._started -= never_started(error)
-            found = _reported(call, attempt, error, now)
+            found = _record_failure(call, attempt, error, now)
             span._attempted(
                 number, attempt.instance.name, now - attempt.since, span._describe(found)
             )
@@ -331,24 +347,26 @@ class Caller:
             span._node = attempt.instance.name
         else:
             span._attempted(number, attempt.instance.name, now - attempt.since, "")
-        if answer.metadata:
-            call.reply_metadata = Metadata(answer.metadata)
+        if response.metadata:
+            call.reply_metadata = Metadata(response.metadata)
         if self.has_middleware:
-            return await self._executor(partial(call._contract.decode, answer.body))
-        return call._contract.decode(answer.body)
+            return await self._executor(partial(call._contract.decode, response.body))
+        return call._contract.decode(response.body)
 
     async def _hedged(
         self,
         call: OutgoingCall,
         body: bytes,
         endpoint: EndpointView,
-        tries: Tries,
-        attempt: Attempt,
-    ) -> Answer:
+        retry_state: RetryState,
+        attempt: CallAttempt,
+    ) -> ResponseFrame:
         """Send the request; hedge it if it is late."""
         waiter = OutcomeWaiter()
         cancel = post_request(self._kernel, call, body, attempt, waiter.settle)
-        self._hedgeable[waiter] = Hedgeable(call, body, endpoint, tries, attempt, cancel)
+        self._hedgeable[waiter] = HedgeableRequest(
+            call, body, endpoint, retry_state, attempt, cancel
+        )
         if not self._is_check_scheduled:
             self._schedule_check()
         try:
@@ -356,7 +374,7 @@ class Caller:
         except MicroosError as error:
             if waiter not in self._hedges:
                 raise
-            return await self._hedges[waiter].answer(error)
+            return await self._hedges[waiter].response(error)
         finally:
             del self._hedgeable[waiter]
             if waiter in self._hedges:
@@ -384,21 +402,21 @@ class Caller:
                 is_due = len(endpoint.candidates) > 1 and now - newest.since >= delay
             if is_due:
                 if hedges is None:
-                    hedges = Hedges(request, waiter, self._kernel)
+                    hedges = HedgedRequest(request, waiter, self._kernel)
                     self._hedges[waiter] = hedges
                 hedges.send(now)
 
 
-def _can_move(call: OutgoingCall, endpoint: EndpointView, tries: Tries) -> bool:
+def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: RetryState) -> bool:
     """Return whether a stream whose instance was declared dead can start again on another one."""
     assert call._streams is not None
     assert call.instance is not None
     others = (c.node != call.instance.node for c in endpoint.selected(call._only))
-    return tries.has_spare_attempt and not call._streams.have_begun and any(others)
+    return retry_state.has_spare_attempt and not call._streams.have_begun and any(others)
 
 
-def _reported(
-    call: OutgoingCall, attempt: Attempt, error: BaseException, now: float
+def _record_failure(
+    call: OutgoingCall, attempt: CallAttempt, error: BaseException, now: float
 ) -> BaseException:
     """Report that an attempt has failed; return the error for its caller."""
     streams = call._streams
@@ -406,13 +424,13 @@ def _reported(
         if streams is None or not streams.have_begun:
             attempt.failed(error, now)
         if isinstance(error, UncertainError) and error._load is None:
-            return _unanswered(call, call.deadline - attempt.since, error)
+            return _no_response_error(call, call.deadline - attempt.since, error)
     elif now >= call.deadline and streams is None:
         attempt.timed_out(now)
     return error
 
 
-def _interrupted(call: OutgoingCall, error: MicroosError) -> UncertainError:
+def _interrupted_error(call: OutgoingCall, error: MicroosError) -> UncertainError:
     """Return the error for middleware that reports "nothing happened" after a request was sent."""
     return UncertainError(
         f"{call.endpoint}: the handler may have run, so repeat the call only if it is idempotent; "
@@ -421,7 +439,7 @@ def _interrupted(call: OutgoingCall, error: MicroosError) -> UncertainError:
     )
 
 
-def _unanswered(call: OutgoingCall, timeout: float, error: UncertainError) -> UncertainError:
+def _no_response_error(call: OutgoingCall, timeout: float, error: UncertainError) -> UncertainError:
     """Return `error`, which the link has raised, with the endpoint and the node in its message."""
     assert call.instance is not None
     node = call.instance.name

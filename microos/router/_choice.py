@@ -24,8 +24,8 @@ from microos.discovery._discovery import Instance
 from microos.errors import UnavailableError
 from microos.router._explain import rank
 from microos.router._pick import Candidate
-from microos.router._view import Attempt, EndpointView
-from microos.rpc.messages import Load
+from microos.router._view import CallAttempt, EndpointView
+from microos.rpc.messages import LoadReport
 
 
 class Choice:
@@ -50,7 +50,7 @@ class Choice:
         self._endpoint = endpoint
         self._candidate = candidate
         self._clock = clock
-        self._attempt: Attempt | None = None
+        self._attempt: CallAttempt | None = None
         self._error = ""
         self._is_upstream = False
         self._token = trio.lowlevel.current_trio_token()
@@ -112,7 +112,7 @@ class Choice:
         endpoint.calls += 1
         # Since the choice, the instance may have left, or another thread may test its circuit.
         if endpoint.may_call(self._candidate, now):
-            self._attempt = Attempt(endpoint, self._candidate, now)
+            self._attempt = CallAttempt(endpoint, self._candidate, now)
 
     def _end(self) -> None:
         endpoint, attempt, now = self._endpoint, self._attempt, self._clock.now()
@@ -127,8 +127,8 @@ class Choice:
         elif self._error:
             attempt.failed(UnavailableError(self._error), now)
         else:
-            took = now - attempt.since
-            attempt.answered(Load(0, int(took * 1e6), 1), now)
+            elapsed = now - attempt.since
+            attempt.record_response(LoadReport(0, int(elapsed * 1e6), 1), now)
         attempt.close()
 
     def _cancel(self) -> None:

@@ -1,6 +1,6 @@
 """Send the application's own error classes to callers that have imported them.
 
-    handler's error ─▶ capture ─▶ `Subclass` in the frame ─▶ built-in error ─▶ restore ─▶ own class
+    handler's error ─▶ capture ─▶ `ErrorSubclass` in the frame ─▶ built-in error ─▶ restore ─▶ own class
 
 The callee names the class and its bases and encodes each attribute. The caller looks these names up
 among the subclasses of `MicroosError` that already exist in its process, so a peer can never make
@@ -23,7 +23,7 @@ from microos._base.exceptions import importable_name, is_microos_module
 from microos._values import UNTYPED, Codec, codec_of
 from microos.errors import MicroosError, _causes
 from microos.rpc.failure import CAPTURED, RECEIVED
-from microos.rpc.messages import CLASSES_MAX, Subclass
+from microos.rpc.messages import CLASSES_MAX, ErrorSubclass
 
 LOCAL = ("_load", "_origin", CAPTURED, RECEIVED)
 """Attributes that only have a meaning in this process."""
@@ -57,7 +57,7 @@ def capture(error: MicroosError) -> None:
             for name in _names(base)
         ]
         fields = {name: _encode(kind, name, value) for name, value in _attributes(each).items()}
-        vars(each)[CAPTURED] = Subclass(names[:CLASSES_MAX], fields)
+        vars(each)[CAPTURED] = ErrorSubclass(names[:CLASSES_MAX], fields)
 
 
 def _attributes(error: MicroosError) -> dict[str, object]:
@@ -93,7 +93,7 @@ def restore(error: MicroosError) -> MicroosError:
 
 
 def _restore(base: MicroosError) -> MicroosError:
-    sent: Subclass | None = vars(base).get(RECEIVED)
+    sent: ErrorSubclass | None = vars(base).get(RECEIVED)
     if sent is None:
         return base
     known = {}

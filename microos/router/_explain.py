@@ -8,11 +8,11 @@ import msgspec
 
 from microos._base.types import is_in_region
 from microos.discovery._discovery import Instance
-from microos.router._breaker import NO_PENALTIES, State
+from microos.router._breaker import NO_PENALTIES, CircuitState
 from microos.router._pick import Candidate
 from microos.router._view import EndpointView
 
-SLOW = 1.5
+SLOW_THRESHOLD = 1.5
 """An instance is named slow if its calls take this many times as long as usual."""
 
 
@@ -29,14 +29,14 @@ class Ranked(msgspec.Struct, frozen=True):
     """Why it gets fewer calls than others, or none. Empty: nothing is against it."""
 
 
-class Row(NamedTuple):
+class RankedCandidate(NamedTuple):
     """A candidate and its description."""
 
     candidate: Candidate
-    shown: Ranked
+    ranked: Ranked
 
 
-def rank(endpoint: EndpointView, now: float) -> list[Row]:
+def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
     """Return the instances of the service, the best one first. Nothing is sent."""
     view, circuits = endpoint.view, endpoint.circuits
     penalties = NO_PENALTIES if circuits is None else circuits.penalties(now)
@@ -44,32 +44,32 @@ def rank(endpoint: EndpointView, now: float) -> list[Row]:
     for candidate in view.pool.candidates:
         instance = view.instances[candidate.node]
         score = view.pool.score(candidate, now) * penalties.get(candidate.node, 1.0)
-        objections = _objections(endpoint, candidate, instance, now)
+        demotions = _demotion_reasons(endpoint, candidate, instance, now)
         # The gravest objection decides, then the load.
-        order = next((n for n, text in enumerate(objections) if text), len(objections))
-        reasons = [text for text in objections if text]
+        order = next((n for n, text in enumerate(demotions) if text), len(demotions))
+        reasons = [text for text in demotions if text]
         if candidate.node in penalties:
             reasons.append("it has recovered, and gets more calls step by step")
         slowness = candidate.current_slowness(now)
-        if slowness >= SLOW:
+        if slowness >= SLOW_THRESHOLD:
             reasons.append(f"its calls take {slowness:.1f} times as long as usual")
-        shown = Ranked(
+        ranked = Ranked(
             instance.name, instance.version, instance.zone, round(score, 3), tuple(reasons)
         )
-        found.append((-order, score, candidate.node, Row(candidate, shown)))
+        found.append((-order, score, candidate.node, RankedCandidate(candidate, ranked)))
     return [row for *_, row in sorted(found, key=lambda each: each[:3])]
 
 
-def _objections(
+def _demotion_reasons(
     endpoint: EndpointView, candidate: Candidate, instance: Instance, now: float
 ) -> list[str]:
     """Return a text for each possible objection, or an empty one, the gravest first."""
     view = endpoint.view
     circuit = endpoint.circuits.of(candidate.node) if endpoint.circuits is not None else None
-    is_open = circuit is not None and circuit.state != State.CLOSED
+    is_open = circuit is not None and circuit.state != CircuitState.CLOSED
     wait = 0.0 if circuit is None else max(0.0, circuit.until - now)
     left = candidate.suspect_until - now if view.pool.is_suspect(candidate, now) else 0.0
-    split = view.split_of({})
+    split = view.matching_split({})
     rule = "" if split is None else split.rule(instance)
     share = 1.0 if split is None else split.share(rule)
     has_rule = f"its label {rule}" if "=" in rule else "its version"

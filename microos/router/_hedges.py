@@ -25,13 +25,17 @@ from microos._cluster.kernel import Kernel
 from microos._telemetry.span_recorder import CANCELLED
 from microos.errors import MicroosError
 from microos.router._middleware import OutgoingCall
-from microos.router._retry import Tries, never_started
-from microos.router._view import Attempt, EndpointView
-from microos.rpc.messages import Answer
+from microos.router._retry import RetryState, never_started
+from microos.router._view import CallAttempt, EndpointView
+from microos.rpc.messages import ResponseFrame
 
 
 def post_request(
-    kernel: Kernel, call: OutgoingCall, body: bytes, to: Attempt, done: Callable[[Outcome], None]
+    kernel: Kernel,
+    call: OutgoingCall,
+    body: bytes,
+    to: CallAttempt,
+    done: Callable[[Outcome], None],
 ) -> Callable[[], None]:
     """Send an idempotent call or one of its hedges, and return a function that cancels it."""
     return kernel.calls.post(
@@ -50,48 +54,48 @@ def post_request(
     )
 
 
-class Hedgeable(NamedTuple):
+class HedgeableRequest(NamedTuple):
     """A request in flight that will be hedged if it is late."""
 
     call: OutgoingCall
     body: bytes
     """The encoded arguments."""
     endpoint: EndpointView
-    tries: Tries
-    attempt: Attempt
+    retry_state: RetryState
+    attempt: CallAttempt
     """Closed by the task that waits for the answer."""
     cancel: Callable[[], None]
 
 
-class Hedges:
+class HedgedRequest:
     """The hedges of one late request.
 
     Args:
         waiter: Wakes the task that waits for the outcome of the request.
     """
 
-    def __init__(self, request: Hedgeable, waiter: OutcomeWaiter, kernel: Kernel) -> None:
+    def __init__(self, request: HedgeableRequest, waiter: OutcomeWaiter, kernel: Kernel) -> None:
         self._request = request
         self._waiter = waiter
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._is_request_in_flight = True
-        self._in_flight: dict[Attempt, tuple[int, Callable[[], None]]] = {}
+        self._in_flight: dict[CallAttempt, tuple[int, Callable[[], None]]] = {}
         """The hedges in flight, each with its number and a function that cancels it."""
         self.newest = request.attempt
         """The request or hedge that was sent last."""
 
     def send(self, now: float) -> None:
         """Send the call to one more instance, if there is one and the budget allows it."""
-        call, body, endpoint, tries, first, _ = self._request
+        call, body, endpoint, retry_state, first, _ = self._request
         if self._waiter.is_settled:
             return
-        tried = dict(tries.nodes)
+        tried = dict(retry_state.nodes)
         for attempt in (first, *self._in_flight):
             tried[attempt.node] = False
         try:
             candidate = endpoint.choose(
-                now, key=call.key, only=call._only, tried=tried, drained=tries.drained
+                now, key=call.key, only=call._only, tried=tried, drained=retry_state.drained
             )
         except MicroosError:
             return  # All circuit breakers are open.
@@ -100,17 +104,17 @@ class Hedges:
         is_last_resort = all(attempt.is_orphaned for attempt in (first, *self._in_flight))
         if endpoint.view.unhealthy.get(candidate.node) == "critical" and not is_last_resort:
             return  # It may only answer if no other instance can.
-        if not tries.hedge(now, endpoint.view.budget):
+        if not retry_state.hedge(now, endpoint.view.budget):
             return
         endpoint.retries += 1
         call.attempt += 1
-        hedge = self.newest = Attempt(endpoint, candidate, now)
+        hedge = self.newest = CallAttempt(endpoint, candidate, now)
         self._in_flight[hedge] = call.attempt, do_nothing
         cancel = post_request(self._kernel, call, body, hedge, partial(self._ended, hedge))
         if hedge in self._in_flight:  # Else `_ended` has already been called.
             self._in_flight[hedge] = call.attempt, cancel
 
-    def _ended(self, hedge: Attempt, outcome: Outcome) -> None:
+    def _ended(self, hedge: CallAttempt, outcome: Outcome) -> None:
         """Process the outcome of one hedge."""
         number, _ = self._in_flight.pop(hedge)
         now, request = self._clock.now(), self._request
@@ -122,28 +126,28 @@ class Hedges:
         if isinstance(outcome, MicroosError):
             hedge.failed(outcome, now)
         else:
-            hedge.answered(outcome.load, now)
+            hedge.record_response(outcome.load, now)
         span = request.call.span
         error = span._describe(outcome) if isinstance(outcome, MicroosError) else ""
         self._close(hedge, number, error)
 
-    def _close(self, hedge: Attempt, number: int, error: str) -> None:
+    def _close(self, hedge: CallAttempt, number: int, error: str) -> None:
         hedge.close()
         span = self._request.call.span
         span._attempted(number, hedge.instance.name, self._clock.now() - hedge.since, error)
 
-    def _defers_to_others(self, attempt: Attempt, outcome: Outcome) -> bool:
+    def _defers_to_others(self, attempt: CallAttempt, outcome: Outcome) -> bool:
         """Return whether to ignore this failure because another request may still succeed."""
-        tries = self._request.tries
+        retry_state = self._request.retry_state
         others = self._is_request_in_flight or self._in_flight
         if not others or not isinstance(outcome, MicroosError):
             return False
-        if not (never_started(outcome) or tries.may_repeat(outcome)):
+        if not (never_started(outcome) or retry_state.may_repeat(outcome)):
             return False
-        tries.failed(attempt.node, outcome)
+        retry_state.failed(attempt.node, outcome)
         return True
 
-    async def answer(self, error: MicroosError) -> Answer:
+    async def response(self, error: MicroosError) -> ResponseFrame:
         """Return the answer to a hedge, after the request has ended with `error`.
 
         Raises:

@@ -33,7 +33,7 @@ from microos._cluster.calls.incoming import NO_METADATA
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._telemetry.span_recorder import OpenSpan
 from microos.discovery._discovery import Instance
-from microos.router._selection import Selection
+from microos.router._selection import InstanceSelector
 
 KINDS = ("call", "attempt", "handler")
 
@@ -44,7 +44,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 Middleware = Callable[[C, Callable[[C], Awaitable[R]]], Awaitable[R]]
 
 
-class Contract(Protocol):
+class EndpointContract(Protocol):
     """The properties of an endpoint that the router needs."""
 
     @property
@@ -81,7 +81,7 @@ class Contract(Protocol):
 class OutgoingCall(msgspec.Struct, eq=False):
     """A logical call, as its middleware sees it."""
 
-    _contract: Contract
+    _contract: EndpointContract
     service: str
     endpoint: str
     """`service.function`."""
@@ -100,7 +100,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """Number of the current attempt, from 1; 0 before the first."""
     instance: Instance | None = None
     """The instance of the current attempt; None before the first."""
-    _only: Selection | None = None
+    _only: InstanceSelector | None = None
     """The instances that may be called; None: all."""
     _streams: CallerStreams | None = None
     """If it has any. `proceed` returns when they have ended."""
@@ -153,7 +153,7 @@ def middleware(*kinds: str) -> Callable[[F], F]:
     return mark
 
 
-def of_kind(kind: str, middlewares: Iterable[F]) -> tuple[F, ...]:
+def filter_middleware(kind: str, middlewares: Iterable[F]) -> tuple[F, ...]:
     """Return the middleware of one kind, in order."""
     assert kind in KINDS
     return tuple(m for m in middlewares if kind in getattr(m, "kinds", KINDS))

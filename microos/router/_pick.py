@@ -1,6 +1,6 @@
 """Pick the instance for a call: by least load, in turn, at random, or by key.
 
-Each answer reports the load of its callee (`Load`). A caller computes a score for each
+Each answer reports the load of its callee (`LoadReport`). A caller computes a score for each
 instance from these reports, its own calls in flight and the number of callers. It picks the
 lowest score. A pick sends no messages.
 
@@ -39,7 +39,7 @@ from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.hashing import u64
 from microos._base.types import NodeId, RandomSource
-from microos.rpc.messages import Load
+from microos.rpc.messages import LoadReport
 
 CANDIDATES_MAX = 32
 RECENT = 16
@@ -71,7 +71,7 @@ SUSPICION_BACKOFF = Backoff(1.0, 30.0, jitter=(0.5, 1.5))
 """How long an instance stays suspect after a failure."""
 
 DRAINING = 1
-"""Flag in `Load.flags`: the callee refuses new calls."""
+"""Flag in `LoadReport.flags`: the callee refuses new calls."""
 
 DRAIN_WAIT = 10.0
 """How long a draining instance is avoided [s]. Usually it leaves earlier."""
@@ -86,7 +86,7 @@ SERVICE_MAX_US = 3_600_000_000
 """Reported values are reduced to these maxima, because another node has sent them."""
 
 
-class Pace:
+class EndpointLatency:
     """How long calls of one endpoint take: moving averages over all instances."""
 
     __slots__ = ("latency", "service_time")
@@ -120,7 +120,7 @@ class Candidate:
         self.slowness = 1.0
         """Its service time / the mean of all instances, as of `slowness_at`. Above 0."""
         self.slowness_at = -math.inf
-        self.calls: dict[int, tuple[float, Pace]] = {}
+        self.calls: dict[int, tuple[float, EndpointLatency]] = {}
         """This caller's calls in flight, oldest first: (when sent, pace of the endpoint)."""
         self.in_flight = 0
         """Number of `calls`."""
@@ -145,7 +145,7 @@ class Candidate:
         assert self.suspicions >= 0
 
 
-class Pool:
+class LoadBalancer:
     """The instances of one service, as this caller sees them, and the pick among them.
 
     Args:
@@ -186,13 +186,13 @@ class Pool:
             candidate.is_gossip_suspect = is_gossip_suspect
         self.candidates = tuple(self._by_node[node] for node, _ in instances)
         present = {node: None for node, _ in instances}
-        gone = [node for node in self._by_node if node not in present]
-        self.forgive(gone)  # Otherwise this caller would report them after their return.
-        for node in gone:
+        removed = [node for node in self._by_node if node not in present]
+        self.reset_failures(removed)  # Otherwise this caller would report them after their return.
+        for node in removed:
             del self._by_node[node]
-        return gone
+        return removed
 
-    def forgive(self, nodes: Sequence[str]) -> None:
+    def reset_failures(self, nodes: Sequence[str]) -> None:
         """Forget the failures of some instances."""
         for node in nodes:
             candidate = self._by_node.get(node)
@@ -205,7 +205,7 @@ class Pool:
 
     # Events of calls.
 
-    def sent(self, candidate: Candidate, pace: Pace, now: float) -> int:
+    def sent(self, candidate: Candidate, pace: EndpointLatency, now: float) -> int:
         """Count a call that was sent; return its number, for `ended`."""
         self._number += 1
         if not candidate.in_flight:
@@ -221,15 +221,17 @@ class Pool:
         candidate.in_flight -= 1
         candidate.oldest_at = next(iter(calls.values()))[0] if calls else math.inf
 
-    def answered(self, candidate: Candidate, pace: Pace, load: Load | None, now: float) -> None:
+    def record_response(
+        self, candidate: Candidate, pace: EndpointLatency, load: LoadReport | None, now: float
+    ) -> None:
         """Record a successful answer: end the suspicion, and update load and slowness."""
         candidate.suspicions = 0
         candidate.suspect_until = -math.inf
         if load is None:
             return
         if not 0 < load.service_us <= SERVICE_MAX_US:
-            load = _reduced(load)
-        self.reported(candidate, load, now)
+            load = _clamp_load(load)
+        self.record_load(candidate, load, now)
         service = load.service_us / 1e6
         pace.service_time += (
             SMOOTHING_MEAN * (service - pace.service_time) if pace.service_time else service
@@ -239,13 +241,13 @@ class Pool:
         candidate.slowness_at = now
         self._has_service_times = True
 
-    def reported(self, candidate: Candidate, load: Load, now: float) -> None:
+    def record_load(self, candidate: Candidate, load: LoadReport, now: float) -> None:
         """Record the load that any answer reports, also a failure.
 
-        Slowness is updated only by `answered`: a handler that fails at once must not look fast.
+        Slowness is updated only by `record_response`: a handler that fails at once must not look fast.
         """
         if not (0 <= load.in_flight <= QUEUE_MAX and 0 < load.cap <= CAP_MAX):
-            load = _reduced(load)
+            load = _clamp_load(load)
         queue = load.in_flight
         candidate.queue += SMOOTHING * (queue - candidate.queue)
         self._queue_mean += SMOOTHING_MEAN * (queue - self._queue_mean)
@@ -410,9 +412,9 @@ class Pool:
             candidate.check()
 
 
-def _reduced(load: Load) -> Load:
+def _clamp_load(load: LoadReport) -> LoadReport:
     """Return a load within the bounds."""
-    return Load(
+    return LoadReport(
         min(max(load.in_flight, 0), QUEUE_MAX),
         min(max(load.service_us, 1), SERVICE_MAX_US),
         min(max(load.cap, 1), CAP_MAX),

@@ -16,16 +16,16 @@ ATTEMPTS_MAX = 100
 WINDOW_MAX = 3600.0
 
 
-def _check(where: str, wanted: str, found: float, fits: Callable[[float], bool]) -> None:
-    """Raise ValueError unless `found` is a number for which `fits` is true. NaN never fits."""
-    number = isinstance(found, int | float) and not isinstance(found, bool)
-    if not number or not fits(found):
-        raise ValueError(f"{where} must be {wanted}, found {found!r}")
+def _check(field: str, expected: str, value: float, is_valid: Callable[[float], bool]) -> None:
+    """Raise ValueError unless `value` is a number for which `is_valid` is true. NaN never fits."""
+    number = isinstance(value, int | float) and not isinstance(value, bool)
+    if not number or not is_valid(value):
+        raise ValueError(f"{field} must be {expected}, found {value!r}")
 
 
-def _check_count(where: str, least: int, most: int, found: int) -> None:
-    wanted = f"a whole number of {least}..{most}"
-    _check(where, wanted, found, lambda n: isinstance(n, int) and least <= n <= most)
+def _check_count(field: str, minimum: int, maximum: int, value: int) -> None:
+    expected = f"a whole number of {minimum}..{maximum}"
+    _check(field, expected, value, lambda n: isinstance(n, int) and minimum <= n <= maximum)
 
 
 class LeastLoad(msgspec.Struct, frozen=True):
@@ -80,16 +80,16 @@ class Breaker(msgspec.Struct, frozen=True):
     """Share of the instances that may be excluded while others are healthy. Range 0..1."""
 
     def __post_init__(self) -> None:
-        most = 1_000_000
+        maximum = 1_000_000
         ratio, window, cooldown = self.failure_ratio, self.window, self.cooldown
         _check("Breaker.failure_ratio", "above 0, at most 1", ratio, lambda n: 0.0 < n <= 1.0)
-        wanted = f"above 0, at most {WINDOW_MAX:g} seconds"
-        _check("Breaker.window", wanted, window, lambda n: 0.0 < n <= WINDOW_MAX)
-        wanted = f"above 0, at most {COOLDOWN_MAX:g} seconds"
-        _check("Breaker.cooldown", wanted, cooldown, lambda n: 0.0 < n <= COOLDOWN_MAX)
-        _check_count("Breaker.minimum", 1, most, self.minimum)
-        _check_count("Breaker.consecutive", 1, most, self.consecutive)
-        _check_count("Breaker.probes", 1, most, self.probes)
+        expected = f"above 0, at most {WINDOW_MAX:g} seconds"
+        _check("Breaker.window", expected, window, lambda n: 0.0 < n <= WINDOW_MAX)
+        expected = f"above 0, at most {COOLDOWN_MAX:g} seconds"
+        _check("Breaker.cooldown", expected, cooldown, lambda n: 0.0 < n <= COOLDOWN_MAX)
+        _check_count("Breaker.minimum", 1, maximum, self.minimum)
+        _check_count("Breaker.consecutive", 1, maximum, self.consecutive)
+        _check_count("Breaker.probes", 1, maximum, self.probes)
         _check("Breaker.eject_max", "0..1", self.eject_max, lambda n: 0.0 <= n <= 1.0)
 
 
@@ -108,7 +108,7 @@ class Policy(msgspec.Struct, frozen=True):
         _check_kind("Policy.breaker", (Breaker, type(None)), self.breaker)
 
 
-def _check_kind(where: str, kinds: tuple[type, ...], found: object) -> None:
-    if not isinstance(found, kinds):
+def _check_kind(field: str, kinds: tuple[type, ...], value: object) -> None:
+    if not isinstance(value, kinds):
         names = " or ".join("None" if kind is type(None) else kind.__name__ for kind in kinds)
-        raise ValueError(f"{where} must be {names}, found {found!r}")
+        raise ValueError(f"{field} must be {names}, found {value!r}")

@@ -37,22 +37,22 @@ from microos.errors import (
     _causes,
     root_cause,
 )
-from microos.router._budget import Budget
+from microos.router._budget import RetryBudget
 from microos.router._policy import Retry
 
 RETRY_BACKOFF = Backoff(0.025, 1.0)
 
-ONCE = Retry(attempts=1)
+NO_RETRIES = Retry(attempts=1)
 
 TRANSIENT = (UnavailableError, UncertainError, LeaseLostError)
 """A handler that fails with one of these may succeed the next time."""
 
 
-class Tries:
+class RetryState:
     """The attempts of one logical call so far."""
 
     def __init__(self, retry: Retry | None, *, idempotent: bool, deadline: float) -> None:
-        self._retry = retry or ONCE
+        self._retry = retry or NO_RETRIES
         self._idempotent = idempotent
         self._deadline = deadline
         self.nodes: dict[str, bool] = {}
@@ -81,15 +81,15 @@ class Tries:
         """Whether another attempt is allowed even though a handler may have started."""
         return self._idempotent and 1 + self.retries < self._retry.attempts
 
-    def hedge(self, now: float, budget: Budget) -> bool:
+    def hedge(self, now: float, budget: RetryBudget) -> bool:
         """Return whether a late request may be hedged. If so, count the hedge as a retry."""
         if not (self.has_spare_attempt and budget.take(now, self._retry.budget)):
             return False
         self.retries += 1
         return True
 
-    def pause(
-        self, now: float, budget: Budget, random: RandomSource, *, has_others: bool
+    def next_delay(
+        self, now: float, budget: RetryBudget, random: RandomSource, *, has_untried: bool
     ) -> float | None:
         """Return how long to wait before the next attempt [s], or None if the call has failed.
 
@@ -109,7 +109,7 @@ class Tries:
         if not least >= 0.0:
             return None
         delay = RETRY_BACKOFF.jittered_delay(self.retries, random)
-        wait = least if self.retries == 0 and has_others else max(least, delay)
+        wait = least if self.retries == 0 and has_untried else max(least, delay)
         if now + wait >= self._deadline or not budget.take(now, self._retry.budget):
             return None
         self.retries += 1
@@ -127,7 +127,7 @@ class Tries:
         had_no_time = timed_out and error._load is not None
         return self._idempotent and isinstance(cause, TRANSIENT) and not had_no_time
 
-    def ending(self, error: MicroosError) -> MicroosError:
+    def final_error(self, error: MicroosError) -> MicroosError:
         """Return the final error of the call.
 
         Args:

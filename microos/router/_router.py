@@ -24,16 +24,16 @@ from microos._cluster.membership.ring_membership import advert_of
 from microos.discovery._discovery import Discovery
 from microos.errors import LimitError, UnavailableError
 from microos.gossip.members import MemberState
-from microos.router._call import Caller
+from microos.router._call import CallDispatcher
 from microos.router._choice import Choice
 from microos.router._explain import Ranked, rank
-from microos.router._middleware import CallMiddleware, Contract
+from microos.router._middleware import CallMiddleware, EndpointContract
 from microos.router._policy import Policy
 from microos.router._reports import FailureReports
-from microos.router._selection import Selection
-from microos.router._split import Outcomes, Split
+from microos.router._selection import InstanceSelector
+from microos.router._split import SplitOutcomes, TrafficSplit
 from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
-from microos.router._view import EndpointView, View
+from microos.router._view import EndpointView, ServiceView
 
 
 class Router(Handle):
@@ -54,15 +54,17 @@ class Router(Handle):
         self._clock = kernel.runtime.clock
         self._random = kernel.runtime.random("router")
         self._policies: dict[str, Policy] = {"*": Policy()}
-        self._services: dict[str, View] = {}
+        self._services: dict[str, ServiceView] = {}
         self._endpoints: dict[str, EndpointView] = {}
         self._known: dict[str, None] = {}
-        self._splits: dict[str, Split] = {}
+        self._splits: dict[str, TrafficSplit] = {}
         self._zone = zone
         self._reports = FailureReports(kernel)
         self._callers = 1
         self._callers_in_zone = 1.0
-        self._caller = Caller(kernel, self._random, self._endpoint, middleware, timeout, executor)
+        self._caller = CallDispatcher(
+            kernel, self._random, self._endpoint, middleware, timeout, executor
+        )
         # Registered after discovery, which must process the new members first.
         kernel.members.on_change(self._update_members)
 
@@ -95,16 +97,16 @@ class Router(Handle):
             )
         self._policies[pattern] = policy
         for endpoint in self._endpoints.values():
-            endpoint.adopt(self._policy(endpoint.name))
+            endpoint.set_policy(self._policy(endpoint.name))
 
     def _call(
         self,
-        contract: Contract,
+        contract: EndpointContract,
         arguments: tuple[Any, ...],
         *,
         timeout: float | None = None,
         key: str | None = None,
-        only: Selection | None = None,
+        only: InstanceSelector | None = None,
         streams: CallerStreams | None = None,
     ) -> Coroutine[Any, Any, Any]:
         """Call an endpoint on the most suitable instance; `await` it for the result.
@@ -154,7 +156,7 @@ class Router(Handle):
         endpoint, now = self._endpoint(f"{service}.*"), self._clock.now()
         earlier = () if after is None else (*after._earlier, after)
         if after is None:
-            endpoint.view.budget.called(now)
+            endpoint.view.budget.record_call(now)
         else:
             retry = endpoint.policy.retry
             if (
@@ -183,7 +185,7 @@ class Router(Handle):
         Raises:
             ValueError: The name has no service or no function.
         """
-        return tuple(row.shown for row in rank(self._endpoint(endpoint), self._clock.now()))
+        return tuple(row.ranked for row in rank(self._endpoint(endpoint), self._clock.now()))
 
     def statistics(self) -> RouterStatistics:
         """Return the figures of all called endpoints, and of the instances of their services."""
@@ -204,22 +206,22 @@ class Router(Handle):
         """Split the calls of some services between their instances, and of no others.
 
         Args:
-            splits: The shares of each split by its name, as `Split` takes them.
+            splits: The shares of each split by its name, as `TrafficSplit` takes them.
         """
         before, self._splits = self._splits, {}
         for name, shares in splits.items():
             found = before.get(name)
             if found is None or found.shares != shares:
-                found = Split(name, shares)
+                found = TrafficSplit(name, shares)
             self._splits[name] = found
         for view in self._services.values():
-            view.splits = self._splits_of(view.service)
+            view.splits = self._splits_for(view.service)
 
-    def _splits_of(self, service: str) -> tuple[Split, ...]:
+    def _splits_for(self, service: str) -> tuple[TrafficSplit, ...]:
         found = (split for split in self._splits.values() if split.service == service)
         return tuple(sorted(found, key=lambda split: split.priority))
 
-    def _outcomes(self) -> dict[str, dict[str, Outcomes]]:
+    def _outcomes(self) -> dict[str, dict[str, SplitOutcomes]]:
         """Return the recent attempts of this node by the name of a split, and by its rules."""
         return {name: split.outcomes for name, split in self._splits.items()}
 
@@ -245,7 +247,7 @@ class Router(Handle):
         for view in self._services.values():
             self._update(view)
 
-    def _update(self, view: View) -> None:
+    def _update(self, view: ServiceView) -> None:
         instances = self._discovery.instances(view.service)
         view.sync(
             instances,
@@ -267,22 +269,22 @@ class Router(Handle):
         service, _, function = name.rpartition(".")
         if not service or not function:
             raise ValueError(f"{name!r} is no endpoint; use SERVICE.FUNCTION")
-        self._make_room()
+        self._evict_idle_endpoint()
         view = self._services.get(service)
         if view is None:
-            view = self._services[service] = View(service, self._kernel.node, self._random)
+            view = self._services[service] = ServiceView(service, self._kernel.node, self._random)
             view.reason = self._kernel.readiness.reason
             view.was_known = service in self._known
             view.services = self._known
             view.pool.on_failing = partial(self._reports.add, service)
-            view.splits = self._splits_of(service)
+            view.splits = self._splits_for(service)
             self._update(view)
         observe = partial(self._kernel.telemetry.note, "router")
         endpoint = EndpointView(name, view, self._policy(name), self._random, observe)
         self._endpoints[name] = view.endpoints[name] = endpoint
         return endpoint
 
-    def _make_room(self) -> None:
+    def _evict_idle_endpoint(self) -> None:
         """Remove an idle endpoint if the limit is reached."""
         if len(self._endpoints) < limits.ROUTER_ENDPOINTS:
             return
@@ -311,7 +313,7 @@ class Router(Handle):
             view.check()
 
 
-def _instances(view: View, now: float) -> list[InstanceStatistics]:
+def _instances(view: ServiceView, now: float) -> list[InstanceStatistics]:
     return [
         InstanceStatistics(
             service=view.service,

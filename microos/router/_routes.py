@@ -35,7 +35,7 @@ from microos.config._config import Config
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.router._router import Router
-from microos.router._split import Outcomes
+from microos.router._split import SplitOutcomes
 
 DOCUMENT, NAMESPACE = "routes", "microos"
 
@@ -45,7 +45,7 @@ OUTCOMES = "microos.outcomes"
 INTERVAL = 1.0
 """Time between two comparisons of the versions [s]."""
 
-ANSWER_TIMEOUT = 0.5
+RESPONSE_TIMEOUT = 0.5
 """[s]"""
 
 CALLS_MIN = 20
@@ -56,7 +56,7 @@ Splits = dict[str, dict[str, float]]
 """The share of the calls by service with its conditions, and by version or label."""
 
 
-class VersionFailed(msgspec.Struct, frozen=True):
+class CanaryRolledBack(msgspec.Struct, frozen=True):
     """A version gets no more calls, because they fail more often than those of other versions."""
 
     _logged_as = ("warning", "version_failed")
@@ -79,12 +79,12 @@ class Routes(Handle):
         self._router = router
         self._config = config
         self._value = config.value(DOCUMENT, Splits, namespace=NAMESPACE)
-        kernel.calls.serve(OUTCOMES, self._answer)
+        kernel.calls.serve(OUTCOMES, self._serve_outcomes)
         kernel.tasks.on_start(self._run)
 
     def all(self) -> Splits:
         """Return all splits: the share of the calls by service, and by version or label. No I/O."""
-        return _splits_of(self._config.get(DOCUMENT, namespace=NAMESPACE))
+        return _parse_splits(self._config.get(DOCUMENT, namespace=NAMESPACE))
 
     async def split(
         self, service: str, shares: Mapping[str, float], *, timeout: float = 5.0
@@ -133,40 +133,40 @@ class Routes(Handle):
             while True:
                 wait = INTERVAL if self.all() else inf
                 with self._clock.timeout_at(self._clock.now() + wait):
-                    self._router._split(_splits_of((await anext(states)).value))
+                    self._router._split(_parse_splits((await anext(states)).value))
                     continue
-                if self._decides():
+                if self._is_canary_judge():
                     await self._compare()
 
-    def _decides(self) -> bool:
+    def _is_canary_judge(self) -> bool:
         """Return whether this node compares the versions."""
         members = self._kernel.members.all()
         alive = [m.node for m in members if m.state is MemberState.ALIVE and not m.is_client]
         return min(alive, default="") == self._kernel.node
 
-    async def _answer(self, call: IncomingCall) -> bytes:
+    async def _serve_outcomes(self, call: IncomingCall) -> bytes:
         return encode(self._router._outcomes())
 
     async def _compare(self) -> None:
         """Ask all nodes for the outcomes of their calls; take back the versions that fail."""
-        answers, _ = await call_all(
-            self._kernel, OUTCOMES, b"", dict[str, dict[str, Outcomes]], ANSWER_TIMEOUT
+        responses, _ = await call_all(
+            self._kernel, OUTCOMES, b"", dict[str, dict[str, SplitOutcomes]], RESPONSE_TIMEOUT
         )
         for service, shares in self.all().items():
-            seen = [answer.get(service, {}) for answer in answers.values()]
+            seen = [response.get(service, {}) for response in responses.values()]
             for version in [version for version, share in shares.items() if share]:
                 tried = _sum(each[version] for each in seen if version in each)
                 others = _sum(o for each in seen for name, o in each.items() if name != version)
-                if is_worse(tried, others):
-                    await self._take_back(service, version, shares, tried, others)
+                if has_higher_error_rate(tried, others):
+                    await self._roll_back(service, version, shares, tried, others)
 
-    async def _take_back(
+    async def _roll_back(
         self,
         service: str,
         version: str,
         shares: dict[str, float],
-        tried: Outcomes,
-        others: Outcomes,
+        tried: SplitOutcomes,
+        others: SplitOutcomes,
     ) -> None:
         reduced = {**shares, version: 0.0}
 
@@ -179,33 +179,33 @@ class Routes(Handle):
         except MicroosError:
             return  # The next comparison tries again.
         if splits.get(service) == reduced:
-            note = VersionFailed(service, version, _rate(tried), _rate(others))
+            note = CanaryRolledBack(service, version, _error_rate(tried), _error_rate(others))
             self._kernel.runtime.observe("router", note)
 
 
-def is_worse(tried: Outcomes, others: Outcomes) -> bool:
+def has_higher_error_rate(tried: SplitOutcomes, others: SplitOutcomes) -> bool:
     """Return whether a version fails clearly more often than the others."""
     if min(tried.calls, others.calls) < CALLS_MIN:
         return False
-    difference = _rate(tried) - _rate(others)
+    difference = _error_rate(tried) - _error_rate(others)
     rate = (tried.errors + others.errors) / (tried.calls + others.calls)
     deviation = sqrt(rate * (1.0 - rate) * (1.0 / tried.calls + 1.0 / others.calls))
     return difference >= DIFFERENCE_MIN and difference > DEVIATIONS_MIN * deviation
 
 
-def _rate(outcomes: Outcomes) -> float:
+def _error_rate(outcomes: SplitOutcomes) -> float:
     return round(outcomes.errors / outcomes.calls, 3)
 
 
-def _sum(all_outcomes: Iterable[Outcomes]) -> Outcomes:
-    total = Outcomes()
+def _sum(all_outcomes: Iterable[SplitOutcomes]) -> SplitOutcomes:
+    total = SplitOutcomes()
     for each in all_outcomes:
         total.calls += each.calls
         total.errors += each.errors
     return total
 
 
-def _splits_of(value: Any) -> Splits:
+def _parse_splits(value: Any) -> Splits:
     """Return the splits in a config value. Others than this module may have written it."""
     try:
         return msgspec.convert(value or {}, Splits)

@@ -14,7 +14,7 @@ Fallback = Literal["none", "any"]
 """The instances that may be called if no selected one is usable."""
 
 
-class Selection(msgspec.Struct, frozen=True):
+class InstanceSelector(msgspec.Struct, frozen=True):
     """The properties that an instance must have.
 
     Raises:
@@ -25,9 +25,9 @@ class Selection(msgspec.Struct, frozen=True):
     """Name or id of its node."""
     version: str | None = None
     labels: Mapping[str, str] = {}
-    without: tuple[Selection, ...] = ()
+    without: tuple[InstanceSelector, ...] = ()
     """Selections that must not include it."""
-    fallback: Selection | None = None
+    fallback: InstanceSelector | None = None
     """Selects others if none of these instances is usable. None: the call fails."""
     keeps_retries: bool = False
     """Whether retries stay with these instances. Otherwise they use the fallback once all of these
@@ -62,13 +62,13 @@ class Selection(msgspec.Struct, frozen=True):
         return " and ".join(parts)
 
 
-ANY = Selection()
+ANY = InstanceSelector()
 """All instances."""
 
 
 def select(
     node: str | None, version: str | None, labels: Mapping[str, str] | None, fallback: Fallback
-) -> Selection | None:
+) -> InstanceSelector | None:
     """Return the selection of a call, or None if it may go to all instances.
 
     Raises:
@@ -79,4 +79,6 @@ def select(
         raise ValueError(f"fallback must be 'none' or 'any'; found {fallback!r}")
     if node is None and version is None and not labels:
         return None
-    return Selection(node, version, labels or {}, fallback=ANY if fallback == "any" else None)
+    return InstanceSelector(
+        node, version, labels or {}, fallback=ANY if fallback == "any" else None
+    )

@@ -25,24 +25,24 @@ import msgspec
 from microos._base.hashing import u64
 from microos._base.types import RandomSource
 from microos.discovery._discovery import Instance
-from microos.router._selection import ANY, Selection
+from microos.router._selection import ANY, InstanceSelector
 from microos.rpc.metadata import Metadata
 
 HALF_LIFE = 30.0
 """Time after which outcomes count half [s]. They are halved in steps."""
 
-STEPS = 1 << 64
+HASH_RANGE = 1 << 64
 """Number of values of a key's hash."""
 
 
-class Outcomes(msgspec.Struct, array_like=True):
+class SplitOutcomes(msgspec.Struct, array_like=True):
     """The attempts on the instances with one share."""
 
     calls: float = 0.0
     errors: float = 0.0
 
 
-class Split:
+class TrafficSplit:
     """One split, with the outcomes that this node has seen since it applies.
 
     Args:
@@ -53,25 +53,27 @@ class Split:
 
     def __init__(self, name: str, shares: Mapping[str, float]) -> None:
         self.service, _, conditions = name.partition("@")
-        self._conditions = [_pair(each) for each in conditions.split(",") if each]
+        self._conditions = [_parse_pair(each) for each in conditions.split(",") if each]
         self.priority = -len(self._conditions), name
         """The lowest one comes first."""
         self.shares = dict(sorted(shares.items()))
         self._rules = {
-            rule: Selection(labels=dict([_pair(rule)])) if "=" in rule else Selection(version=rule)
+            rule: InstanceSelector(labels=dict([_parse_pair(rule)]))
+            if "=" in rule
+            else InstanceSelector(version=rule)
             for rule in sorted(self.shares, key=self.shares.__getitem__)
         }
         """The instances that have each share, the lowest share first."""
         excluded = tuple(found for rule, found in self._rules.items() if not shares[rule])
-        others = Selection(without=excluded, fallback=ANY, keeps_retries=True)
-        self._chosen: dict[str, Selection] = {}
+        others = InstanceSelector(without=excluded, fallback=ANY, keeps_retries=True)
+        self._chosen: dict[str, InstanceSelector] = {}
         """The instances by rule, without those to which a lower share applies."""
-        lower: tuple[Selection, ...] = ()
+        lower: tuple[InstanceSelector, ...] = ()
         for rule, found in self._rules.items():
             self._chosen[rule] = msgspec.structs.replace(found, without=lower, fallback=others)
             lower = (*lower, found)
-        self._rest = Selection(without=lower, fallback=others)
-        self.outcomes: dict[str, Outcomes] = {}
+        self._rest = InstanceSelector(without=lower, fallback=others)
+        self.outcomes: dict[str, SplitOutcomes] = {}
         """By rule. Those of instances without one have the key ``""``."""
         self._halved_at = 0.0
 
@@ -82,9 +84,11 @@ class Split:
         found = Metadata(metadata)
         return all(found.get(key) == value for key, value in self._conditions)
 
-    def choose(self, key: str | None, random: RandomSource) -> Selection:
+    def choose(self, key: str | None, random: RandomSource) -> InstanceSelector:
         """Return the instances for one call."""
-        point = random.random() if key is None else u64(f"{self.service}:{key}".encode()) / STEPS
+        point = (
+            random.random() if key is None else u64(f"{self.service}:{key}".encode()) / HASH_RANGE
+        )
         for rule, share in self.shares.items():
             if point < share:
                 return self._chosen[rule]
@@ -108,11 +112,11 @@ class Split:
         rule = self.rule(instance)
         found = self.outcomes.get(rule)
         if found is None:
-            found = self.outcomes[rule] = Outcomes()
+            found = self.outcomes[rule] = SplitOutcomes()
         found.calls += 1.0
         found.errors += failed
 
 
-def _pair(text: str) -> tuple[str, str]:
+def _parse_pair(text: str) -> tuple[str, str]:
     key, _, value = text.partition("=")
     return key, value

@@ -29,14 +29,14 @@ from microos.errors import (
     UncertainError,
     root_cause,
 )
-from microos.router._breaker import NO_PENALTIES, Circuits, Permit
-from microos.router._budget import Budget
-from microos.router._pick import SMOOTHING_MEAN, Candidate, Pace, Pool
+from microos.router._breaker import NO_PENALTIES, CircuitPermit, EndpointCircuits
+from microos.router._budget import RetryBudget
+from microos.router._pick import SMOOTHING_MEAN, Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._retry import lacks_endpoint
-from microos.router._selection import ANY, Selection
-from microos.router._split import Split
-from microos.rpc.messages import Load
+from microos.router._selection import ANY, InstanceSelector
+from microos.router._split import TrafficSplit
+from microos.rpc.messages import LoadReport
 
 OVERLOAD_WEIGHT = 0.5
 """Weight of the refusal by an overloaded instance, compared with a failure."""
@@ -57,17 +57,17 @@ COMPARED_MAX = 256
 Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
 
 
-LIMITED = ("pending", "rate_limit", "shed")
+THROTTLING_REASONS = ("pending", "rate_limit", "shed")
 """Reasons of an `OverloadedError` that say nothing about the health of an instance."""
 
-ELSEWHERE = (NoQuorumError, NoMemberError, CircuitOpenError)
+UPSTREAM_ERRORS = (NoQuorumError, NoMemberError, CircuitOpenError)
 """Errors of a handler that are about other nodes: those of a key, or of a service that it calls."""
 
 SHED_WAIT = 0.1
 """How long an instance is avoided that has refused a call for its load [s]."""
 
 
-class Near(NamedTuple):
+class LocalityPreference(NamedTuple):
     """The usable instances near this node."""
 
     region: Mapping[str, None]
@@ -81,13 +81,13 @@ class Near(NamedTuple):
 NO_NODES: Mapping[str, None] = MappingProxyType({})
 
 
-class View:
+class ServiceView:
     """One service."""
 
     def __init__(self, service: str, caller: str, random: RandomSource) -> None:
         self.service = service
-        self.pool = Pool(caller, random)
-        self.budget = Budget()
+        self.pool = LoadBalancer(caller, random)
+        self.budget = RetryBudget()
         self.instances: dict[str, Instance] = {}
         """By node."""
         self.unhealthy: dict[str, str] = {}
@@ -104,9 +104,9 @@ class View:
         """Nodes whose instances fail, as several other nodes report."""
         self.zone = ""
         """Of this node. Empty: it has none."""
-        self.near: Near | None = None
+        self.near: LocalityPreference | None = None
         """None: the zones of the instances do not matter."""
-        self.splits: tuple[Split, ...] = ()
+        self.splits: tuple[TrafficSplit, ...] = ()
         """How the calls are split between instances. The first that applies to a call counts."""
 
     def sync(
@@ -127,7 +127,9 @@ class View:
                 most 1.
         """
         self.failing, self.zone = failing, zone
-        self.near = _near(instances, failing, zone, callers_in_zone) if zone else None
+        self.near = (
+            _locality_preference(instances, failing, zone, callers_in_zone) if zone else None
+        )
         self.pool.callers = callers
         before = self.instances
         returned = [
@@ -138,27 +140,27 @@ class View:
         self.instances = {instance.node: instance for instance in instances}
         self.unhealthy = {i.node: i.health for i in instances if i.health != "passing"}
         self.was_known = self.was_known or bool(instances)
-        gone = self.pool.sync(
+        removed = self.pool.sync(
             [(i.node, i.state != "alive" or i.node in failing) for i in instances]
         )
         # The failures of an unreachable instance say nothing about one that can be reached again.
-        self.pool.forgive(returned)
+        self.pool.reset_failures(returned)
         for endpoint in self.endpoints.values():
-            endpoint.sync([*gone, *returned])
+            endpoint.sync([*removed, *returned])
 
-    def split_of(self, metadata: Mapping[str, str]) -> Split | None:
+    def matching_split(self, metadata: Mapping[str, str]) -> TrafficSplit | None:
         """Return the split for calls with this metadata, or None if only the load decides."""
         return next((split for split in self.splits if split.applies(metadata)), None)
 
     def select(
         self,
-        only: Selection | None,
+        only: InstanceSelector | None,
         key: str | None,
         metadata: Mapping[str, str],
         random: RandomSource,
-    ) -> Selection | None:
+    ) -> InstanceSelector | None:
         """Return the instances for a call: those that it selects, or those of a split."""
-        split = self.split_of(metadata)
+        split = self.matching_split(metadata)
         if split is None or (only is not None and only.fallback is not ANY):
             return only
         chosen = split.choose(key, random)
@@ -176,9 +178,9 @@ class View:
             assert all(candidate in self.pool.candidates for candidate in endpoint.candidates)
 
 
-def _near(
+def _locality_preference(
     instances: Sequence[Instance], failing: Mapping[str, None], zone: str, callers: float
-) -> Near | None:
+) -> LocalityPreference | None:
     """Return the instances near the nodes of a zone, and how many calls stay in the zone.
 
     Calls leave the region only if it has no usable instance. Within the region, all calls stay in
@@ -194,7 +196,7 @@ def _near(
     in_zone = {i.node: None for i in usable if i.zone == zone}
     if all(len(found) in (0, len(usable)) for found in (in_region, in_zone)):
         return None
-    return Near(in_region, in_zone, min(1.0, len(in_zone) / len(in_region) / callers))
+    return LocalityPreference(in_region, in_zone, min(1.0, len(in_zone) / len(in_region) / callers))
 
 
 def _suggestion(name: str, names: Collection[str]) -> str:
@@ -213,21 +215,21 @@ class EndpointView:
     def __init__(
         self,
         name: str,
-        view: View,
+        view: ServiceView,
         policy: Policy,
         random: RandomSource,
         observe: Callable[[object], None],
     ) -> None:
         self.name = name
         self.view = view
-        self.pace = Pace()
+        self.pace = EndpointLatency()
         self.calls = self.successes = self.errors = self.retries = 0
         self.in_progress = 0
         """Logical calls in flight."""
         self.last_failure = ""
         """Why an instance has failed last."""
         self._function = name.rpartition(".")[2]
-        self._lacking: dict[str, Instance] = {}
+        self._unimplemented: dict[str, Instance] = {}
         """Instances without the endpoint, by node, as announced when they refused a call."""
         self.candidates = self._find_candidates()
         """The instances that may have the endpoint. Read-only."""
@@ -237,18 +239,18 @@ class EndpointView:
         self.circuits = self._new_circuits()
         self._pick = self._new_pick()
 
-    def adopt(self, policy: Policy) -> None:
+    def set_policy(self, policy: Policy) -> None:
         """Route by `policy` from now on. If its breaker differs, all circuits start closed."""
         before, self.policy = self.policy, policy
         if policy.breaker != before.breaker:
             self.circuits = self._new_circuits()
         self._pick = self._new_pick()
 
-    def _new_circuits(self) -> Circuits | None:
+    def _new_circuits(self) -> EndpointCircuits | None:
         breaker = self.policy.breaker
         if breaker is None:
             return None
-        return Circuits(self.name, breaker, self._random, self._observe)
+        return EndpointCircuits(self.name, breaker, self._random, self._observe)
 
     def _new_pick(self) -> Pick:
         pool = self.view.pool
@@ -269,36 +271,38 @@ class EndpointView:
         any instance may have it that has not refused it.
         """
         service, instances = self.view.pool.candidates, self.view.instances
-        able = [c for c in service if c.node not in self._lacking]
+        able = [c for c in service if c.node not in self._unimplemented]
         found = [c for c in able if self._function in instances[c.node].endpoints] or able
         # Return the same tuple if it has all instances, because the pick compares it by identity.
         return tuple(found) if 0 < len(found) < len(service) else service
 
-    def sync(self, gone: Sequence[str]) -> None:
+    def sync(self, removed: Sequence[str]) -> None:
         """Update after a change of the service's instances.
 
         Args:
             gone: Nodes that were removed, or can be reached again.
         """
         instances = self.view.instances
-        self._lacking = {n: i for n, i in self._lacking.items() if instances.get(n) == i}
+        self._unimplemented = {
+            n: i for n, i in self._unimplemented.items() if instances.get(n) == i
+        }
         self.candidates = self._find_candidates()
         if self.circuits is not None:
-            for node in gone:
+            for node in removed:
                 self.circuits.forget(node)
 
-    def refused_by(self, instance: Instance) -> None:
+    def mark_unimplemented(self, instance: Instance) -> None:
         """Record that an instance lacks the endpoint, until its announcement changes."""
         if self.view.instances.get(instance.node) == instance:
-            self._lacking[instance.node] = instance
+            self._unimplemented[instance.node] = instance
             self.candidates = self._find_candidates()
 
     @property
     def is_missing(self) -> bool:
         """Whether every instance has refused the endpoint."""
-        return all(candidate.node in self._lacking for candidate in self.candidates)
+        return all(candidate.node in self._unimplemented for candidate in self.candidates)
 
-    def missing(self) -> RejectedError:
+    def missing_endpoint_error(self) -> RejectedError:
         """Return the error for an endpoint that no instance has."""
         names = sorted({name for i in self.view.instances.values() for name in i.endpoints})
         listed = ", ".join(map(repr, names[:NAMES_MAX])) or "none that it announces"
@@ -324,7 +328,7 @@ class EndpointView:
         now: float,
         *,
         key: str | None = None,
-        only: Selection | None = None,
+        only: InstanceSelector | None = None,
         tried: Mapping[str, bool],
         drained: Mapping[str, None],
     ) -> Candidate | None:
@@ -343,18 +347,18 @@ class EndpointView:
         """
         candidates = self.candidates
         if not candidates:
-            raise self._no_instance()
+            raise self._no_instance_error()
         if only is not None:
             candidates = self._selected_or_fallback(only, now, tried, drained)
             if not candidates:
-                raise self._none_selected(only)
+                raise self._no_match_error(only)
         circuits = self.circuits
         usable: Sequence[Candidate] = candidates
         penalties = NO_PENALTIES
         if circuits is not None and not circuits.all_healthy:
             usable = circuits.usable(candidates, now)
             if not usable:
-                raise self._all_open(circuits.retry_after(candidates, now))
+                raise self._circuit_open_error(circuits.retry_after(candidates, now))
             penalties = circuits.penalties(now)
         if tried:
             usable = [c for c in usable if c.node not in drained]
@@ -379,7 +383,7 @@ class EndpointView:
 
     def _selected_or_fallback(
         self,
-        only: Selection,
+        only: InstanceSelector,
         now: float,
         tried: Mapping[str, bool],
         drained: Mapping[str, None],
@@ -400,7 +404,7 @@ class EndpointView:
         return not (is_critical or candidate.is_gossip_suspect)
 
     def _nearest(
-        self, candidates: Sequence[Candidate], near: Near, now: float
+        self, candidates: Sequence[Candidate], near: LocalityPreference, now: float
     ) -> Sequence[Candidate]:
         """Leave out the instances of other regions, and of other zones in this region.
 
@@ -431,7 +435,7 @@ class EndpointView:
         ]
         return candidates if all(tried.get(c.node) is False for c in others) else others
 
-    def _no_instance(self) -> NoMemberError:
+    def _no_instance_error(self) -> NoMemberError:
         if self.view.was_known:
             return NoMemberError(
                 f"service {self.view.service!r} has no instance left: all its nodes have stopped "
@@ -448,14 +452,14 @@ class EndpointView:
             reason="unknown_service",
         )
 
-    def selected(self, only: Selection | None) -> tuple[Candidate, ...]:
+    def selected(self, only: InstanceSelector | None) -> tuple[Candidate, ...]:
         """Return the candidates that a selection includes."""
         if only is None:
             return self.candidates
         instances = self.view.instances
         return tuple(c for c in self.candidates if only.includes(instances[c.node]))
 
-    def _none_selected(self, only: Selection) -> NoMemberError:
+    def _no_match_error(self, only: InstanceSelector) -> NoMemberError:
         instances = (self.view.instances[candidate.node] for candidate in self.candidates)
         found = sorted(instances, key=lambda instance: instance.name)
         listed = []
@@ -468,7 +472,7 @@ class EndpointView:
             reason="none_usable",
         )
 
-    def _all_open(self, wait: float) -> CircuitOpenError:
+    def _circuit_open_error(self, wait: float) -> CircuitOpenError:
         count = len(self.candidates)
         return CircuitOpenError(
             f"all {count} instances of {self.view.service!r} fail {self.name!r}, so their circuit "
@@ -479,7 +483,7 @@ class EndpointView:
         )
 
 
-class Attempt:
+class CallAttempt:
     """One request that is sent to one instance now. Only its first outcome counts."""
 
     __slots__ = (
@@ -496,7 +500,7 @@ class Attempt:
         self.since = now
         self._number = self._pool.sent(candidate, endpoint.pace, now)
         circuits = endpoint.circuits
-        self._permit: Permit | None = (
+        self._permit: CircuitPermit | None = (
             None if circuits is None else circuits.begin(candidate.node, now)
         )
         self._is_settled = False
@@ -506,16 +510,16 @@ class Attempt:
         """Whether the instance has left the catalog since the request was sent."""
         return self.node not in self._endpoint.view.instances
 
-    def answered(self, load: Load | None, now: float) -> None:
+    def record_response(self, load: LoadReport | None, now: float) -> None:
         """Record the result."""
         if self._is_settled:
             return
         self._is_settled = True
         if self._endpoint.view.splits:
             self._count_for_splits(now, failed=False)
-        pace, took = self._endpoint.pace, now - self.since
-        pace.latency += SMOOTHING_MEAN * (took - pace.latency) if pace.latency else took
-        self._pool.answered(self._candidate, pace, load, now)
+        pace, elapsed = self._endpoint.pace, now - self.since
+        pace.latency += SMOOTHING_MEAN * (elapsed - pace.latency) if pace.latency else elapsed
+        self._pool.record_response(self._candidate, pace, load, now)
         if self._permit is not None:
             self._permit.succeeded(now)
             self._permit = None
@@ -525,25 +529,25 @@ class Attempt:
         if self._is_settled:
             return
         self._is_settled = True
-        self._count_for_splits(now, failed=not _has_refused(error))
-        load: Load | None = getattr(error, "_load", None)
+        self._count_for_splits(now, failed=not _is_rejection(error))
+        load: LoadReport | None = getattr(error, "_load", None)
         if load is not None:
-            self._pool.reported(self._candidate, load, now)
+            self._pool.record_load(self._candidate, load, now)
         if lacks_endpoint(error):
-            self._endpoint.refused_by(self.instance)
+            self._endpoint.mark_unimplemented(self.instance)
         elif isinstance(error, UnavailableError) and error.reason == "draining":
             self._pool.mark_draining(self._candidate, now)
-        elif isinstance(error, OverloadedError) and error.reason in LIMITED:
+        elif isinstance(error, OverloadedError) and error.reason in THROTTLING_REASONS:
             if error.reason == "shed":
                 self._pool.avoid(self._candidate, now + SHED_WAIT)
             if self._permit is not None:
                 self._permit.succeeded(now)
         elif isinstance(error, OverloadedError):
-            self._charge(OVERLOAD_WEIGHT, now, str(error))
-        elif isinstance(root_cause(error), ELSEWHERE) and load is not None:
+            self._record_failure(OVERLOAD_WEIGHT, now, str(error))
+        elif isinstance(root_cause(error), UPSTREAM_ERRORS) and load is not None:
             self._avoid_briefly(now)
         elif isinstance(error, UnavailableError | UncertainError):
-            self._charge(1.0, now, str(error))
+            self._record_failure(1.0, now, str(error))
         elif load is not None and self._permit is not None:
             # The caller or the handler is at fault, not the instance.
             self._permit.succeeded(now)
@@ -566,7 +570,7 @@ class Attempt:
         if not self._is_settled:
             self._is_settled = True
             self._count_for_splits(now, failed=True)
-            self._charge(1.0, now, f"node {self.instance.name!r} did not answer in time")
+            self._record_failure(1.0, now, f"node {self.instance.name!r} did not answer in time")
 
     def close(self) -> None:
         """End the attempt. Harmless if it is already closed."""
@@ -577,7 +581,7 @@ class Attempt:
         if self._permit is not None:
             self._permit.dropped()
 
-    def _charge(self, weight: float, now: float, failure: str) -> None:
+    def _record_failure(self, weight: float, now: float, failure: str) -> None:
         self._endpoint.last_failure = failure
         self._pool.failed(self._candidate, now, weight)
         if self._permit is not None:
@@ -588,6 +592,6 @@ class Attempt:
             split.count(self.instance, now, failed=failed)
 
 
-def _has_refused(error: MicroosError) -> bool:
+def _is_rejection(error: MicroosError) -> bool:
     """Return whether an instance that works has refused the call."""
-    return isinstance(error, RejectedError) or error.reason in ("draining", *LIMITED)
+    return isinstance(error, RejectedError) or error.reason in ("draining", *THROTTLING_REASONS)

@@ -16,16 +16,16 @@ from typing import Generic, TypeVar
 
 from microos._base import limits
 from microos.errors import RemoteProtocolError
-from microos.rpc.messages import Answer, Call, Chunk
+from microos.rpc.messages import CallFrame, ChunkFrame, ResponseFrame
 
-First = TypeVar("First", Call, Answer)
+FirstFrame = TypeVar("First", CallFrame, ResponseFrame)
 
 
-class Progress(Enum):
+class ReassemblyStatus(Enum):
     """The state of a body after one more chunk."""
 
     MORE = "more"
-    WHOLE = "whole"
+    COMPLETE = "whole"
     MISSING = "missing"
     """An earlier chunk was lost."""
     FULL = "full"
@@ -33,25 +33,25 @@ class Progress(Enum):
     `limits.RPC_ARRIVING_TOTAL`."""
 
 
-class ArrivingTotal:
+class ReassemblyTotal:
     """The bytes of the incomplete bodies on all links of a node."""
 
     size_bytes = 0
 
 
-class Arrivals(Generic[First]):
+class BodyReassembler(Generic[FirstFrame]):
     """The incomplete bodies of one direction, each with its first frame."""
 
-    def __init__(self, total: ArrivingTotal) -> None:
+    def __init__(self, total: ReassemblyTotal) -> None:
         self._total = total
-        self.bodies: dict[int, tuple[First, bytearray]] = {}
+        self.bodies: dict[int, tuple[FirstFrame, bytearray]] = {}
         """By id. Read-only."""
         self.deadlines: dict[int, float] = {}
         """When the caller stops waiting, by id [s]. Only for calls."""
         self.size_bytes = 0
         """Bytes received of all incomplete bodies."""
 
-    def begin(self, first: First) -> None:
+    def begin(self, first: FirstFrame) -> None:
         """Add the first frame of a body that continues in chunks.
 
         Raises:
@@ -65,7 +65,7 @@ class Arrivals(Generic[First]):
         self.bodies[first.id] = (first, bytearray(first.body))
         self._count(len(first.body))
 
-    def add(self, chunk: Chunk) -> Progress:
+    def add(self, chunk: ChunkFrame) -> ReassemblyStatus:
         """Add a chunk to a body. Unless the result is `MORE`, the caller must pop the body.
 
         Raises:
@@ -78,18 +78,18 @@ class Arrivals(Generic[First]):
                 f"expected bytes {len(body)}..{first.size} of a body, found {chunk.offset}..{end}"
             )
         if chunk.offset > len(body):
-            return Progress.MISSING
+            return ReassemblyStatus.MISSING
         size = len(chunk.data)
         if (
             self.size_bytes + size > limits.RPC_REASSEMBLY_MAX
             or self._total.size_bytes + size > limits.RPC_REASSEMBLY_TOTAL
         ):
-            return Progress.FULL
+            return ReassemblyStatus.FULL
         body += chunk.data
         self._count(size)
-        return Progress.WHOLE if end == first.size else Progress.MORE
+        return ReassemblyStatus.COMPLETE if end == first.size else ReassemblyStatus.MORE
 
-    def pop(self, id: int) -> tuple[First, bytes] | None:
+    def pop(self, id: int) -> tuple[FirstFrame, bytes] | None:
         """Remove a body; return its first frame and the bytes received, or None if unknown."""
         found = self.bodies.pop(id, None)
         if found is None:

@@ -54,32 +54,32 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.rpc.arrivals import Arrivals, ArrivingTotal, Progress
+from microos.rpc.arrivals import BodyReassembler, ReassemblyStatus, ReassemblyTotal
 from microos.rpc.effects import (
     NOTHING,
     CallArrived,
+    CallCancelled,
+    CallFailed,
     CallSent,
-    Cancelled,
-    Effects,
     Event,
-    Failed,
+    RpcEffects,
 )
-from microos.rpc.failure import error_of, failure_of
-from microos.rpc.lanes import Lane, Lanes, OutgoingMessage, SendQueue
+from microos.rpc.failure import error_to_frame, frame_to_error
+from microos.rpc.lanes import CallLane, CallLanes, OutgoingMessage, SendQueue
 from microos.rpc.messages import (
     FOREVER_MS,
-    METADATA_KEY_TEXT,
+    METADATA_KEY_CHARS,
     STREAMS,
-    Answer,
-    Call,
-    Cancel,
+    CallFrame,
+    CancelFrame,
     CancelReason,
-    Chunk,
+    ChunkFrame,
     ClockRequest,
     ClockResponse,
-    Failure,
+    FailureFrame,
     Frame,
-    Load,
+    LoadReport,
+    ResponseFrame,
     decode_frame,
 )
 from microos.rpc.peer_clock import PeerClock
@@ -97,7 +97,7 @@ UNKNOWN_TOKEN = "unknown_token"
 """The reason of a failure after which the caller sends all tokens again."""
 
 
-class Connection:
+class RpcConnection:
     """The state of all calls between two processes.
 
     Args:
@@ -108,21 +108,25 @@ class Connection:
     """
 
     def __init__(
-        self, ids: Iterator[int], arriving: ArrivingTotal | None = None, *, same_clock: bool = False
+        self,
+        ids: Iterator[int],
+        arriving: ReassemblyTotal | None = None,
+        *,
+        same_clock: bool = False,
     ) -> None:
         self._ids = ids
-        self._lanes = Lanes()
+        self._lanes = CallLanes()
 
         # Outgoing calls.
         self._pending: dict[int, float] = {}
         """Deadlines by id [s]."""
-        self._pending_lanes: dict[int, Lane] = {}
+        self._pending_lanes: dict[int, CallLane] = {}
         self._queued_calls: dict[int, OutgoingMessage] = {}
         """Pending calls that wait for a slot or for the link."""
         self._untaken: dict[int, None] = {}
         """Calls whose last frame the next `take` returns."""
         # Not counted towards the node's total: a response that this node asked for is never shed.
-        self._partial_answers: Arrivals[Answer] = Arrivals(ArrivingTotal())
+        self._partial_responses: BodyReassembler[ResponseFrame] = BodyReassembler(ReassemblyTotal())
         """Invariant: the call of each is pending."""
         self._token_names: dict[str, str] = {}
         """By token that the peer knows: the id of the call that has carried it."""
@@ -130,17 +134,19 @@ class Connection:
         # Incoming calls.
         self._running: dict[int, float] = {}
         """Deadlines by id [s]."""
-        self._running_lanes: dict[int, Lane] = {}
+        self._running_lanes: dict[int, CallLane] = {}
         self._queued_responses: dict[int, OutgoingMessage] = {}
-        self._partial_calls: Arrivals[Call] = Arrivals(arriving or ArrivingTotal())
+        self._partial_calls: BodyReassembler[CallFrame] = BodyReassembler(
+            arriving or ReassemblyTotal()
+        )
         """Invariant: each is running, and its handler has not started."""
         self._tokens: dict[str, str] = {}
         """Tokens of the peer's calls, by the id of the call that has carried them."""
         self._peer_clock = PeerClock(same_clock)
-        self._held: OrderedDict[int, tuple[Call, CallArrived, int | None]] = OrderedDict()
+        self._held: OrderedDict[int, tuple[CallFrame, CallArrived, int | None]] = OrderedDict()
         """Running calls that the driver doesn't know yet, in order of arrival. Each has the time of
         the `ClockRequest` that it waits for, or None if it only waits for the calls before it."""
-        self._asked_ms = 0
+        self._requested_ms = 0
 
         self.deadline = inf
         """When `wake` is next due [s]; `inf`: never. At most `TICK` after the first deadline of a
@@ -188,11 +194,11 @@ class Connection:
             UnavailableError: Less than a millisecond is left.
             LimitError: The body, the name or the metadata is too long.
         """
-        left = deadline - now
-        budget_ms = int(left * 1000.0) if left < FOREVER else FOREVER_MS
+        remaining = deadline - now
+        budget_ms = int(remaining * 1000.0) if remaining < FOREVER else FOREVER_MS
         if budget_ms <= 0:
             raise UnavailableError(
-                f"cannot call {endpoint}: {left:.4f} s are left until the deadline, and a call "
+                f"cannot call {endpoint}: {remaining:.4f} s are left until the deadline, and a call "
                 "needs 0.001 s; nothing was sent, so call again with a longer timeout",
                 reason="deadline",
             )
@@ -203,7 +209,7 @@ class Connection:
             )
         if len(body) > limits.RPC_BODY_MAX:
             raise _too_large(f"arguments of {endpoint}", len(body))
-        pairs = _checked(metadata) if metadata else None
+        pairs = _validate_metadata(metadata) if metadata else None
         id = next(self._ids)
         self._pending[id] = deadline
         lane = self._pending_lanes[id] = self._lanes.select(endpoint, flags)
@@ -213,10 +219,12 @@ class Connection:
             self._untaken[id] = None
             sent_ms = int(now * 1000.0)
             self._emit(
-                Call(id, endpoint, budget_ms, attempt, pairs, 0, body, flags, span, token, sent_ms)
+                CallFrame(
+                    id, endpoint, budget_ms, attempt, pairs, 0, body, flags, span, token, sent_ms
+                )
             )
         else:
-            header = Call(id, endpoint, 0, attempt, pairs, 0, b"", flags, span, token)
+            header = CallFrame(id, endpoint, 0, attempt, pairs, 0, b"", flags, span, token)
             lane.waiting[id] = self._queued_calls[id] = OutgoingMessage(header, body, lane)
             self._admit(lane)
         if deadline < self.deadline:
@@ -231,7 +239,7 @@ class Connection:
         queued = self._queued_calls.get(id)
         if self._remove_pending(id) and (queued is None or queued.offset):
             # A Cancel never queues: it must precede the call that takes over the slot.
-            self._emit(Cancel(id, reason))
+            self._emit(CancelFrame(id, reason))
 
     def is_queued(self, id: int) -> bool:
         """Return whether an outgoing call still waits for a slot or for the link."""
@@ -244,13 +252,13 @@ class Connection:
         nothing happened.
         """
         lost = decode_frame(frame)
-        if isinstance(lost, Call):
+        if isinstance(lost, CallFrame):
             self._token_names.clear()  # It may have carried one.
             if self._remove_pending(lost.id):
-                self._events.append(Failed(lost.id, error))
-        elif isinstance(lost, Chunk) and lost.of_call and self._remove_pending(lost.id):
-            self._events.append(Failed(lost.id, error))
-            self._emit(Cancel(lost.id, CancelReason.CALLER))
+                self._events.append(CallFailed(lost.id, error))
+        elif isinstance(lost, ChunkFrame) and lost.of_call and self._remove_pending(lost.id):
+            self._events.append(CallFailed(lost.id, error))
+            self._emit(CancelFrame(lost.id, CancelReason.CALLER))
 
     # Incoming calls.
 
@@ -264,14 +272,18 @@ class Connection:
         return bool(self._queued_responses)
 
     def answer(
-        self, id: int, body: bytes, load: Load | None, metadata: Mapping[str, str] | None = None
+        self,
+        id: int,
+        body: bytes,
+        load: LoadReport | None,
+        metadata: Mapping[str, str] | None = None,
     ) -> None:
         """Answer an incoming call. Harmless if it was cancelled, has expired or is unknown.
 
         If the body is too long or the metadata is invalid, the call fails with a `RemoteError`.
         """
         try:
-            pairs = _checked(metadata) if metadata else None
+            pairs = _validate_metadata(metadata) if metadata else None
             if len(body) > limits.RPC_BODY_MAX:
                 raise _result_too_large(len(body))
         except RejectedError as error:
@@ -284,15 +296,17 @@ class Connection:
         if lane is None:
             return
         if len(body) > CHUNK or self.is_blocked:
-            self._queue_response(OutgoingMessage(Answer(id, load, 0, b"", pairs), body, lane))
+            self._queue_response(
+                OutgoingMessage(ResponseFrame(id, load, 0, b"", pairs), body, lane)
+            )
         else:
-            self._emit(Answer(id, load, 0, body, pairs))
+            self._emit(ResponseFrame(id, load, 0, body, pairs))
 
-    def fail(self, id: int, error: MicroosError, load: Load | None) -> None:
+    def fail(self, id: int, error: MicroosError, load: LoadReport | None) -> None:
         """Fail an incoming call. Harmless if it was cancelled, has expired or is unknown."""
         lane = self._remove_running(id)
         if lane is not None:
-            self._send_failure(failure_of(id, error, load), lane)
+            self._send_failure(error_to_frame(id, error, load), lane)
 
     # Flow control.
 
@@ -313,14 +327,14 @@ class Connection:
             self.is_blocked = True
         return len(data)
 
-    def _admit(self, lane: Lane) -> None:
+    def _admit(self, lane: CallLane) -> None:
         """Give a free slot to the call that has waited longest."""
         if lane.waiting and lane.used < lane.slots:
             lane.used += 1
             self._send_queue.add(lane.waiting.popitem(last=False)[1])
             self.is_blocked = True
 
-    def _send_failure(self, failure: Failure, lane: Lane) -> None:
+    def _send_failure(self, failure: FailureFrame, lane: CallLane) -> None:
         if self.is_blocked:
             self._queue_response(OutgoingMessage(failure, b"", lane))
         else:
@@ -345,14 +359,14 @@ class Connection:
         id, piece, size = header.id, body[offset : offset + CHUNK], len(body) * (len(body) > CHUNK)
         frame: Frame = header
         if offset:
-            frame = Chunk(id, isinstance(header, Call), offset, piece)
-        elif isinstance(header, Answer):
+            frame = ChunkFrame(id, isinstance(header, CallFrame), offset, piece)
+        elif isinstance(header, ResponseFrame):
             frame = replace(header, size=size, body=piece)
-        elif isinstance(header, Call):
-            left = self._pending[id] - now
-            budget_ms = int(left * 1000.0) if left < FOREVER else FOREVER_MS
+        elif isinstance(header, CallFrame):
+            remaining = self._pending[id] - now
+            budget_ms = int(remaining * 1000.0) if remaining < FOREVER else FOREVER_MS
             if budget_ms <= 0:
-                self._events.append(Failed(id, _overloaded(message), was_queued=True))
+                self._events.append(CallFailed(id, _overloaded(message), was_queued=True))
                 self._remove_pending(id)
                 return 0
             token = header.token if size else header.token and self._abbreviate(header.token, id)
@@ -367,7 +381,7 @@ class Connection:
         message.offset += len(piece)
         if message.offset < len(body):
             pass
-        elif isinstance(header, Call):
+        elif isinstance(header, CallFrame):
             self._send_queue.remove(self._queued_calls.pop(id))
             self._untaken[id] = None
             if header.flags & STREAMS:
@@ -394,14 +408,14 @@ class Connection:
                     "executed, so repeat it only if it is idempotent",
                     reason="connection_lost",
                 )
-            self._events.append(Failed(id, error))
+            self._events.append(CallFailed(id, error))
         for id in self._running:
             if id not in self._partial_calls.bodies and id not in self._held:
-                self._events.append(Cancelled(id, CancelReason.CONNECTION_LOST))
+                self._events.append(CallCancelled(id, CancelReason.CONNECTION_LOST))
         self._pending, self._pending_lanes, self._queued_calls, self._untaken = {}, {}, {}, {}
-        self._partial_answers.clear()
+        self._partial_responses.clear()
         self._running, self._running_lanes, self._queued_responses = {}, {}, {}
-        self._lanes, self._send_queue = Lanes(), SendQueue()
+        self._lanes, self._send_queue = CallLanes(), SendQueue()
         self._window, self.is_blocked = limits.RPC_WINDOW, False
         self._partial_calls.clear()
         self._held.clear()
@@ -420,28 +434,28 @@ class Connection:
             1–2 µs for a body in one frame.
         """
         frame = decode_frame(body)
-        if isinstance(frame, Answer):
-            self._on_answer(frame)
-        elif isinstance(frame, Call):
+        if isinstance(frame, ResponseFrame):
+            self._on_response(frame)
+        elif isinstance(frame, CallFrame):
             self._on_call(frame, now)
-        elif isinstance(frame, Failure):
+        elif isinstance(frame, FailureFrame):
             self._on_failure(frame)
-        elif isinstance(frame, Cancel):
+        elif isinstance(frame, CancelFrame):
             self._on_cancel(frame)
             self._release_held(-1, now)
         elif isinstance(frame, ClockRequest):
-            self._emit(ClockResponse(frame.asked_ms, int(now * 1000.0)))
+            self._emit(ClockResponse(frame.requested_ms, int(now * 1000.0)))
         elif isinstance(frame, ClockResponse):
             self._peer_clock.synchronize(frame, now)
-            self._release_held(frame.asked_ms, now)
+            self._release_held(frame.requested_ms, now)
         elif frame.of_call:
             self._on_call_chunk(frame, now)
         else:
-            self._on_answer_chunk(frame)
+            self._on_response_chunk(frame)
 
     def wake(self, now: float) -> None:
         """Fail the outgoing calls and stop the handlers whose deadline has passed."""
-        overdue = _due(self._pending, now)
+        overdue = _overdue_ids(self._pending, now)
         not_sent = {id for id in overdue if id in self._untaken}
         if not_sent:
             self._withdraw(not_sent)
@@ -465,74 +479,74 @@ class Connection:
                     "repeat it only if it is idempotent",
                     reason="deadline",
                 )
-            self._events.append(Failed(id, error, was_queued=queued is not None))
-        for id in _due(self._running, now):
+            self._events.append(CallFailed(id, error, was_queued=queued is not None))
+        for id in _overdue_ids(self._running, now):
             self._stop(id, CancelReason.DEADLINE)
         self._release_held(-1, now)
         earliest = min((*self._pending.values(), *self._running.values()), default=inf)
         self.deadline = max(earliest, now + TICK)
 
-    def take(self) -> Effects:
+    def take(self) -> RpcEffects:
         """Return everything to do since the last call."""
         frames, events = self._frames, self._events
         if not (frames or events):
             return NOTHING
         self._frames, self._events = [], []
         self._untaken.clear()
-        return Effects(frames, events)
+        return RpcEffects(frames, events)
 
     # Frames about outgoing calls.
 
-    def _on_answer(self, frame: Answer) -> None:
+    def _on_response(self, frame: ResponseFrame) -> None:
         id = frame.id
         if id not in self._pending:
             return  # It is late.
-        if id in self._partial_answers.bodies:
+        if id in self._partial_responses.bodies:
             raise RemoteProtocolError(f"expected one answer to call {id}, found a second")
         if frame.size:
-            self._on_long_answer(frame)
+            self._on_chunked_response(frame)
             return
         self._remove_pending(id)
         self._events.append(frame)
 
-    def _on_long_answer(self, frame: Answer) -> None:
+    def _on_chunked_response(self, frame: ResponseFrame) -> None:
         if frame.size <= limits.RPC_BODY_MAX:
-            self._partial_answers.begin(frame)
+            self._partial_responses.begin(frame)
         else:
             self._remove_pending(frame.id)
-            self._events.append(Failed(frame.id, _result_too_large(frame.size), frame.load))
+            self._events.append(CallFailed(frame.id, _result_too_large(frame.size), frame.load))
 
-    def _on_answer_chunk(self, chunk: Chunk) -> None:
-        if chunk.id not in self._partial_answers.bodies:
+    def _on_response_chunk(self, chunk: ChunkFrame) -> None:
+        if chunk.id not in self._partial_responses.bodies:
             return
-        progress = self._partial_answers.add(chunk)
-        if progress is Progress.MORE:
+        progress = self._partial_responses.add(chunk)
+        if progress is ReassemblyStatus.MORE:
             return
-        found = self._partial_answers.pop(chunk.id)
+        found = self._partial_responses.pop(chunk.id)
         assert found is not None
         first, body = found
         self._remove_pending(first.id)
-        if progress is Progress.WHOLE:
-            self._events.append(Answer(first.id, first.load, 0, body, first.metadata))
+        if progress is ReassemblyStatus.COMPLETE:
+            self._events.append(ResponseFrame(first.id, first.load, 0, body, first.metadata))
         else:
             error = UncertainError(
                 f"the call was executed, but its answer of {first.size} bytes was lost: "
-                f"{_cause(progress)}; repeat it only if it is idempotent",
+                f"{_describe_loss(progress)}; repeat it only if it is idempotent",
                 reason="connection_lost",
             )
-            self._events.append(Failed(first.id, error, first.load))
+            self._events.append(CallFailed(first.id, error, first.load))
 
-    def _on_failure(self, frame: Failure) -> None:
-        if frame.id in self._partial_answers.bodies:
+    def _on_failure(self, frame: FailureFrame) -> None:
+        if frame.id in self._partial_responses.bodies:
             raise RemoteProtocolError(f"expected one answer to call {frame.id}, found a second")
         if frame.reason == UNKNOWN_TOKEN:
             self._token_names.clear()
         if self._remove_pending(frame.id):
-            self._events.append(Failed(frame.id, error_of(frame), frame.load))
+            self._events.append(CallFailed(frame.id, frame_to_error(frame), frame.load))
 
     # Frames about incoming calls.
 
-    def _on_call(self, frame: Call, now: float) -> None:
+    def _on_call(self, frame: CallFrame, now: float) -> None:
         id = frame.id
         if id in self._running or id in self._queued_responses:
             raise RemoteProtocolError(f"expected a new call, found call {id}, which is running")
@@ -545,18 +559,18 @@ class Connection:
         token = frame.token
         if token and not frame.size:
             if not token.isdecimal():
-                _remember(self._tokens, str(id), token)
+                _cache_token(self._tokens, str(id), token)
             elif token in self._tokens:
                 token = self._tokens[token]
             else:
-                self._refuse(id, lane, _unknown_token(frame.endpoint))
+                self._reject(id, lane, _unknown_token(frame.endpoint))
                 return
         if frame.budget_ms == 0 or lane.running >= lane.slots:
-            self._refuse(id, lane, self._refusal(frame, lane))
+            self._reject(id, lane, self._rejection_error(frame, lane))
             return
         if frame.size:
             if frame.size > limits.RPC_BODY_MAX:
-                self._refuse(id, lane, _too_large(f"arguments of {frame.endpoint}", frame.size))
+                self._reject(id, lane, _too_large(f"arguments of {frame.endpoint}", frame.size))
                 return
             self._partial_calls.begin(frame)
         # Later than the caller's deadline by the network latency, minus the rounding.
@@ -570,7 +584,7 @@ class Connection:
             self._start_or_hold(frame, frame.body, token, deadline, now)
 
     def _start_or_hold(
-        self, call: Call, body: bytes, token: str, deadline: float, now: float
+        self, call: CallFrame, body: bytes, token: str, deadline: float, now: float
     ) -> None:
         """Report a complete call, unless its deadline or an earlier call's has to be checked."""
         self._set_running(call.id, deadline)
@@ -588,8 +602,8 @@ class Connection:
         if not self._peer_clock.is_prompt(call, deadline):
             now_ms = int(now * 1000.0)
             # Calls that arrive together share a request.
-            if not self._held or now_ms != self._asked_ms:
-                self._asked_ms = now_ms
+            if not self._held or now_ms != self._requested_ms:
+                self._requested_ms = now_ms
                 self._emit(ClockRequest(now_ms))
             self._held[call.id] = (call, arrived, now_ms)
         elif self._held:
@@ -598,13 +612,13 @@ class Connection:
         else:
             self._events.append(arrived)
 
-    def _release_held(self, answered_ms: int, now: float) -> None:
+    def _release_held(self, confirmed_ms: int, now: float) -> None:
         """Start or reject held calls, up to the first one that awaits a later `ClockResponse`."""
         while self._held:
-            id, (call, arrived, asked_ms) = next(iter(self._held.items()))
+            id, (call, arrived, requested_ms) = next(iter(self._held.items()))
             deadline = arrived.deadline
-            if asked_ms is not None:
-                if asked_ms > answered_ms:
+            if requested_ms is not None:
+                if requested_ms > confirmed_ms:
                     return
                 deadline = min(deadline, self._peer_clock.deadline_of(call))
             if deadline <= now:
@@ -614,7 +628,7 @@ class Connection:
                 self._set_running(id, deadline)
                 self._events.append(replace(arrived, deadline=deadline))
 
-    def _refusal(self, frame: Call, lane: Lane) -> MicroosError:
+    def _rejection_error(self, frame: CallFrame, lane: CallLane) -> MicroosError:
         if frame.budget_ms == 0:
             return _expired(frame)
         return OverloadedError(
@@ -623,30 +637,32 @@ class Connection:
             reason="queue_full",
         )
 
-    def _on_call_chunk(self, chunk: Chunk, now: float) -> None:
+    def _on_call_chunk(self, chunk: ChunkFrame, now: float) -> None:
         if chunk.id not in self._partial_calls.bodies:
             return
-        callers = self._partial_calls.deadlines[chunk.id]
+        caller_deadline = self._partial_calls.deadlines[chunk.id]
         progress = self._partial_calls.add(chunk)
         deadline = self._running[chunk.id]
-        if progress is Progress.MORE:
+        if progress is ReassemblyStatus.MORE:
             if deadline - now < limits.RPC_REASSEMBLY_TIMEOUT / 2:
-                self._set_running(chunk.id, min(callers, now + limits.RPC_REASSEMBLY_TIMEOUT))
+                self._set_running(
+                    chunk.id, min(caller_deadline, now + limits.RPC_REASSEMBLY_TIMEOUT)
+                )
             return
         found = self._partial_calls.pop(chunk.id)
         assert found is not None
         first, body = found
-        if progress is Progress.WHOLE and now < deadline:
-            self._start_or_hold(first, body, first.token, callers, now)
+        if progress is ReassemblyStatus.COMPLETE and now < deadline:
+            self._start_or_hold(first, body, first.token, caller_deadline, now)
             return
-        if progress is Progress.WHOLE:
+        if progress is ReassemblyStatus.COMPLETE:
             error: MicroosError = _incomplete(first)
         else:
-            kind = OverloadedError if progress is Progress.FULL else UnavailableError
+            kind = OverloadedError if progress is ReassemblyStatus.FULL else UnavailableError
             error = kind(
                 f"cannot start {first.endpoint}: its {first.size} bytes did not arrive: "
-                f"{_cause(progress)}; call again",
-                reason="queue_full" if progress is Progress.FULL else "connection_lost",
+                f"{_describe_loss(progress)}; call again",
+                reason="queue_full" if progress is ReassemblyStatus.FULL else "connection_lost",
             )
         self.fail(first.id, error, None)
 
@@ -656,22 +672,22 @@ class Connection:
         if deadline < self.deadline:
             self.deadline = deadline
 
-    def _on_cancel(self, frame: Cancel) -> None:
+    def _on_cancel(self, frame: CancelFrame) -> None:
         if frame.id in self._running:
             self._stop(frame.id, frame.reason)
         elif frame.id in self._queued_responses:
             self._unqueue_response(frame.id)
 
-    def _refuse(self, id: int, lane: Lane, error: MicroosError) -> None:
+    def _reject(self, id: int, lane: CallLane, error: MicroosError) -> None:
         """Fail a call whose handler has not started."""
-        self._send_failure(failure_of(id, error, None), lane)
+        self._send_failure(error_to_frame(id, error, None), lane)
 
     def _stop(self, id: int, reason: CancelReason) -> None:
         """End a running call without an answer."""
         partial = self._partial_calls.pop(id)
         if partial is None:
             if id not in self._held:
-                self._events.append(Cancelled(id, reason))
+                self._events.append(CallCancelled(id, reason))
         elif reason is CancelReason.DEADLINE:
             self.fail(id, _incomplete(partial[0]), None)
         self._remove_running(id)
@@ -691,11 +707,11 @@ class Connection:
         lane.used -= 1
         if lane.waiting:
             self._admit(lane)
-        if self._partial_answers.bodies:
-            self._partial_answers.pop(id)
+        if self._partial_responses.bodies:
+            self._partial_responses.pop(id)
         return True
 
-    def _remove_running(self, id: int) -> Lane | None:
+    def _remove_running(self, id: int) -> CallLane | None:
         """Remove an incoming call; return its lane, or None if it was not running."""
         lane = self._running_lanes.pop(id, None)
         if lane is not None:
@@ -708,7 +724,7 @@ class Connection:
         """Return what call `id` carries for a token: the token at first, and later its name."""
         name = self._token_names.get(token)
         if name is None:
-            _remember(self._token_names, token, str(id))
+            _cache_token(self._token_names, token, str(id))
         return name or token
 
     def _withdraw(self, ids: set[int]) -> None:
@@ -716,7 +732,7 @@ class Connection:
 
         def stays(packed: bytes) -> bool:
             frame = decode_frame(packed)
-            if isinstance(frame, Call) or (isinstance(frame, Chunk) and frame.of_call):
+            if isinstance(frame, CallFrame) or (isinstance(frame, ChunkFrame) and frame.of_call):
                 return frame.id not in ids
             return True
 
@@ -727,9 +743,9 @@ class Connection:
         """Assert all invariants."""
         for calls in (self._pending, self._running):
             assert self.deadline <= min(calls.values(), default=inf) + TICK
-        self._partial_answers.check()
+        self._partial_responses.check()
         self._partial_calls.check()
-        assert self._partial_answers.bodies.keys() <= self._pending.keys()
+        assert self._partial_responses.bodies.keys() <= self._pending.keys()
         assert self._partial_calls.bodies.keys() | self._held.keys() <= self._running.keys()
         lanes, queues = self._lanes.values(), self._send_queue.queues
         assert self._queued_calls.keys() <= self._pending.keys() == self._pending_lanes.keys()
@@ -746,12 +762,12 @@ class Connection:
         assert max(len(self._token_names), len(self._tokens)) <= limits.RPC_TOKENS
 
 
-def _due(calls: Mapping[int, float], now: float) -> list[int]:
+def _overdue_ids(calls: Mapping[int, float], now: float) -> list[int]:
     """Return the calls whose deadline has passed, the oldest first."""
     return [id for id, deadline in calls.items() if deadline <= now]
 
 
-def _remember(table: dict[str, str], key: str, value: str) -> None:
+def _cache_token(table: dict[str, str], key: str, value: str) -> None:
     """Add an entry to a table of tokens. If it is full, remove the oldest one."""
     if len(table) >= limits.RPC_TOKENS:
         del table[next(iter(table))]
@@ -759,7 +775,7 @@ def _remember(table: dict[str, str], key: str, value: str) -> None:
 
 
 def _overloaded(call: OutgoingMessage) -> OverloadedError:
-    assert isinstance(call.header, Call)
+    assert isinstance(call.header, CallFrame)
     return OverloadedError(
         f"{call.header.endpoint} was not started: the call waited until its deadline behind "
         f"earlier calls to the node, of which {call.lane.slots} can be in flight; make fewer "
@@ -776,14 +792,14 @@ def _unknown_token(endpoint: str) -> UnavailableError:
     )
 
 
-def _expired(call: Call) -> UnavailableError:
+def _expired(call: CallFrame) -> UnavailableError:
     return UnavailableError(
         f"cannot start {call.endpoint}: its deadline has passed; call again with a longer timeout",
         reason="deadline",
     )
 
 
-def _checked(metadata: Mapping[str, str]) -> dict[str, str]:
+def _validate_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
     """Return a copy of the metadata.
 
     Raises:
@@ -801,15 +817,15 @@ def _checked(metadata: Mapping[str, str]) -> dict[str, str]:
             f"the metadata of a call has {len(metadata)} pairs and {size} bytes; use at most "
             f"{limits.RPC_METADATA_PAIRS} pairs and {limits.RPC_METADATA_MAX} bytes"
         )
-    if any(len(key) > METADATA_KEY_TEXT for key in metadata):
+    if any(len(key) > METADATA_KEY_CHARS for key in metadata):
         raise LimitError(
-            f"a metadata key of a call is too long; use keys of at most {METADATA_KEY_TEXT} "
+            f"a metadata key of a call is too long; use keys of at most {METADATA_KEY_CHARS} "
             "characters"
         )
     return dict(metadata)
 
 
-def _incomplete(call: Call) -> UnavailableError:
+def _incomplete(call: CallFrame) -> UnavailableError:
     return UnavailableError(
         f"cannot start {call.endpoint}: its deadline passed before all of its {call.size} bytes "
         f"arrived, or nothing arrived for {limits.RPC_REASSEMBLY_TIMEOUT:g} s; call again with a "
@@ -832,7 +848,7 @@ def _result_too_large(size: int) -> RemoteError:
     )
 
 
-def _cause(progress: Progress) -> str:
-    if progress is Progress.FULL:
+def _describe_loss(progress: ReassemblyStatus) -> str:
+    if progress is ReassemblyStatus.FULL:
         return f"incomplete bodies already take {limits.RPC_REASSEMBLY_MAX} bytes"
     return "a chunk was lost"

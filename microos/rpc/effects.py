@@ -1,8 +1,8 @@
 """Effects of a connection: frames to send, and events for the driver.
 
-Each outgoing call ends in exactly one `Answer` or `Failed`, unless this side cancels it. The
-`Answer` is the frame (`messages.py`), with the whole body.
-Each `CallArrived` ends when this side answers or fails it, or in exactly one `Cancelled`.
+Each outgoing call ends in exactly one `ResponseFrame` or `CallFailed`, unless this side cancels it. The
+`ResponseFrame` is the frame (`messages.py`), with the whole body.
+Each `CallArrived` ends when this side answers or fails it, or in exactly one `CallCancelled`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,15 +11,15 @@ from typing import TypeAlias
 import msgspec
 
 from microos.errors import MicroosError
-from microos.rpc.messages import Answer, CancelReason, Load
+from microos.rpc.messages import CancelReason, LoadReport, ResponseFrame
 
 
-class Failed(msgspec.Struct, frozen=True):
+class CallFailed(msgspec.Struct, frozen=True):
     """An outgoing call failed, or its outcome is unknown; the class of `error` says which."""
 
     id: int
     error: MicroosError
-    load: Load | None = None
+    load: LoadReport | None = None
     was_queued: bool = False
     """Whether it reached its deadline in this side's queue."""
 
@@ -46,17 +46,17 @@ class CallSent(msgspec.Struct, frozen=True, gc=False):
     id: int
 
 
-class Cancelled(msgspec.Struct, frozen=True, gc=False):
+class CallCancelled(msgspec.Struct, frozen=True, gc=False):
     """Stop the handler of this incoming call: its answer would not be sent."""
 
     id: int
     reason: CancelReason
 
 
-Event: TypeAlias = Answer | Failed | CallSent | CallArrived | Cancelled
+Event: TypeAlias = ResponseFrame | CallFailed | CallSent | CallArrived | CallCancelled
 
 
-class Effects(msgspec.Struct, frozen=True):
+class RpcEffects(msgspec.Struct, frozen=True):
     """Everything to do since the previous `take`."""
 
     frames: Sequence[bytes]
@@ -65,4 +65,4 @@ class Effects(msgspec.Struct, frozen=True):
     events: Sequence[Event]
 
 
-NOTHING = Effects((), ())
+NOTHING = RpcEffects((), ())

@@ -15,26 +15,26 @@ from microos._base.exceptions import error_from_name, public_error_name
 from microos.errors import MicroosError, _causes
 from microos.rpc.messages import (
     CAUSES_MAX,
-    ERROR_TEXT,
+    ERROR_NAME_CHARS,
     FACT_BYTES,
     FACTS_BYTES,
     FACTS_MAX,
     MESSAGE_BYTES,
-    Cause,
+    ErrorCause,
+    ErrorSubclass,
     Fact,
-    Failure,
-    Load,
-    Subclass,
+    FailureFrame,
+    LoadReport,
 )
 
 RETRY_AFTER = "retry_after"
-"""The fact that `Failure` has a field for: how long to wait before a retry [s]."""
+"""The fact that `FailureFrame` has a field for: how long to wait before a retry [s]."""
 
 CAPTURED = "_captured"
-"""The attribute in which an error keeps its own `Subclass` until it is sent."""
+"""The attribute in which an error keeps its own `ErrorSubclass` until it is sent."""
 
 RECEIVED = "_received"
-"""The attribute in which a base class keeps the `Subclass` that it stands in for."""
+"""The attribute in which a base class keeps the `ErrorSubclass` that it stands in for."""
 
 RETRY_AFTER_MAX = 1e9
 CAUSE_MESSAGE_BYTES = MESSAGE_BYTES // 2
@@ -42,16 +42,16 @@ INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
 """Range of integers in MessagePack."""
 
 
-def failure_of(id: int, error: MicroosError, load: Load | None) -> Failure:
+def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> FailureFrame:
     """Return the frame that fails call `id` at its caller."""
     _, *chain = _causes(error)
     del chain[CAUSES_MAX - 1 : -1]  # The root cause decides about retries, so it always stays.
     room = FACTS_BYTES // (len(chain) + 1)
     causes = [_pack(cause, room - CAUSE_MESSAGE_BYTES, CAUSE_MESSAGE_BYTES) for cause in chain]
-    return Failure(id, load, causes=causes, **asdict(_pack(error, room, MESSAGE_BYTES)))
+    return FailureFrame(id, load, causes=causes, **asdict(_pack(error, room, MESSAGE_BYTES)))
 
 
-def error_of(failure: Failure) -> MicroosError:
+def frame_to_error(failure: FailureFrame) -> MicroosError:
     """Return the error in a frame, with its causes. An unknown class becomes a `MicroosError`."""
     error = outer = _unpack(failure)
     for cause in map(_unpack, failure.causes):
@@ -60,16 +60,16 @@ def error_of(failure: Failure) -> MicroosError:
     return error
 
 
-def _pack(error: MicroosError, room: int, message_bytes: int) -> Cause:
+def _pack(error: MicroosError, room: int, message_bytes: int) -> ErrorCause:
     """Return one error without its causes. Its facts and fields take at most `room` bytes."""
     facts = dict(error.facts)
     after = facts.pop(RETRY_AFTER, None)
     if not isinstance(after, int | float) or not 0.0 <= after <= RETRY_AFTER_MAX:
         after = -1.0
-    sendable = _sendable(facts, room)
-    return Cause(
+    sendable = _encodable_facts(facts, room)
+    return ErrorCause(
         public_error_name(error),
-        _truncate(error.reason, ERROR_TEXT),
+        _truncate(error.reason, ERROR_NAME_CHARS),
         _truncate(error, message_bytes),
         after,
         {name: fact for name, fact in sendable.items() if not isinstance(fact, bytes)} or None,
@@ -78,7 +78,7 @@ def _pack(error: MicroosError, room: int, message_bytes: int) -> Cause:
     )
 
 
-def _unpack(packed: Failure | Cause) -> MicroosError:
+def _unpack(packed: FailureFrame | ErrorCause) -> MicroosError:
     error = error_from_name(packed.error, packed.message, packed.reason)
     error.facts.update(packed.facts or {})
     error.facts.update(packed.blobs or {})
@@ -89,26 +89,26 @@ def _unpack(packed: Failure | Cause) -> MicroosError:
     return error
 
 
-def _subclass_of(error: MicroosError, room: int) -> Subclass | None:
+def _subclass_of(error: MicroosError, room: int) -> ErrorSubclass | None:
     """Return the class and attributes of an application's error in at most `room` bytes."""
-    whole: Subclass | None = vars(error).get(RECEIVED) or vars(error).get(CAPTURED)
-    if whole is None:
+    subclass: ErrorSubclass | None = vars(error).get(RECEIVED) or vars(error).get(CAPTURED)
+    if subclass is None:
         return None
-    fields = dict.fromkeys(whole.fields, b"")
-    room -= len(encode(Subclass(whole.names, fields)))
+    fields = dict.fromkeys(subclass.fields, b"")
+    room -= len(encode(ErrorSubclass(subclass.names, fields)))
     # Smallest first, so that one huge value doesn't displace all the others.
-    for name, value in sorted(whole.fields.items(), key=lambda field: len(field[1])):
+    for name, value in sorted(subclass.fields.items(), key=lambda field: len(field[1])):
         if len(value) + 3 <= room:  # A longer value also has a longer header.
             fields[name] = value
             room -= len(value) + 3
-    return Subclass(whole.names, fields) if room >= 0 else None
+    return ErrorSubclass(subclass.names, fields) if room >= 0 else None
 
 
-def _sendable(facts: dict[str, object], room: int) -> dict[str, Fact | bytes]:
+def _encodable_facts(facts: dict[str, object], room: int) -> dict[str, Fact | bytes]:
     """Return the facts that fit into `room` bytes, in their order."""
     sendable: dict[str, Fact | bytes] = {}
     for name, value in facts.items():
-        key, fact = _truncate(name, ERROR_TEXT), _fact(value)
+        key, fact = _truncate(name, ERROR_NAME_CHARS), _to_fact(value)
         size = len(encode(key)) + len(encode(fact))
         if len(sendable) < FACTS_MAX and size <= room:
             sendable[key] = fact
@@ -116,7 +116,7 @@ def _sendable(facts: dict[str, object], room: int) -> dict[str, Fact | bytes]:
     return sendable
 
 
-def _fact(value: object) -> Fact | bytes:
+def _to_fact(value: object) -> Fact | bytes:
     match value:
         case bytes():
             return bytes(value[:FACT_BYTES])

@@ -32,16 +32,16 @@ from microos.rpc.messages import (
     ITEMS,
     LONG_POLL,
     STREAMS,
-    Answer,
-    Call,
-    Failure,
+    CallFrame,
+    FailureFrame,
+    ResponseFrame,
 )
 
 LANES_MAX = 256
 """A peer that invents endpoint names can't create more lanes than this."""
 
 
-class Lane:
+class CallLane:
     """The calls of one kind on one connection, in both directions."""
 
     __slots__ = ("backlog", "endpoint", "responses", "running", "slots", "used", "waiting")
@@ -62,11 +62,11 @@ class Lane:
         """Total size of those responses in bytes."""
 
 
-class Lanes(dict[tuple[str, int, int], Lane]):
+class CallLanes(dict[tuple[str, int, int], CallLane]):
     """The lanes of one connection, created on first use."""
 
-    def select(self, endpoint: str, flags: int) -> Lane:
-        """Return the lane of a call. Both ends derive the same one from the `Call` frame."""
+    def select(self, endpoint: str, flags: int) -> CallLane:
+        """Return the lane of a call. Both ends derive the same one from the `CallFrame` frame."""
         slots = limits.STREAMS_MAX if flags & (STREAMS | LONG_POLL) else limits.RPC_CALLS_MAX
         if not endpoint.startswith(INTERNAL):
             return self["", min(flags >> DEPTH_SHIFT, limits.RPC_DEPTHS - 1), slots]
@@ -74,11 +74,11 @@ class Lanes(dict[tuple[str, int, int], Lane]):
             slots = 2 * limits.STREAMS_MAX * limits.RPC_DEPTHS
         return self[endpoint, 0, slots]
 
-    def __missing__(self, key: tuple[str, int, int]) -> Lane:
+    def __missing__(self, key: tuple[str, int, int]) -> CallLane:
         endpoint, _, slots = key
         if endpoint and len(self) >= LANES_MAX:
             return self["", 0, limits.RPC_CALLS_MAX]
-        lane = self[key] = Lane(endpoint, slots)
+        lane = self[key] = CallLane(endpoint, slots)
         return lane
 
 
@@ -87,7 +87,9 @@ class OutgoingMessage:
 
     __slots__ = ("body", "header", "lane", "offset", "queue")
 
-    def __init__(self, header: Call | Answer | Failure, body: bytes, lane: Lane) -> None:
+    def __init__(
+        self, header: CallFrame | ResponseFrame | FailureFrame, body: bytes, lane: CallLane
+    ) -> None:
         self.header = header
         """Its first frame, without the body."""
         self.body = body
@@ -96,14 +98,14 @@ class OutgoingMessage:
         """Bytes of the body that have been sent."""
         # Long bodies queue apart from short ones, so that they don't delay them. All application
         # lanes share that queue, which bounds the incomplete bodies that the peer has to hold.
-        self.queue: Lane | str = lane.endpoint if len(body) > limits.RPC_CHUNK else lane
+        self.queue: CallLane | str = lane.endpoint if len(body) > limits.RPC_CHUNK else lane
 
 
 class SendQueue:
     """Messages that wait for the link: first in, first out per lane, and round robin among them."""
 
     def __init__(self) -> None:
-        self.queues: OrderedDict[Lane | str, OrderedDict[OutgoingMessage, None]] = OrderedDict()
+        self.queues: OrderedDict[CallLane | str, OrderedDict[OutgoingMessage, None]] = OrderedDict()
         """The queues that are not empty, in the order of their turns. Read-only."""
 
     def add(self, message: OutgoingMessage) -> None:

@@ -6,15 +6,15 @@ confused.
 
 | kind | frame | sent by | meaning |
 |---|---|---|---|
-| 1 | `Call` | caller | run this endpoint within so many milliseconds |
-| 2 | `Answer` | callee | the result |
-| 3 | `Failure` | callee | the error |
-| 4 | `Chunk` | both | more of the body of a call or an answer |
-| 5 | `Cancel` | caller | stop the handler; no answer is needed |
+| 1 | `CallFrame` | caller | run this endpoint within so many milliseconds |
+| 2 | `ResponseFrame` | callee | the result |
+| 3 | `FailureFrame` | callee | the error |
+| 4 | `ChunkFrame` | both | more of the body of a call or an answer |
+| 5 | `CancelFrame` | caller | stop the handler; no answer is needed |
 | 6 | `ClockRequest` | callee | report your clock, because a call may have been delayed |
 | 7 | `ClockResponse` | caller | the reading |
 
-A body longer than `limits.RPC_CHUNK` starts in its `Call` or `Answer` and continues in
+A body longer than `limits.RPC_CHUNK` starts in its `CallFrame` or `ResponseFrame` and continues in
 Chunks, in order. `size` is then the length of the whole body, else 0. Endpoints are sent by
 name, so no negotiation precedes the first call. The time left is sent as a duration, from
 which the callee deducts the time in transit (`peer_clock.py`).
@@ -37,8 +37,8 @@ FOREVER_MS = (1 << 32) - 1
 """The budget of a call without a deadline."""
 
 SPAN_BYTES = 25
-METADATA_KEY_TEXT = 128
-ERROR_TEXT = 64
+METADATA_KEY_CHARS = 128
+ERROR_NAME_CHARS = 64
 MESSAGE_BYTES = 4 * limits.KIB
 FACTS_MAX = 32
 FACT_BYTES = 16 * limits.KIB
@@ -54,20 +54,20 @@ CLASSES_MAX = 16
 Id = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Milliseconds = Annotated[int, Meta(ge=0, le=FOREVER_MS)]
-Piece = Annotated[bytes, Meta(max_length=limits.RPC_CHUNK)]
+BodyChunk = Annotated[bytes, Meta(max_length=limits.RPC_CHUNK)]
 Endpoint = Annotated[str, Meta(max_length=limits.ENDPOINT_LENGTH)]
 Metadata = Annotated[
     dict[
-        Annotated[str, Meta(max_length=METADATA_KEY_TEXT)],
+        Annotated[str, Meta(max_length=METADATA_KEY_CHARS)],
         Annotated[str, Meta(max_length=limits.RPC_METADATA_MAX)],
     ],
     Meta(max_length=limits.RPC_METADATA_PAIRS),
 ]
 Fact: TypeAlias = Annotated[str, Meta(max_length=FACT_BYTES)] | int | float | bool | None
-ShortText = Annotated[str, Meta(max_length=ERROR_TEXT)]
-Facts = Annotated[dict[ShortText, Fact], Meta(max_length=FACTS_MAX)]
+ShortString = Annotated[str, Meta(max_length=ERROR_NAME_CHARS)]
+Facts = Annotated[dict[ShortString, Fact], Meta(max_length=FACTS_MAX)]
 Blobs = Annotated[
-    dict[ShortText, Annotated[bytes, Meta(max_length=FACT_BYTES)]], Meta(max_length=FACTS_MAX)
+    dict[ShortString, Annotated[bytes, Meta(max_length=FACT_BYTES)]], Meta(max_length=FACTS_MAX)
 ]
 
 
@@ -111,7 +111,7 @@ ITEMS = "microos.items"
 """Prefix of the endpoints from which the reader of a stream requests its next items."""
 
 
-class Load(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LoadReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The load of a callee, reported with each answer."""
 
     in_flight: Count
@@ -124,14 +124,14 @@ class Load(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """1: draining."""
 
 
-class Reply(msgspec.Struct, frozen=True):
+class HandlerResponse(msgspec.Struct, frozen=True):
     """The result of a handler whose answer has metadata."""
 
     body: bytes
     metadata: Mapping[str, str]
 
 
-class Call(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
+class CallFrame(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """Run an endpoint."""
 
     id: Id
@@ -143,7 +143,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     metadata: Metadata | None
     size: Count
     """Length of the whole body if it continues in Chunks, else 0 [bytes]."""
-    body: Piece
+    body: BodyChunk
     flags: Count = 0
     span: Annotated[bytes, Meta(max_length=SPAN_BYTES)] = b""
     """The caller's span: 16 bytes of its trace, 8 of the span, and 1 if the trace is sampled."""
@@ -154,18 +154,18 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """The caller's monotonic clock when `budget_ms` was computed. None: deduct no transit time."""
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
+class ResponseFrame(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """The result of a call."""
 
     id: Id
-    load: Load | None
+    load: LoadReport | None
     size: Count
-    """As in `Call`."""
-    body: Piece
+    """As in `CallFrame`."""
+    body: BodyChunk
     metadata: Metadata | None = None
 
 
-class Subclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The application's own class of an error, and its attributes (`router/_error_classes.py`)."""
 
     names: Annotated[list[str], Meta(max_length=CLASSES_MAX)]
@@ -174,38 +174,38 @@ class Subclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Encoded attributes by name. Empty bytes stand for a value that could not be sent."""
 
 
-class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An error that made a handler fail. The fields are those of `Failure`."""
+class ErrorCause(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An error that made a handler fail. The fields are those of `FailureFrame`."""
 
-    error: ShortText
-    reason: ShortText
+    error: ShortString
+    reason: ShortString
     message: Annotated[str, Meta(max_length=MESSAGE_BYTES)]
     retry_after: Annotated[float, Meta(ge=-1.0, le=1e9)] = -1.0
     facts: Facts | None = None
     blobs: Blobs | None = None
-    subclass: Subclass | None = None
+    subclass: ErrorSubclass | None = None
 
 
-class Failure(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+class FailureFrame(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """The error of a call. `failure.py` converts errors to and from this frame."""
 
     id: Id
-    load: Load | None
-    error: ShortText
+    load: LoadReport | None
+    error: ShortString
     """Name of the class in `microos.errors`."""
-    reason: ShortText
+    reason: ShortString
     message: Annotated[str, Meta(max_length=MESSAGE_BYTES)]
     retry_after: Annotated[float, Meta(ge=-1.0, le=1e9)] = -1.0
     """How long to wait before a retry [s]; -1: unspecified."""
     facts: Facts | None = None
     blobs: Blobs | None = None
     """The facts that are bytes. msgspec cannot decode a union of text and bytes."""
-    subclass: Subclass | None = None
-    causes: Annotated[list[Cause], Meta(max_length=CAUSES_MAX)] = []
+    subclass: ErrorSubclass | None = None
+    causes: Annotated[list[ErrorCause], Meta(max_length=CAUSES_MAX)] = []
     """The `__cause__` chain of a `RemoteError`, ending with the root cause."""
 
 
-class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
+class ChunkFrame(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """More of a body."""
 
     id: Id
@@ -216,7 +216,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     data: Annotated[bytes, Meta(min_length=1, max_length=limits.RPC_CHUNK)]
 
 
-class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
+class CancelFrame(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     """Stop the handler of a call. The callee sends no answer."""
 
     id: Id
@@ -226,20 +226,28 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 class ClockRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     """Ask the caller for a reading of its clock."""
 
-    asked_ms: Count
+    requested_ms: Count
     """The callee's monotonic clock."""
 
 
 class ClockResponse(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     """The response to a `ClockRequest`."""
 
-    asked_ms: Count
+    requested_ms: Count
     """Copied from the request."""
     sent_ms: Count
     """The caller's monotonic clock."""
 
 
-Frame: TypeAlias = Call | Answer | Failure | Chunk | Cancel | ClockRequest | ClockResponse
+Frame: TypeAlias = (
+    CallFrame
+    | ResponseFrame
+    | FailureFrame
+    | ChunkFrame
+    | CancelFrame
+    | ClockRequest
+    | ClockResponse
+)
 
 decode_frame: Decoder[Frame] = Decoder(Frame)
 """Return the frame in a body of the channel. Raises RemoteProtocolError if it is invalid."""

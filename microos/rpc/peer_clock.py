@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from math import inf
 
-from microos.rpc.messages import FOREVER_MS, Call, ClockResponse
+from microos.rpc.messages import FOREVER_MS, CallFrame, ClockResponse
 
 TOLERANCE = 0.05
 TOLERANCE_SHARE = 0.01
@@ -44,7 +44,7 @@ class PeerClock:
         self._confirmed = inf
         """When a call or a response last agreed with the offset."""
 
-    def is_prompt(self, call: Call, deadline: float) -> bool:
+    def is_prompt(self, call: CallFrame, deadline: float) -> bool:
         """Return whether `deadline`, the call's arrival time plus its budget, needs no check."""
         if call.sent_ms is None or call.budget_ms == FOREVER_MS:
             return True
@@ -61,13 +61,16 @@ class PeerClock:
 
     def synchronize(self, response: ClockResponse, now: float) -> None:
         """Update the offset from a reading of the caller's clock."""
-        asked, sent = response.asked_ms / 1000.0, response.sent_ms / 1000.0
+        requested, sent = response.requested_ms / 1000.0, response.sent_ms / 1000.0
         # The true offset is between `asked - sent` and `now - sent`, and the upper bound expires
         # nothing early. After a slow round trip, an earlier estimate in that range is better.
-        if now - asked <= ROUND_TRIP_MAX or not asked - TOLERANCE <= self._offset + sent <= now:
+        if (
+            now - requested <= ROUND_TRIP_MAX
+            or not requested - TOLERANCE <= self._offset + sent <= now
+        ):
             self._offset, self._confirmed = now - sent, now
 
-    def deadline_of(self, call: Call) -> float:
+    def deadline_of(self, call: CallFrame) -> float:
         """Return the caller's deadline on this node's clock. Call `synchronize` first."""
         assert call.sent_ms is not None
         return (call.sent_ms + call.budget_ms) / 1000.0 + self._offset

@@ -107,12 +107,12 @@ def current_node() -> Any:
     return next(iter(nodes))
 
 
-def opened(node: Any) -> None:
+def register_node(node: Any) -> None:
     """Register `node` as open."""
     nodes[node] = None
 
 
-def closed(node: Any) -> None:
+def unregister_node(node: Any) -> None:
     """Remove `node` from the open nodes. Harmless if it is not registered."""
     nodes.pop(node, None)
 

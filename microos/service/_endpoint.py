@@ -26,7 +26,7 @@ from microos._values.writer import Format
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 from microos.rpc.messages import JSON, RETURNS_ITEMS, TAKES_ITEMS
 from microos.service import _types as types
-from microos.service._protection import Rate
+from microos.service._protection import RateLimit
 
 _split_arguments = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _split_json_arguments = msgspec.json.Decoder(list[msgspec.Raw]).decode
@@ -171,7 +171,7 @@ class Endpoint(TypedContract):
         idempotent: bool = False,
         timeout: float | None = None,
         internal: bool = False,
-        limit: Rate | None = None,
+        limit: RateLimit | None = None,
         scope: str | None = None,
         public: bool = False,
     ) -> None:

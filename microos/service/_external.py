@@ -13,7 +13,7 @@ TIMEOUT = 2.0
 PORTS = {"http": 80, "https": 443}
 
 
-def address_of(service: str, url: str) -> Address:
+def parse_address(service: str, url: str) -> Address:
     """Return the host and the port of a URL.
 
     Raises:

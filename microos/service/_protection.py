@@ -6,7 +6,7 @@ together is divided by their number. So it needs no messages and holds for any d
 callers, as long as each instance gets enough calls. For a minute, an instance whose node has died
 keeps its part: the node may only be cut off, and still answer callers on its side.
 
-`LoadLimiter` limits how many calls of a service run at once. The limit adapts: it falls by a
+`ConcurrencyLimiter` limits how many calls of a service run at once. The limit adapts: it falls by a
 tenth if most calls need more than half of the time that their callers allow, and rises by one for
 each round of calls that end in time. So the calls that are accepted end before their callers give
 up. A few callers that allow too little time do not reduce the limit.
@@ -25,22 +25,22 @@ import msgspec
 from microos._base.clock import Clock
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos.errors import OverloadedError
-from microos.rpc.messages import Reply
+from microos.rpc.messages import HandlerResponse
 
-START = 20.0
-LEAST, MOST = 2.0, 1000.0
+INITIAL_LIMIT = 20.0
+LIMIT_MIN, LIMIT_MAX = 2.0, 1000.0
 """Calls of a service that may run at once: at first, and the limits of this limit."""
 
-LATE = 0.5
+LATE_FRACTION = 0.5
 """A call is late if it needs more than this share of the time that its caller allows."""
 
-DECREASE = 0.9
+DECREASE_FACTOR = 0.9
 
 SMOOTHING = 0.1
 """Weight of the newest call in moving averages."""
 
 
-class Rate(msgspec.Struct, frozen=True):
+class RateLimit(msgspec.Struct, frozen=True):
     """The options of `Service.rpc` for a rate limit.
 
     Raises:
@@ -71,7 +71,7 @@ class RateLimiter:
     """
 
     def __init__(
-        self, endpoint: str, limit: Rate, instances: Callable[[], int], clock: Clock
+        self, endpoint: str, limit: RateLimit, instances: Callable[[], int], clock: Clock
     ) -> None:
         self._endpoint = endpoint
         self._limit = limit
@@ -83,13 +83,13 @@ class RateLimiter:
     def protect(self, handler: Handler) -> Handler:
         """Return a handler that refuses the calls above the limit, or lets them wait."""
 
-        async def answer(call: IncomingCall) -> bytes | Reply:
+        async def limited(call: IncomingCall) -> bytes | HandlerResponse:
             turn = self.turn(self._clock.now(), call.deadline)
             if turn is not None:
                 await self._clock.sleep_until(turn)
             return await handler(call)
 
-        return answer
+        return limited
 
     def turn(self, now: float, deadline: float) -> float | None:
         """Return when a call that arrives now may run [s]; None: at once.
@@ -114,16 +114,16 @@ class RateLimiter:
         return now + wait if wait > 1e-9 else None
 
 
-class LoadLimiter:
+class ConcurrencyLimiter:
     """Limits how many calls of one service run at once."""
 
     def __init__(self, service: str, clock: Clock) -> None:
         self._service = service
         self._clock = clock
-        self.limit = START
+        self.limit = INITIAL_LIMIT
         self._running = 0
         self._reduced_at = -inf
-        self._usual = 0.0
+        self._mean_duration = 0.0
         """Moving average of the duration of a call [s]."""
         self._late = 0.0
         """Moving share of the calls that are late."""
@@ -131,33 +131,33 @@ class LoadLimiter:
     def protect(self, handler: Handler) -> Handler:
         """Return a handler that refuses calls while too many run."""
 
-        async def answer(call: IncomingCall) -> bytes | Reply:
+        async def limited(call: IncomingCall) -> bytes | HandlerResponse:
             if self._running >= self.limit:
                 raise OverloadedError(
                     f"{call.endpoint} was not started: {self._running} calls of "
                     f"{self._service!r} run, as many as end in time; call another instance",
                     reason="shed",
-                    retry_after=self._usual,
+                    retry_after=self._mean_duration,
                 )
-            began = self._clock.now()
+            started = self._clock.now()
             self._running += 1
             try:
                 return await handler(call)
             finally:
                 self._running -= 1
-                self._ended(began, call.deadline)
+                self._ended(started, call.deadline)
 
-        return answer
+        return limited
 
-    def _ended(self, began: float, deadline: float) -> None:
-        took = self._clock.now() - began
-        self._usual += SMOOTHING * (took - self._usual)
-        is_late = took > LATE * (deadline - began)
+    def _ended(self, started: float, deadline: float) -> None:
+        elapsed = self._clock.now() - started
+        self._mean_duration += SMOOTHING * (elapsed - self._mean_duration)
+        is_late = elapsed > LATE_FRACTION * (deadline - started)
         self._late += SMOOTHING * (is_late - self._late)
         if is_late:
             # Calls that began earlier say nothing about the reduced limit.
-            if self._late > 0.5 and began >= self._reduced_at:
-                self.limit = max(LEAST, self.limit * DECREASE)
-                self._reduced_at = began + took
+            if self._late > 0.5 and started >= self._reduced_at:
+                self.limit = max(LIMIT_MIN, self.limit * DECREASE_FACTOR)
+                self._reduced_at = started + elapsed
         elif 2 * self._running >= self.limit:
-            self.limit = min(MOST, self.limit + 1.0 / self.limit)
+            self.limit = min(LIMIT_MAX, self.limit + 1.0 / self.limit)

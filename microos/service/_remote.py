@@ -37,7 +37,7 @@ DECLARATION = "__microos_endpoint__"
 """The attribute under which a remote or a declared handler carries its contract."""
 
 
-class _Declared:
+class _RemoteBase:
     def __init__(self, contract: TypedContract) -> None:
         self.name = contract.name
         """The endpoint, as `service.function`."""
@@ -47,7 +47,7 @@ class _Declared:
         return f"<{type(self).__name__} {self.name}>"
 
 
-class Remote(_Declared, Generic[R]):
+class Remote(_RemoteBase, Generic[R]):
     """An endpoint declared by its caller. Immutable. Made by `remote`."""
 
     def __call__(self, *arguments: Any) -> Coroutine[Any, Any, R]:
@@ -60,7 +60,7 @@ class Remote(_Declared, Generic[R]):
         return call
 
 
-class RemoteStream(_Declared, Generic[T]):
+class RemoteStream(_RemoteBase, Generic[T]):
     """A streaming endpoint declared by its caller. Immutable. Made by `remote`."""
 
     def __call__(self, *arguments: Any) -> Stream[T]:
@@ -73,7 +73,7 @@ class RemoteStream(_Declared, Generic[T]):
         return stream
 
 
-class Declaration(msgspec.Struct, frozen=True):
+class RemoteDecorator(msgspec.Struct, frozen=True):
     """What `remote` returns without a type: put it above a function."""
 
     name: str
@@ -143,7 +143,7 @@ def remote(
         TypeError: A type is not supported, or both `returns` and `yields` are given.
     """
     if returns is UNSET and yields is UNSET:
-        return Declaration(name, idempotent, timeout)
+        return RemoteDecorator(name, idempotent, timeout)
     if returns is not UNSET and yields is not UNSET:
         raise TypeError(
             f"{name}: pass either returns=TYPE, or yields=TYPE if the endpoint returns a stream"
@@ -165,7 +165,7 @@ def contract_of(callee: object) -> TypedContract:
     declared = getattr(callee, DECLARATION, None)
     if isinstance(declared, TypedContract):
         return declared
-    if isinstance(callee, Declaration):
+    if isinstance(callee, RemoteDecorator):
         raise TypeError(
             f'cannot call {callee.name}: microos.remote("{callee.name}") needs the type of the '
             "result as returns=..., or a function below it"

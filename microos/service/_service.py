@@ -36,7 +36,7 @@ from microos.event._record import Event
 from microos.event._topic import ATTEMPTS, DurableSubscription, Start, check_patterns
 from microos.monitor._checks import HealthCheck
 from microos.service._endpoint import Endpoint
-from microos.service._protection import Rate
+from microos.service._protection import RateLimit
 from microos.service._remote import DECLARATION
 from microos.service._types import is_async
 from microos.sync._leader_task import LeaderTask
@@ -57,7 +57,7 @@ L = TypeVar("L", bound=Callable[..., Any])
 """A leader task."""
 
 
-class _Subscriber(Endpoint):
+class _SubscriberEndpoint(Endpoint):
     """A handler of messages or events. What it returns is ignored."""
 
     def __init__(self, service: str, handler: Callable[..., Any], timeout: float) -> None:
@@ -164,12 +164,12 @@ class Service:
         Raises:
             TypeError, ValueError: As for any service, or `url` is no HTTP URL.
         """
-        from microos.service._external import address_of, health_check  # Few programs need it.
+        from microos.service._external import health_check, parse_address  # Few programs need it.
 
         require_str("url", url)
         require_str("health", health)
         service = cls(name, version=version, labels={**(labels or {}), "url": url})
-        service._address = address_of(name, url)
+        service._address = parse_address(name, url)
         if health:
             service.check(health_check(f"{url.rstrip('/')}/{health.lstrip('/')}"))
         return service
@@ -247,8 +247,8 @@ class Service:
             if rate is not None:
                 if not isinstance(rate, Real):
                     raise TypeError(f"{self.name}: rate must be a number, found {rate!r}")
-                at_once = max(1, round(rate / 10)) if burst is None else burst
-                limit = Rate(rate, at_once, shared, wait)
+                burst_size = max(1, round(rate / 10)) if burst is None else burst
+                limit = RateLimit(rate, burst_size, shared, wait)
             elif burst is not None or shared or wait:
                 raise TypeError(f"{self.name}: burst, shared and wait need a rate")
             endpoint = Endpoint(
@@ -325,7 +325,7 @@ class Service:
             )
 
         def declare(handler: Callable[..., Any]) -> Any:
-            endpoint = _Subscriber(self.name, handler, timeout)
+            endpoint = _SubscriberEndpoint(self.name, handler, timeout)
             if len(group) > limits.SERVICE_NAME_LENGTH:
                 raise ValueError(
                     f"{endpoint.name}: the name of its group has {len(group)} characters, and the "
@@ -503,7 +503,7 @@ class Service:
         return f"<Service {self.name} {self.version}: {', '.join(self._endpoints)}>"
 
 
-def records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:
+def service_records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:
     """Return the records to announce for these services, without internal endpoints."""
     found: list[ServiceRecord] = []
     for service in services:

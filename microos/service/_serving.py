@@ -39,7 +39,7 @@ from microos._base.exceptions import mark_as_request_error, unwrap_group
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.activity import activity_context
-from microos._portal.proxy import Adapter, OwnLoop
+from microos._portal.proxy import Adapter, SameLoopAdapter
 from microos._security.access import LEEWAY, Authorizer, Identity
 from microos._telemetry.log_record import text_of
 from microos._values.errors import without_pydantic_input
@@ -53,11 +53,11 @@ from microos.errors import (
 from microos.monitor._checks import BoundCheck, HealthCheck
 from microos.router._error_classes import capture, has_application_errors, is_application_error
 from microos.router._middleware import compose
-from microos.rpc.messages import JSON, Reply
+from microos.rpc.messages import JSON, HandlerResponse
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
 from microos.service._endpoint import Endpoint
-from microos.service._protection import LoadLimiter, RateLimiter
+from microos.service._protection import ConcurrencyLimiter, RateLimiter
 from microos.service._service import Service
 from microos.service._types import is_async
 from microos.settings import RpcSettings
@@ -66,7 +66,7 @@ from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 Function = Callable[..., Awaitable[Any]]
 
 
-class Runner(NamedTuple):
+class HandlerRunner(NamedTuple):
     """Runs handlers in the right thread."""
 
     adapter: Adapter
@@ -121,7 +121,7 @@ ID_BYTES = 6
 def serve_endpoints(
     services: Iterable[Service],
     *,
-    program: "Runner",
+    application: "Runner",
     threads: "Runner",
     clock: Clock,
     observe: Callable[[str, object], None],
@@ -154,13 +154,20 @@ def serve_endpoints(
         boundary = _ErrorBoundary(
             observe, entropy, settings.remote_traceback, service._passes_errors_through
         )
-        load = LoadLimiter(service.name, clock) if service.adaptive_limit else None
+        load = ConcurrencyLimiter(service.name, clock) if service.adaptive_limit else None
         for endpoint in service._endpoints.values():
-            runner = program if is_async(endpoint.handler) else threads
+            runner = application if is_async(endpoint.handler) else threads
             if service._is_reserved:
-                runner = Runner(OwnLoop(), None)
+                runner = HandlerRunner(SameLoopAdapter(), None)
             handler = _bind(
-                endpoint, runner, program.node, boundary, middleware, clock, settings.idle, access
+                endpoint,
+                runner,
+                application.node,
+                boundary,
+                middleware,
+                clock,
+                settings.idle,
+                access,
             )
             if load is not None:
                 handler = load.protect(handler)
@@ -173,7 +180,7 @@ def serve_endpoints(
 
 def _bind(
     endpoint: Endpoint,
-    runner: Runner,
+    runner: HandlerRunner,
     node: Any,
     boundary: "_ErrorBoundary",
     middleware: Sequence[Middleware],
@@ -241,7 +248,7 @@ def _bind(
         arguments = await decode(incoming)
         function = handler
         if streams is not None and endpoint.yields:
-            function = _sending(endpoint, handler, adapter, streams.results, is_json)
+            function = _stream_results(endpoint, handler, adapter, streams.results, is_json)
         index = endpoint.stream_index
         if streams is None or index is None:
             value = await run(call, arguments, function)
@@ -278,7 +285,7 @@ def _bind(
         message = f"{name}: the token has expired or was revoked; call again with a new one"
         raise mark_as_request_error(UnauthorizedError(message, reason="unauthenticated"))
 
-    async def answer(incoming: IncomingCall) -> bytes | Reply:
+    async def respond(incoming: IncomingCall) -> bytes | HandlerResponse:
         identity = None
         is_checked = needs_scope or access.mode != "off" or not access.is_known
         if (incoming.token or is_checked) and not incoming.is_own:
@@ -314,9 +321,9 @@ def _bind(
                 if has_application_errors(failure):
                     await runner.adapter.run_function(partial(capture, failure))
                 raise failure  # noqa: B904 - it has its cause
-        return Reply(body, call.reply_metadata) if call.reply_metadata else body
+        return HandlerResponse(body, call.reply_metadata) if call.reply_metadata else body
 
-    return answer
+    return respond
 
 
 async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
@@ -338,7 +345,7 @@ async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
 
 
 def bind_checks(
-    services: Iterable[Service], *, program: Runner, threads: Runner, clock: Clock
+    services: Iterable[Service], *, application: HandlerRunner, threads: HandlerRunner, clock: Clock
 ) -> list[BoundCheck]:
     """Return the health checks of these services, with functions that run them.
 
@@ -347,21 +354,24 @@ def bind_checks(
         threads: Runs `def` functions.
     """
     checks = (check for service in services for check in service._checks.values())
-    return [(check, _bind_function(check, program, threads, clock)) for check in checks]
+    return [(check, _bind_function(check, application, threads, clock)) for check in checks]
 
 
 def bind_leader_tasks(
-    services: Iterable[Service], *, program: Runner, threads: Runner, clock: Clock
+    services: Iterable[Service], *, application: HandlerRunner, threads: HandlerRunner, clock: Clock
 ) -> list[BoundLeaderTask]:
     """The same for the leader tasks of these services."""
     tasks = (task for service in services for task in service._leader_tasks.values())
-    return [(task, _bind_function(task, program, threads, clock)) for task in tasks]
+    return [(task, _bind_function(task, application, threads, clock)) for task in tasks]
 
 
 def _bind_function(
-    declared: HealthCheck | LeaderTask, program: Runner, threads: Runner, clock: Clock
+    declared: HealthCheck | LeaderTask,
+    application: HandlerRunner,
+    threads: HandlerRunner,
+    clock: Clock,
 ) -> Function:
-    runner = program if iscoroutinefunction(declared.function) else threads
+    runner = application if iscoroutinefunction(declared.function) else threads
     function = runner.adapter.adapt(declared.function, is_handler=False)
 
     async def run(*arguments: Any) -> Any:
@@ -413,7 +423,7 @@ def _send_items(
             send(value)
 
 
-def _sending(
+def _stream_results(
     endpoint: Endpoint, send_all: Function, adapter: Adapter, results: ItemSender, is_json: bool
 ) -> Function:
     """Return a function that runs a generator and sends what it yields.
@@ -480,7 +490,7 @@ class _ErrorBoundary(NamedTuple):
         text = text[: limits.HANDLER_ERROR_LENGTH]
         # Keep the end: it has the innermost frame and the error itself.
         frames = without_pydantic_input("".join(explained.format()))
-        frames = _sendable(frames)[-limits.TRACEBACK_LENGTH :]
+        frames = _replace_surrogates(frames)[-limits.TRACEBACK_LENGTH :]
         self.observe("service", HandlerFailed(endpoint, id, text, frames))
         facts: dict[str, object] = {
             "type": f"{type(cause).__module__}.{type(cause).__qualname__}",
@@ -506,6 +516,6 @@ def _microos_error_in(error: BaseException) -> MicroosError | None:
     return error if isinstance(error, MicroosError) else None
 
 
-def _sendable(text: str) -> str:
+def _replace_surrogates(text: str) -> str:
     """Replace what UTF-8 cannot encode, e.g. a lone surrogate from a file name."""
     return text.encode(errors="replace").decode()

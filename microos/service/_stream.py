@@ -27,7 +27,7 @@ from microos.errors import RejectedError, RemoteError, UnavailableError, Uncerta
 
 T = TypeVar("T")
 
-Begin = Callable[[], Awaitable[Any]]
+StartCall = Callable[[], Awaitable[Any]]
 """Makes the call of a stream. It returns when the stream has ended."""
 
 
@@ -40,7 +40,7 @@ class Stream(ClosableIterator[T]):
 
     def __init__(
         self,
-        begin: Begin,
+        begin: StartCall,
         results: ItemReceiver[T],
         spawn: Callable[[Callable[[], Awaitable[None]]], bool],
     ) -> None:
@@ -61,7 +61,7 @@ class Stream(ClosableIterator[T]):
         except UnavailableError as error:
             # A stopped node rejects the read, but the handler may have started long before.
             if error.reason == "stopped" and self._is_started:
-                raise _node_has_stopped() from error
+                raise _node_stopped_error() from error
             raise
         return self._results.decode(item)
 
@@ -82,7 +82,7 @@ class Stream(ClosableIterator[T]):
         scope = trio.CancelScope()
 
         async def run() -> None:
-            error: Exception | None = _node_has_stopped()
+            error: Exception | None = _node_stopped_error()
             try:
                 with scope:
                     await begin()
@@ -94,12 +94,12 @@ class Stream(ClosableIterator[T]):
                 ended.set()
 
         if not self._spawn(run):
-            results.end(_node_has_stopped())
+            results.end(_node_stopped_error())
             ended.set()
         return scope.cancel
 
 
-def _node_has_stopped() -> UncertainError:
+def _node_stopped_error() -> UncertainError:
     return UncertainError(
         "the stream was interrupted, because this node has stopped; open a node and call again",
         reason="connection_lost",
@@ -152,12 +152,12 @@ async def call_with_arguments(
                     await sender.send(encode_item(item))
         except Exception as error:
             failure = error
-            told = RemoteError(
+            remote_error = RemoteError(
                 f"{name}: the caller's stream ended early, because its iterator raised "
                 f"{type(error).__name__}",
                 reason="caller",
             )
-            sender.end(told)
+            sender.end(remote_error)
         else:
             sender.end()
 

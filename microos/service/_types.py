@@ -31,19 +31,19 @@ from microos._values import UNTYPED, codec_of, hints_of, json_schemas
 Handler = Callable[..., Any]
 ASYNC_STREAMS = (AsyncGenerator, AsyncIterable, AsyncIterator)
 """The types of streams in `async def` functions."""
-PLAIN_STREAMS = (Generator, Iterator)
+SYNC_STREAMS = (Generator, Iterator)
 """The same in `def` functions."""
 POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _json = msgspec.json.Encoder(order="deterministic")
 
 
-METHOD = (
+METHOD_ERROR = (
     "{}: a method cannot be a handler; declare a function that calls it, e.g. inside the function "
     "that makes the service"
 )
 
 
-class Parameter(msgspec.Struct, frozen=True):
+class HandlerParameter(msgspec.Struct, frozen=True):
     """A parameter of a handler."""
 
     name: str
@@ -63,10 +63,10 @@ class Parameter(msgspec.Struct, frozen=True):
         return self.default is msgspec.NODEFAULT
 
 
-class Signature(NamedTuple):
+class HandlerSignature(NamedTuple):
     """The types of a handler."""
 
-    parameters: tuple[Parameter, ...]
+    parameters: tuple[HandlerParameter, ...]
     returns: Any
     """Type of the result, or of each item if the handler yields."""
     yields: bool
@@ -77,7 +77,7 @@ def is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
-def signature(name: str, handler: Handler) -> Signature:
+def signature(name: str, handler: Handler) -> HandlerSignature:
     """Return the types of a handler.
 
     Args:
@@ -88,7 +88,7 @@ def signature(name: str, handler: Handler) -> Signature:
     """
     yields = inspect.isasyncgenfunction(handler) or inspect.isgeneratorfunction(handler)
     if inspect.ismethod(handler):
-        raise TypeError(METHOD.format(name))
+        raise TypeError(METHOD_ERROR.format(name))
     if not inspect.isfunction(handler):
         raise TypeError(f"{name}: a handler must be a function; found {handler!r}")
     try:
@@ -107,7 +107,7 @@ def signature(name: str, handler: Handler) -> Signature:
             )
     for hinted in (*(parameter.name for parameter in parameters), "return"):
         if hinted == "self" and hinted not in hints:
-            raise TypeError(METHOD.format(name))
+            raise TypeError(METHOD_ERROR.format(name))
         if hinted not in hints:
             raise TypeError(f"{name}: `{hinted}` has no type hint; add one")
     of_async = is_async(handler)
@@ -127,10 +127,12 @@ def signature(name: str, handler: Handler) -> Signature:
     ]
     if sum(parameter.is_stream for parameter in found) > 1:
         raise TypeError(f"{name}: it has two streams as parameters; use one with a union as items")
-    return Signature(tuple(found), returns, yields)
+    return HandlerSignature(tuple(found), returns, yields)
 
 
-def _parameter(name: str, parameter: inspect.Parameter, hint: Any, of_async: bool) -> Parameter:
+def _parameter(
+    name: str, parameter: inspect.Parameter, hint: Any, of_async: bool
+) -> HandlerParameter:
     kind, is_stream = _item_type(name, parameter.name, hint, of_async)
     default = msgspec.NODEFAULT if parameter.default is parameter.empty else parameter.default
     if type(default).__name__ == "FieldInfo":
@@ -141,10 +143,10 @@ def _parameter(name: str, parameter: inspect.Parameter, hint: Any, of_async: boo
             if field.is_required()
             else field.get_default(call_default_factory=True)
         )
-        return Parameter(parameter.name, kind, default, is_stream, field)
+        return HandlerParameter(parameter.name, kind, default, is_stream, field)
     if is_stream and default is not msgspec.NODEFAULT:
         raise TypeError(f"{name}: the stream `{parameter.name}` cannot have a default; remove it")
-    return Parameter(parameter.name, kind, default, is_stream)
+    return HandlerParameter(parameter.name, kind, default, is_stream)
 
 
 def _item_type(name: str, hinted: str, hint: Any, of_async: bool) -> tuple[Any, bool]:
@@ -154,7 +156,7 @@ def _item_type(name: str, hinted: str, hint: Any, of_async: bool) -> tuple[Any, 
         of_async: Whether the handler is an `async def` function.
     """
     origin = get_origin(hint) or hint
-    if origin not in (*ASYNC_STREAMS, *PLAIN_STREAMS):
+    if origin not in (*ASYNC_STREAMS, *SYNC_STREAMS):
         return hint, False
     if (origin in ASYNC_STREAMS) != of_async:
         kind = "an `async def`" if of_async else "a `def`"
@@ -176,10 +178,10 @@ def _stream_name(of_async: bool) -> str:
 
 def is_stream(kind: Any) -> bool:
     """Return whether a type is that of a stream."""
-    return (get_origin(kind) or kind) in (*ASYNC_STREAMS, *PLAIN_STREAMS)
+    return (get_origin(kind) or kind) in (*ASYNC_STREAMS, *SYNC_STREAMS)
 
 
-def schema(name: str, signature: Signature) -> bytes:
+def schema(name: str, signature: HandlerSignature) -> bytes:
     """Return the JSON schemas of an endpoint's arguments and result, with common definitions.
 
     The schema of a stream is that of its items: `yields` in place of `returns`, and `takes` for a

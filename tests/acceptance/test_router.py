@@ -17,7 +17,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router._breaker import BreakerMoved
+from microos.router._breaker import CircuitStateChanged
 from microos.router._budget import RESERVE
 from microos.router._policy import Breaker, Policy, Retry, RoundRobin
 from tests.acceptance.work import (
@@ -236,7 +236,7 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
             return dict(instance.breakers)
 
         def moves() -> list[tuple[str, str, str, float]]:
-            found = [n.what for n in cluster.notes if isinstance(n.what, BreakerMoved)]
+            found = [n.what for n in cluster.notes if isinstance(n.what, CircuitStateChanged)]
             return [(m.endpoint, m.before, m.after, m.wait) for m in found]
 
         async def outcome(remote: Any, id: int) -> object:
@@ -298,7 +298,9 @@ def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None
             assert states()[ONCE.name] == ("open" if id == 0 else "half_open")
             assert await outcome(ONCE, 1000 + id) == (1, 1000 + id)
         assert moves()[-1] == (ONCE.name, "half_open", "closed", 0.0)
-        assert all(note.node == 0 for note in cluster.notes if isinstance(note.what, BreakerMoved))
+        assert all(
+            note.node == 0 for note in cluster.notes if isinstance(note.what, CircuitStateChanged)
+        )
 
     run_cluster(scenario, 2, seed=5, services=work, middleware=[work.middleware])
 
@@ -326,7 +328,7 @@ def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
         assert calls.errors == []
         last = [run for run in work.runs if run.machine == 4]
         assert len(last) == len(calls.took) >= 450
-        opened = [n.what for n in cluster.notes if isinstance(n.what, BreakerMoved)]
+        opened = [n.what for n in cluster.notes if isinstance(n.what, CircuitStateChanged)]
         assert cluster[4].id not in {moved.node for moved in opened}
         assert {moved.node for moved in opened} == {cluster[n].id for n in (1, 2, 3)}
 

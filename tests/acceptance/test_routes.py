@@ -14,7 +14,7 @@ import microos
 from microos._cluster.membership.health import health_of
 from microos.errors import MicroosError
 from microos.router._middleware import OutgoingCall, Proceed
-from microos.router._routes import VersionFailed
+from microos.router._routes import CanaryRolledBack
 from microos.service._service import Service
 from tests.acceptance.work import AGAIN, Calls, Work, fail_unavailable
 from tests.sim.scenario import Cluster, run_cluster
@@ -95,7 +95,7 @@ def test_a_split_applies_on_all_nodes_and_a_failing_version_is_taken_back() -> N
 
     cluster = run_cluster(scenario, 4, seed=1, services=shop)
 
-    (note,) = [note.what for note in cluster.notes if isinstance(note.what, VersionFailed)]
+    (note,) = [note.what for note in cluster.notes if isinstance(note.what, CanaryRolledBack)]
     assert (note.service, note.version, note.others) == ("shop", "2", 0.0)
 
 

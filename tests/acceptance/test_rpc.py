@@ -32,9 +32,9 @@ from microos.errors import (
 )
 from microos.router._middleware import OutgoingCall
 from microos.router._policy import Policy, Retry, RoundRobin
-from microos.router._selection import Selection
+from microos.router._selection import InstanceSelector
 from microos.service._current import current_call
-from microos.service._service import Service, records
+from microos.service._service import Service, service_records
 from microos.service._serving import HandlerCall, HandlerFailed
 from microos.settings import RpcSettings, Settings
 from microos.testing._sim.machine import PORT
@@ -681,7 +681,7 @@ def test_calls_may_be_json() -> None:
 
         def ask(endpoint: str, *arguments: object) -> Any:
             return cluster[0]._call_json(
-                endpoint, arguments, idempotent=False, timeout=1.0, only=Selection()
+                endpoint, arguments, idempotent=False, timeout=1.0, only=InstanceSelector()
             )
 
         assert await ask("shop.count", "eA==", {"1": 1.5, "2": 1.5}) == b'{"3":"eA=="}'
@@ -710,7 +710,7 @@ def test_every_node_answers_questions_about_itself() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        assert len(encode(records(node._services))) <= limits.BRIEF_MAX
+        assert len(encode(service_records(node._services))) <= limits.BRIEF_MAX
         await cluster.wait_until(lambda: names(cluster, 0, "shop") == {"n1"}, 5.0)
         for number in range(3):
             found = await node.call(statistics, node=f"n{number}")

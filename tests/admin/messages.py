@@ -24,7 +24,7 @@ class Request:
 
     def __bytes__(self) -> bytes:
         budget_ms, body = round(1000 * self.timeout), encode_in_order(self.arguments)
-        call = rpc.Call(self.id, self.operation, budget_ms, 1, None, 0, body, token=self.token)
+        call = rpc.CallFrame(self.id, self.operation, budget_ms, 1, None, 0, body, token=self.token)
         return pack_message(call)
 
 
@@ -33,7 +33,7 @@ class Cancel:
     id: int
 
     def __bytes__(self) -> bytes:
-        return pack_message(rpc.Cancel(self.id, rpc.CancelReason.CALLER))
+        return pack_message(rpc.CancelFrame(self.id, rpc.CancelReason.CALLER))
 
 
 @dataclass
@@ -42,7 +42,7 @@ class Item:
     value: Any
 
     def __bytes__(self) -> bytes:
-        return pack_message(rpc.Answer(self.id, None, 0, encode_in_order(self.value), MORE))
+        return pack_message(rpc.ResponseFrame(self.id, None, 0, encode_in_order(self.value), MORE))
 
 
 @dataclass
@@ -71,9 +71,9 @@ class Beat:
 
 def decoded(message: ControlMessage) -> Item | Answer | Failure | End | Beat:
     """Return what a message from the node means."""
-    if isinstance(message, rpc.Failure):
+    if isinstance(message, rpc.FailureFrame):
         return Failure(message.id, message.error, message.reason, message.message)
-    assert isinstance(message, rpc.Answer)
+    assert isinstance(message, rpc.ResponseFrame)
     if not message.body:
         return Beat() if message.metadata else End(message.id)
     return (Item if message.metadata else Answer)(message.id, decode_value(message.body))

@@ -58,7 +58,7 @@ from microos.monitor._checks import CheckResult
 from microos.monitor._monitor import FoundChecks, Readiness, ServiceHealth
 from microos.ring.epochs import Proof, RingState
 from microos.ring.ring import SLOTS, Member, Owner, Ring
-from microos.router._selection import Selection
+from microos.router._selection import InstanceSelector
 from microos.router._statistics import EndpointStatistics, RouterStatistics
 from microos.sync._lock import LEADERS
 from microos.sync._messages import LockOwner
@@ -338,7 +338,7 @@ class FakeNode:
         self.router = FakeRouter()
         self.monitor = FakeMonitor()
         self.logs = FakeLogs()
-        self.calls: list[tuple[str, bool, tuple[Any, ...], float, Selection | None]] = []
+        self.calls: list[tuple[str, bool, tuple[Any, ...], float, InstanceSelector | None]] = []
         self.published: list[tuple[str, Any]] = []
         self.access = Authorizer("", lambda refused: None)
         self.server = ControlConnections(cast(Any, self), SystemClock(), self.access)
@@ -360,7 +360,7 @@ class FakeNode:
         *,
         idempotent: bool,
         timeout: float,
-        only: Selection | None,
+        only: InstanceSelector | None,
     ) -> Coroutine[Any, Any, bytes]:
         """Return the arguments. `orders.refuse`, `orders.pay` and `orders.reserve` fail."""
         self.calls.append((endpoint, idempotent, arguments, timeout, only))

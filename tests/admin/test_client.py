@@ -30,7 +30,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.rpc.messages import Answer
+from microos.rpc.messages import ResponseFrame
 from tests.admin.nodes import FakeNode, serving
 
 T = TypeVar("T")
@@ -202,7 +202,7 @@ def test_a_missing_answer_is_uncertain_only_for_changes(
         wire.HTTP_RESPONSE,
         b"\x00" * 100,
         wire.pack_frame(Channel.CONTROL, b"\xc1"),
-        wire.pack_frame(Channel.CONTROL, encode(Answer(1, None, 0, b"\x02")))[:-1] + b"\xff",
+        wire.pack_frame(Channel.CONTROL, encode(ResponseFrame(1, None, 0, b"\x02")))[:-1] + b"\xff",
     ],
 )
 def test_foreign_bytes_are_a_protocol_error(answer: bytes) -> None:

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos.ring.ring import SLOTS
-from microos.router._selection import Selection
+from microos.router._selection import InstanceSelector
 from tests.admin.messages import Answer, End, Failure, Item, Request
 from tests.admin.test_server import NodeSetup
 
@@ -35,7 +35,7 @@ async def test_a_call_is_routed_with_the_arguments_and_timeout_of_the_request(
         assert (answer, again) == (Item(1, arguments), Item(1, []))
         assert setup.node.calls == [
             ("orders.place", False, tuple(arguments), 2.0, None),
-            ("orders.place", True, (), 2.0, Selection("a")),
+            ("orders.place", True, (), 2.0, InstanceSelector("a")),
         ]
 
 

@@ -407,10 +407,10 @@ async def test_an_answer_that_is_too_large_becomes_a_failure(
 @pytest.mark.parametrize(
     "frames",
     [
-        [rpc.Call(1, "status", 1000, 1, None, limits.CONTROL_BODY_MAX + 1, b"x")],
-        [rpc.Call(1, "status", 1000, 1, None, 9, b"x"), rpc.Chunk(1, True, 2, b"x")],
-        [rpc.Chunk(1, True, 0, b"x")],
-        [rpc.Answer(1, None, 0, b"")],
+        [rpc.CallFrame(1, "status", 1000, 1, None, limits.CONTROL_BODY_MAX + 1, b"x")],
+        [rpc.CallFrame(1, "status", 1000, 1, None, 9, b"x"), rpc.ChunkFrame(1, True, 2, b"x")],
+        [rpc.ChunkFrame(1, True, 0, b"x")],
+        [rpc.ResponseFrame(1, None, 0, b"")],
     ],
 )
 async def test_oversized_or_unexpected_frames_end_the_connection(

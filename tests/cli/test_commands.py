@@ -16,7 +16,7 @@ import pytest
 import trio
 
 from microos._net.system import SystemNetwork
-from microos.router._selection import Selection
+from microos.router._selection import InstanceSelector
 from tests.admin.nodes import FakeNode, serving
 from tests.cli import terminal
 
@@ -156,7 +156,7 @@ async def test_without_json_tables_and_plain_values_are_printed() -> None:
     assert "lost contact with most members" in stale
     assert called == b'["{",null,-1]\n'
     assert (published, node.published) == (b"2 subscribers\n", [("order.placed", 5)])
-    assert node.calls[-1][-1] == Selection("a", "1.2", {"tier": "gold"})
+    assert node.calls[-1][-1] == InstanceSelector("a", "1.2", {"tier": "gold"})
     assert texts == b'["{","7"]\n'
     assert (absent.returncode, absent.stdout) == (0, b"")
     assert written == b"carts ann is at version 1267650600228229401496703205377\n"

@@ -50,7 +50,7 @@ from microos.raft.sessions import ExpireSessions
 from microos.ring.core import RingChanged
 from microos.ring.messages import AnyRequest, Many
 from microos.ring.planner import Report
-from microos.rpc.messages import Call
+from microos.rpc.messages import CallFrame
 from microos.trace._traces import KEEP, TraceQuery
 from tests.sim.nonsense import Nonsense
 from tests.sim.scenario import Cluster, run_cluster
@@ -287,7 +287,7 @@ def test_a_node_survives_nonsense_on_every_channel(seed: int) -> None:
             try:
                 if channel is Channel.RPC:
                     body = encode(nonsense.of(rng.choice(BODIES)))
-                    call = Call(number, rng.choice(endpoints), 1000, 1, None, 0, body)
+                    call = CallFrame(number, rng.choice(endpoints), 1000, 1, None, 0, body)
                     calls.receive(stranger, boot, [encode(call)])
                 else:
                     body = encode(nonsense.of(CHANNELS[channel]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos.discovery._self_preservation import KEPT_MAX, Guard
+from microos.discovery._self_preservation import RETENTION_MAX, SelfPreservation
 from microos.gossip.members import GossipMember, MemberState
 from microos.settings import GossipSettings
 from tests.discovery.fake import member
@@ -37,30 +37,30 @@ def members(states: str, *, since: float = 0.0, refused: bool = False) -> list[G
 def test_dead_members_are_kept_if_most_vanish_together(
     states: str, kept: int, is_stale: bool
 ) -> None:
-    guard = Guard(SETTINGS)
+    guard = SelfPreservation(SETTINGS)
 
     assert len(guard.update(members(states), 1.0)) == kept
     assert guard.is_stale == is_stale
 
 
 def test_single_deaths_and_refused_connections_are_no_mass_failure() -> None:
-    assert not Guard(SETTINGS).update(members("aadddd", since=-LATER), 0.0)
-    assert not Guard(SETTINGS).update(members("aadddd", refused=True), 0.0)
+    assert not SelfPreservation(SETTINGS).update(members("aadddd", since=-LATER), 0.0)
+    assert not SelfPreservation(SETTINGS).update(members("aadddd", refused=True), 0.0)
 
 
 def test_protection_ends_an_hour_after_the_death_but_the_view_stays_stale() -> None:
-    guard = Guard(SETTINGS)
+    guard = SelfPreservation(SETTINGS)
 
     ends = guard.update(members("aadddd"), 1.0)
-    assert {*ends.values()} == {KEPT_MAX}
-    assert guard.update(members("aadddd"), KEPT_MAX - 1.0) == ends
-    assert not guard.update(members("aadddd"), KEPT_MAX)
+    assert {*ends.values()} == {RETENTION_MAX}
+    assert guard.update(members("aadddd"), RETENTION_MAX - 1.0) == ends
+    assert not guard.update(members("aadddd"), RETENTION_MAX)
 
     assert guard.is_stale
 
 
 def test_protection_ends_soon_after_half_of_the_members_are_back() -> None:
-    guard = Guard(SETTINGS)
+    guard = SelfPreservation(SETTINGS)
     guard.update(members("aadddd"), 1.0)
 
     ends = guard.update(members("aaaadd"), LATER)

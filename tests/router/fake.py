@@ -24,11 +24,11 @@ from microos.gossip.members import GossipMember, MemberState
 from microos.router._middleware import CallMiddleware
 from microos.router._policy import Policy
 from microos.router._router import Router
-from microos.rpc.messages import Answer, Load
+from microos.rpc.messages import LoadReport, ResponseFrame
 from microos.settings import Settings
 from tests.spans import new_recorder
 
-LOAD = Load(0, 10_000)
+LOAD = LoadReport(0, 10_000)
 
 
 def node(number: int) -> NodeId:
@@ -48,19 +48,19 @@ class Sent(msgspec.Struct, frozen=True):
     token: str = ""
 
 
-Script = Callable[[Sent], Awaitable[Answer]]
+Script = Callable[[Sent], Awaitable[ResponseFrame]]
 
 
-async def answers(sent: Sent) -> Answer:
+async def answers(sent: Sent) -> ResponseFrame:
     """Echo after 10 ms."""
     await trio.sleep(0.010)
-    return Answer(1, LOAD, 0, sent.body)
+    return ResponseFrame(1, LOAD, 0, sent.body)
 
 
-def raises(make: Callable[[], MicroosError], load: Load | None = None) -> Script:
+def raises(make: Callable[[], MicroosError], load: LoadReport | None = None) -> Script:
     """Return a script that fails after 1 ms."""
 
-    async def script(sent: Sent) -> Answer:
+    async def script(sent: Sent) -> ResponseFrame:
         await trio.sleep(0.001)
         error = make()
         error._load = load
@@ -69,7 +69,7 @@ def raises(make: Callable[[], MicroosError], load: Load | None = None) -> Script
     return script
 
 
-async def hangs(sent: Sent) -> Answer:
+async def hangs(sent: Sent) -> ResponseFrame:
     """Never answer, and fail at the deadline as the kernel does after the request was sent."""
     await trio.sleep_until(sent.deadline)
     raise UncertainError("no answer in time", reason="deadline")
@@ -192,7 +192,7 @@ class FakeKernel:
         token: str = "",
         streams: object = None,
         fail_if_peer_dead: object = True,
-    ) -> Answer:
+    ) -> ResponseFrame:
         now = self.runtime.clock.now()
         sent = Sent(now, node, endpoint, body, deadline, attempt, dict(metadata or {}), token)
         self.sent.append(sent)

@@ -1,6 +1,6 @@
 """A queueing model of callers and instances in virtual time, which runs the real routing code.
 
-Each caller has its own `View` and `EndpointView`, like a node. An instance has c workers and
+Each caller has its own `ServiceView` and `EndpointView`, like a node. An instance has c workers and
 one queue, first in first out. Calls arrive as a Poisson process, spread evenly over the
 callers. The demand of a call is N(10 ms, 10 ms), redrawn until positive, and its service time
 is the demand / the speed of the instance. The network delays each message by 0.25 ms. Calls
@@ -23,8 +23,8 @@ from itertools import count
 from microos.discovery._discovery import Instance
 from microos.errors import CircuitOpenError, UnavailableError, UncertainError
 from microos.router._policy import Policy
-from microos.router._view import Attempt, EndpointView, View
-from microos.rpc.messages import Load
+from microos.router._view import CallAttempt, EndpointView, ServiceView
+from microos.rpc.messages import LoadReport
 
 DEMAND = 0.010
 DEMAND_MEAN = 0.01288
@@ -52,9 +52,9 @@ class Server:
         self._estimate = 0.0
         self._sampled_at = 0.0
 
-    def load(self) -> Load:
+    def load(self) -> LoadReport:
         service_us = int(self._estimate * 1e6)
-        return Load(self.busy + len(self.queue), service_us, self.workers)
+        return LoadReport(self.busy + len(self.queue), service_us, self.workers)
 
     def sample(self, service: float, now: float) -> None:
         fresh = max(0.1, 1.0 - math.exp(-(now - self._sampled_at)))
@@ -67,7 +67,7 @@ class Server:
 class Request:
     """One call."""
 
-    def __init__(self, began: float, demand: float, number: int, attempt: Attempt) -> None:
+    def __init__(self, began: float, demand: float, number: int, attempt: CallAttempt) -> None:
         self.began = began
         self.demand = demand
         self.number = number
@@ -107,7 +107,7 @@ class Model:
 
     def _caller(self, name: str, policy: Policy) -> EndpointView:
         generator = random.Random(name)
-        view = View("shop", name, generator)
+        view = ServiceView("shop", name, generator)
         endpoint = EndpointView("shop.buy", view, policy, generator, self.notes.append)
         view.endpoints["shop.buy"] = endpoint
         return endpoint
@@ -150,7 +150,7 @@ class Model:
         assert candidate is not None
         number = int(candidate.node, 16)
         self.picked[number] += 1
-        request = Request(self.now, demand, number, Attempt(endpoint, candidate, self.now))
+        request = Request(self.now, demand, number, CallAttempt(endpoint, candidate, self.now))
         self._schedule(self.now + ONE_WAY, lambda: self._receive(request))
         self._schedule(self.now + DEADLINE, lambda: self._expire(request))
 
@@ -180,9 +180,9 @@ class Model:
         self._schedule(self.now + ONE_WAY, lambda: self._answer(request, load))
         self._start(server)
 
-    def _answer(self, request: Request, load: Load) -> None:
+    def _answer(self, request: Request, load: LoadReport) -> None:
         if not request.is_over:
-            request.attempt.answered(load, self.now)
+            request.attempt.record_response(load, self.now)
             self._over(request)
 
     def _refuse(self, request: Request) -> None:

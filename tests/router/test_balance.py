@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from microos.router import Policy, RoundRobin
-from microos.router._breaker import BreakerMoved
+from microos.router._breaker import CircuitStateChanged
 from tests.router.model import DEADLINE, Model
 
 pytestmark = pytest.mark.sim
@@ -90,7 +90,7 @@ def test_if_all_instances_fail_the_breakers_stop_the_calls() -> None:
 
     model.run(until=40.0)
     assert model.refused > 50 * model.picked.total() > 0
-    assert {type(note) for note in model.notes} == {BreakerMoved}
+    assert {type(note) for note in model.notes} == {CircuitStateChanged}
 
     for server in model.servers:
         server.fails = False

@@ -9,7 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.router._breaker import SLOW_START, BreakerMoved, Circuits, Permit, State
+from microos.router._breaker import (
+    SLOW_START,
+    CircuitPermit,
+    CircuitState,
+    CircuitStateChanged,
+    EndpointCircuits,
+)
 from microos.router._pick import Candidate
 from microos.router._policy import Breaker
 
@@ -26,16 +32,16 @@ class Service:
 
     def __init__(self, count: int = 1, settings: Breaker | None = None) -> None:
         self.now = 100.0
-        self.notes: list[BreakerMoved] = []
+        self.notes: list[CircuitStateChanged] = []
         self.settings = settings or Breaker()
         self.nodes = [Candidate(f"n{number}") for number in range(count)]
-        self.circuits = Circuits("shop.buy", self.settings, WithoutJitter(), self._observe)
+        self.circuits = EndpointCircuits("shop.buy", self.settings, WithoutJitter(), self._observe)
 
     def _observe(self, note: object) -> None:
-        assert isinstance(note, BreakerMoved)
+        assert isinstance(note, CircuitStateChanged)
         self.notes.append(note)
 
-    def begin(self, number: int = 0) -> Permit:
+    def begin(self, number: int = 0) -> CircuitPermit:
         return self.circuits.begin(f"n{number}", self.now)
 
     def fail(self, times: int, number: int = 0, weight: float = 1.0) -> None:
@@ -54,7 +60,7 @@ class Service:
     def state(self, number: int = 0) -> str:
         return self.circuits.states()[f"n{number}"]
 
-    def half_open(self, number: int = 0) -> Permit:
+    def half_open(self, number: int = 0) -> CircuitPermit:
         """Open a circuit, let it cool down, and return its first probe."""
         self.fail(self.settings.consecutive, number)
         self.now += self.settings.cooldown
@@ -70,7 +76,7 @@ def test_five_failures_in_a_row_open_a_circuit() -> None:
 
     assert service.usable() == []
     assert service.circuits.retry_after(service.nodes, service.now) == pytest.approx(1.0)
-    assert service.notes == [BreakerMoved("shop.buy", "n0", "closed", "open", 1.0)]
+    assert service.notes == [CircuitStateChanged("shop.buy", "n0", "closed", "open", 1.0)]
 
 
 def test_a_success_ends_a_row_of_failures() -> None:
@@ -80,17 +86,17 @@ def test_a_success_ends_a_row_of_failures() -> None:
     service.succeed(1)
     service.fail(4)
 
-    assert service.state() == State.CLOSED
+    assert service.state() == CircuitState.CLOSED
 
 
 def test_failures_count_by_their_weight() -> None:
     service = Service()
 
     service.fail(9, weight=0.5)
-    assert service.state() == State.CLOSED
+    assert service.state() == CircuitState.CLOSED
     service.fail(1, weight=0.5)
 
-    assert service.state() == State.OPEN
+    assert service.state() == CircuitState.OPEN
 
 
 def test_failures_of_half_of_twenty_calls_open_a_circuit() -> None:
@@ -100,10 +106,10 @@ def test_failures_of_half_of_twenty_calls_open_a_circuit() -> None:
         service.fail(1)
         service.succeed(1)
     service.succeed(1)
-    assert service.state() == State.CLOSED
+    assert service.state() == CircuitState.CLOSED
     service.fail(1)
 
-    assert service.state() == State.OPEN
+    assert service.state() == CircuitState.OPEN
 
 
 def test_the_failure_ratio_needs_the_minimum_of_calls() -> None:
@@ -113,7 +119,7 @@ def test_the_failure_ratio_needs_the_minimum_of_calls() -> None:
         service.fail(1)
         service.succeed(1)
 
-    assert service.state() == State.CLOSED
+    assert service.state() == CircuitState.CLOSED
 
 
 def test_calls_older_than_the_window_do_not_count() -> None:
@@ -126,7 +132,7 @@ def test_calls_older_than_the_window_do_not_count() -> None:
     service.succeed(1)
     service.fail(1)
 
-    assert service.state() == State.CLOSED
+    assert service.state() == CircuitState.CLOSED
 
 
 def test_calls_in_the_previous_half_of_the_window_count() -> None:
@@ -139,7 +145,7 @@ def test_calls_in_the_previous_half_of_the_window_count() -> None:
     service.succeed(1)
     service.fail(1)
 
-    assert service.state() == State.OPEN
+    assert service.state() == CircuitState.OPEN
 
 
 @pytest.mark.parametrize("probes", [1, 3])
@@ -151,7 +157,7 @@ def test_a_half_open_circuit_lets_exactly_its_probes_through(probes: int) -> Non
         assert service.usable() == ["n0"]
         service.begin()
 
-    assert service.state() == State.HALF_OPEN
+    assert service.state() == CircuitState.HALF_OPEN
     assert service.usable() == []
     assert 0.0 < service.circuits.retry_after(service.nodes, service.now) <= 0.1
 
@@ -173,10 +179,10 @@ def test_three_successes_close_a_circuit_and_begin_a_slow_start() -> None:
     service = Service()
     service.half_open().succeeded(service.now)
     service.succeed(1)
-    assert service.state() == State.HALF_OPEN
+    assert service.state() == CircuitState.HALF_OPEN
     service.succeed(1)
 
-    assert service.state() == State.CLOSED
+    assert service.state() == CircuitState.CLOSED
     assert service.circuits.penalties(service.now) == {"n0": pytest.approx(10.0)}
     service.now += SLOW_START / 2
     assert service.circuits.penalties(service.now) == {"n0": pytest.approx(1 / 0.55)}
@@ -233,10 +239,10 @@ def test_results_of_calls_sent_before_a_state_change_are_ignored() -> None:
     for permit in early[5:]:
         permit.succeeded(service.now)
 
-    assert service.state() == State.HALF_OPEN
+    assert service.state() == CircuitState.HALF_OPEN
     probe.succeeded(service.now)
     service.succeed(1)
-    assert service.state() == State.HALF_OPEN
+    assert service.state() == CircuitState.HALF_OPEN
 
 
 def test_only_the_first_outcome_of_a_permit_counts() -> None:
@@ -247,7 +253,7 @@ def test_only_the_first_outcome_of_a_permit_counts() -> None:
     for _ in range(10):
         permit.failed(service.now)
 
-    assert service.state() == State.CLOSED
+    assert service.state() == CircuitState.CLOSED
 
 
 # Several instances.
@@ -279,7 +285,7 @@ def test_calls_in_panic_mode_do_not_change_open_circuits() -> None:
     service.succeed(5, 0)
     service.fail(5, 1)
 
-    assert service.state(0) == service.state(1) == State.OPEN
+    assert service.state(0) == service.state(1) == CircuitState.OPEN
     assert len(service.notes) == 2
 
 
@@ -358,7 +364,7 @@ def test_the_rules_hold_in_random_schedules(
         4, Breaker(probes=probes, consecutive=consecutive, minimum=4, eject_max=eject)
     )
     service.circuits.random = random.Random(seed)
-    in_flight: list[tuple[int, Permit]] = []
+    in_flight: list[tuple[int, CircuitPermit]] = []
     for number, step, pause in steps:
         usable = service.usable()
         if step == "begin" and f"n{number}" in usable:
@@ -378,9 +384,13 @@ def test_the_rules_hold_in_random_schedules(
         service.circuits.check()
         states = service.circuits.states()
         usable = service.usable()
-        closed = [n.node for n in service.nodes if states.get(n.node, State.CLOSED) == State.CLOSED]
+        closed = [
+            n.node
+            for n in service.nodes
+            if states.get(n.node, CircuitState.CLOSED) == CircuitState.CLOSED
+        ]
         assert set(closed) <= set(usable)
-        opened = [n for n in service.nodes if states.get(n.node) == State.OPEN]
+        opened = [n for n in service.nodes if states.get(n.node) == CircuitState.OPEN]
         excluded = [n for n in opened if n.node not in usable]
         assert not closed or len(excluded) <= eject * len(service.nodes)
         if not usable:

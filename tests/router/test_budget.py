@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.router._budget import RESERVE, Budget
+from microos.router._budget import RESERVE, RetryBudget
 
 
-def spend(budget: Budget, now: float, share: float) -> int:
+def spend(budget: RetryBudget, now: float, share: float) -> int:
     """Take retries until none is left; return their number."""
     taken = 0
     while budget.take(now, share):
@@ -17,32 +17,32 @@ def spend(budget: Budget, now: float, share: float) -> int:
 
 
 def test_a_rarely_called_service_has_the_reserve() -> None:
-    budget = Budget()
-    budget.called(100.0)
+    budget = RetryBudget()
+    budget.record_call(100.0)
 
     assert spend(budget, 100.0, 0.1) == RESERVE
 
 
 def test_each_call_adds_its_share_to_the_budget() -> None:
-    budget = Budget()
+    budget = RetryBudget()
     for _ in range(1000):
-        budget.called(5.0)
+        budget.record_call(5.0)
 
     assert spend(budget, 5.0, 0.1) == RESERVE + 100
 
 
 def test_with_a_share_of_zero_only_the_reserve_is_left() -> None:
-    budget = Budget()
+    budget = RetryBudget()
     for _ in range(1000):
-        budget.called(5.0)
+        budget.record_call(5.0)
 
     assert spend(budget, 5.0, 0.0) == RESERVE
 
 
 def test_calls_and_retries_count_for_ten_seconds() -> None:
-    budget = Budget()
+    budget = RetryBudget()
     for _ in range(1000):
-        budget.called(5.5)
+        budget.record_call(5.5)
     spend(budget, 5.5, 0.1)
 
     assert spend(budget, 14.9, 0.1) == 0
@@ -50,11 +50,11 @@ def test_calls_and_retries_count_for_ten_seconds() -> None:
 
 
 def test_a_long_pause_clears_all_slots() -> None:
-    budget = Budget()
+    budget = RetryBudget()
     for second in range(30):
-        budget.called(float(second))
+        budget.record_call(float(second))
 
-    budget.called(1e9)
+    budget.record_call(1e9)
 
     assert spend(budget, 1e9, 1.0) == RESERVE + 1
 
@@ -66,13 +66,13 @@ def test_a_long_pause_clears_all_slots() -> None:
 def test_retries_never_exceed_the_reserve_plus_the_share_of_calls(
     steps: list[tuple[float, bool]], share: float
 ) -> None:
-    budget, now = Budget(), 0.0
+    budget, now = RetryBudget(), 0.0
     calls: list[float] = []
     taken: list[float] = []
     for pause, is_call in steps:
         now += pause
         if is_call:
-            budget.called(now)
+            budget.record_call(now)
             calls.append(now)
         elif budget.take(now, share):
             taken.append(now)

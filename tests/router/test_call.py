@@ -23,13 +23,13 @@ from microos.errors import (
 )
 from microos.gossip.members import MemberState
 from microos.router import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
-from microos.router._breaker import BreakerMoved
+from microos.router._breaker import CircuitStateChanged
 from microos.router._budget import RESERVE
 from microos.router._call import HandlerDeadline, current_deadline
 from microos.router._middleware import OutgoingCall, middleware
 from microos.router._router import Router
 from microos.router._view import COMPARED_MAX
-from microos.rpc.messages import Answer, Load
+from microos.rpc.messages import LoadReport, ResponseFrame
 from tests.router.fake import (
     LOAD,
     Endpoint,
@@ -147,10 +147,10 @@ async def test_only_calls_that_are_safe_to_repeat_are_retried(
 async def test_a_single_instance_is_retried_after_a_pause(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
 
-    async def fails_at_first(sent: Sent) -> Answer:
+    async def fails_at_first(sent: Sent) -> ResponseFrame:
         if sent.attempt == 1:
             raise refused()
-        return Answer(1, LOAD, 0, sent.body)
+        return ResponseFrame(1, LOAD, 0, sent.body)
 
     kernel.default = fails_at_first
 
@@ -166,10 +166,10 @@ async def test_if_all_instances_were_tried_one_that_answered_is_retried(
         kernel = FakeKernel(range(1, 3), seed=number)
         kernel.scripts[node(1)] = raises(refused)
 
-        async def fails_at_first(sent: Sent) -> Answer:
+        async def fails_at_first(sent: Sent) -> ResponseFrame:
             if sent.attempt < 3:
                 await raises(lost, LOAD)(sent)
-            return Answer(1, LOAD, 0, sent.body)
+            return ResponseFrame(1, LOAD, 0, sent.body)
 
         kernel.scripts[node(2)] = fails_at_first
         call = Endpoint(idempotent=True)
@@ -220,7 +220,7 @@ async def test_calls_refused_by_draining_instances_move_on_without_a_retry_polic
 ) -> None:
     kernel = FakeKernel(range(1, 6))
     for number in range(1, 5):
-        kernel.scripts[node(number)] = raises(draining, Load(0, 1, 1, 1))
+        kernel.scripts[node(number)] = raises(draining, LoadReport(0, 1, 1, 1))
     router = router_on(kernel, policy=Policy(retry=None))
 
     for _ in range(50):
@@ -396,12 +396,12 @@ async def test_each_of_three_nested_calls_has_less_time(autojump_clock: MockCloc
     kernel = FakeKernel(range(1, 4))
     router = router_on(kernel)
 
-    async def hop(sent: Sent) -> Answer:
+    async def hop(sent: Sent) -> ResponseFrame:
         current_deadline.set(HandlerDeadline(sent.deadline))
         await trio.sleep(0.2)
         if len(kernel.sent) < 3:
             await router._call(BUY, ("on",))
-        return Answer(1, LOAD, 0, sent.body)
+        return ResponseFrame(1, LOAD, 0, sent.body)
 
     kernel.default = hop
     await call_until_deadline(router, 0.5)
@@ -421,7 +421,7 @@ async def test_a_call_with_an_uncertain_attempt_ends_uncertain(
 ) -> None:
     kernel = FakeKernel(range(1, 4))
 
-    async def script(sent: Sent) -> Answer:
+    async def script(sent: Sent) -> ResponseFrame:
         raise lost() if sent.attempt == 1 else refused()
 
     kernel.default = script
@@ -438,9 +438,9 @@ async def test_a_call_with_an_uncertain_attempt_ends_uncertain(
 def slow(seconds: float) -> Script:
     """Return a script that answers after this time."""
 
-    async def script(sent: Sent) -> Answer:
+    async def script(sent: Sent) -> ResponseFrame:
         await trio.sleep(seconds)
-        return Answer(1, LOAD, 0, b"%d" % int(sent.node, 16))
+        return ResponseFrame(1, LOAD, 0, b"%d" % int(sent.node, 16))
 
     return script
 
@@ -494,7 +494,7 @@ async def test_the_first_answer_to_a_hedged_call_wins(
                 seen.append(call.instance.node)
             return result
 
-        async def script(sent: Sent, first: float = first, second: float = second) -> Answer:
+        async def script(sent: Sent, first: float = first, second: float = second) -> ResponseFrame:
             return await slow(first if sent.attempt == 1 else second)(sent)
 
         kernel.default = script
@@ -532,7 +532,7 @@ async def test_a_failed_hedge_does_not_end_the_call(
 ) -> None:
     kernel = FakeKernel(range(1, 4))
 
-    async def script(sent: Sent) -> Answer:
+    async def script(sent: Sent) -> ResponseFrame:
         return await (slow(2.5) if sent.attempt == 1 else raises(refused))(sent)
 
     kernel.default = script
@@ -724,7 +724,7 @@ async def test_a_new_service_can_be_called(autojump_clock: MockClock) -> None:
 async def test_an_instance_that_joins_during_the_retries_is_used(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
 
-    async def replaced(sent: Sent) -> Answer:
+    async def replaced(sent: Sent) -> ResponseFrame:
         kernel.leave(1)
         kernel.join(2)
         raise refused()
@@ -741,7 +741,7 @@ async def test_the_last_instance_may_leave_during_the_retries(
 ) -> None:
     kernel = FakeKernel(range(1, 2))
 
-    async def leaves(sent: Sent) -> Answer:
+    async def leaves(sent: Sent) -> ResponseFrame:
         kernel.leave(1)
         raise make()
 
@@ -768,13 +768,13 @@ async def test_an_open_breaker_fails_calls_at_once_with_the_time_to_wait(
     wait = error.facts["retry_after"]
     assert isinstance(wait, float)
     assert 0.4 < wait <= 1.5
-    assert [type(note) for note in kernel.notes] == [BreakerMoved]
+    assert [type(note) for note in kernel.notes] == [CircuitStateChanged]
 
     kernel.default = answers
     await trio.sleep(wait)
     for _ in range(3):
         assert await router._call(BUY, ("hat",)) == "hat"
-    assert [note.after for note in kernel.notes if isinstance(note, BreakerMoved)] == [
+    assert [note.after for note in kernel.notes if isinstance(note, CircuitStateChanged)] == [
         *("open", "half_open", "closed")
     ]
 
@@ -911,7 +911,7 @@ async def test_a_call_cancelled_at_its_deadline_makes_the_instance_suspect(
 ) -> None:
     kernel = FakeKernel(range(1, 3))
 
-    async def never_answers(sent: Sent) -> Answer:
+    async def never_answers(sent: Sent) -> ResponseFrame:
         await trio.sleep_forever()
         raise AssertionError
 

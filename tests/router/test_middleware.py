@@ -11,8 +11,8 @@ from trio.testing import MockClock
 
 from microos.errors import UnavailableError
 from microos.router import OutgoingCall, compose, middleware
-from microos.router._middleware import CallMiddleware, Proceed, of_kind
-from microos.rpc.messages import Answer
+from microos.router._middleware import CallMiddleware, Proceed, filter_middleware
+from microos.rpc.messages import ResponseFrame
 from tests.router.fake import LOAD, Endpoint, FakeKernel, Sent, raises, refused, router_on
 
 SHOP = Endpoint()
@@ -60,9 +60,9 @@ def test_the_decorator_restricts_the_kinds() -> None:
 
     def plain(call: object) -> None: ...
 
-    assert of_kind("call", [marked, plain]) == (plain,)
-    assert of_kind("attempt", [marked, plain]) == (marked, plain)
-    assert of_kind("handler", [plain, marked]) == (plain, marked)
+    assert filter_middleware("call", [marked, plain]) == (plain,)
+    assert filter_middleware("attempt", [marked, plain]) == (marked, plain)
+    assert filter_middleware("handler", [plain, marked]) == (plain, marked)
 
 
 @pytest.mark.parametrize("kinds", [(), ("stream",), ("call", "atempt")])
@@ -76,10 +76,10 @@ async def test_call_middleware_runs_once_and_attempt_middleware_per_attempt(
 ) -> None:
     kernel, log = FakeKernel(range(1, 3)), list[str]()
 
-    async def fails_at_first(sent: Sent) -> Answer:
+    async def fails_at_first(sent: Sent) -> ResponseFrame:
         if sent.attempt == 1:
             raise refused()
-        return Answer(1, LOAD, 0, sent.body)
+        return ResponseFrame(1, LOAD, 0, sent.body)
 
     kernel.default = fails_at_first
     call_level = [middleware("call")(tracing(name, log)) for name in ("outer", "inner")]
@@ -246,7 +246,7 @@ async def test_middleware_may_replace_the_error_at_the_deadline(
 ) -> None:
     kernel = FakeKernel(range(1, 2))
 
-    async def late(sent: Sent) -> Answer:
+    async def late(sent: Sent) -> ResponseFrame:
         await trio.sleep_until(sent.deadline + 0.009)
         raise UnavailableError("late", reason="deadline")
 

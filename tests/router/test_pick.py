@@ -19,10 +19,10 @@ from microos.router._pick import (
     SUBSET,
     SUBSET_ABOVE,
     Candidate,
-    Pace,
-    Pool,
+    EndpointLatency,
+    LoadBalancer,
 )
-from microos.rpc.messages import Load
+from microos.rpc.messages import LoadReport
 
 
 def name(number: int) -> str:
@@ -33,18 +33,18 @@ class Instances:
     """A pool of n instances, with a clock and short methods for events."""
 
     def __init__(self, count: int, *, callers: int = 1, seed: int = 0, caller: str = "me") -> None:
-        self.pool = Pool(caller, random.Random(seed))
+        self.pool = LoadBalancer(caller, random.Random(seed))
         self.pool.callers = callers
         self.pool.sync([(name(n), False) for n in range(count)])
-        self.pace = Pace()
+        self.pace = EndpointLatency()
         self.now = 100.0
 
     def __getitem__(self, number: int) -> Candidate:
         return next(c for c in self.pool.candidates if c.node == name(number))
 
     def answer(self, number: int, *, queue: int = 0, service: float = 0.01, cap: int = 1) -> None:
-        load = Load(queue, int(service * 1e6), cap)
-        self.pool.answered(self[number], self.pace, load, self.now)
+        load = LoadReport(queue, int(service * 1e6), cap)
+        self.pool.record_response(self[number], self.pace, load, self.now)
 
     def send(self, number: int) -> int:
         return self.pool.sent(self[number], self.pace, self.now)
@@ -101,7 +101,7 @@ def test_a_failure_updates_the_queue_but_not_the_slowness() -> None:
     instances = after_answers(3)
     instances[0].suspect_until = instances.now + 1.0
 
-    instances.pool.reported(instances[0], Load(4, 1), instances.now)
+    instances.pool.record_load(instances[0], LoadReport(4, 1), instances.now)
 
     assert instances[0].queue == 2.0
     assert instances[0].slowness == 1.0
@@ -110,13 +110,13 @@ def test_a_failure_updates_the_queue_but_not_the_slowness() -> None:
 
 
 @pytest.mark.parametrize(
-    "load", [Load(-5, -5, -5, 0), Load(0, 0, 0, 0), Load(2**63, 2**63, 2**63, 0)]
+    "load", [LoadReport(-5, -5, -5, 0), LoadReport(0, 0, 0, 0), LoadReport(2**63, 2**63, 2**63, 0)]
 )
-def test_a_report_out_of_range_is_reduced_to_the_range(load: Load) -> None:
+def test_a_report_out_of_range_is_reduced_to_the_range(load: LoadReport) -> None:
     instances = after_answers(3)
 
     for _ in range(50):
-        instances.pool.answered(instances[0], instances.pace, load, instances.now)
+        instances.pool.record_response(instances[0], instances.pace, load, instances.now)
 
     assert instances.pick() in range(3)
     assert instances.pace.service_time > 0.0
@@ -126,7 +126,7 @@ def test_an_answer_without_a_report_ends_the_suspicion() -> None:
     instances = after_answers(3)
     instances.pool.failed(instances[0], instances.now)
 
-    instances.pool.answered(instances[0], instances.pace, None, instances.now)
+    instances.pool.record_response(instances[0], instances.pace, None, instances.now)
 
     assert not instances.pool.is_suspect(instances[0], instances.now)
     assert instances[0].suspicions == 0
@@ -325,7 +325,9 @@ def test_a_late_answer_explained_by_the_queue_raises_no_suspicion() -> None:
 
 def test_a_draining_instance_is_avoided_until_its_next_report() -> None:
     instances = after_answers(3)
-    instances.pool.answered(instances[0], instances.pace, Load(0, 10_000, 1, 1), instances.now)
+    instances.pool.record_response(
+        instances[0], instances.pace, LoadReport(0, 10_000, 1, 1), instances.now
+    )
 
     instances.now += DRAIN_WAIT - 0.1
     assert 0 not in instances.picks()
@@ -383,7 +385,7 @@ def test_sync_removes_only_the_instances_that_are_gone() -> None:
 
     assert instances.pool.sync([(name(1), False), (name(3), False)]) == [name(0), name(2)]
 
-    instances.pool.answered(gone, instances.pace, Load(1, 1000), instances.now)
+    instances.pool.record_response(gone, instances.pace, LoadReport(1, 1000), instances.now)
     instances.pool.ended(gone, number)
     instances.pool.check()
     assert instances[1].reported_at == instances.now
@@ -482,8 +484,8 @@ def test_picks_are_valid_in_random_schedules(
         elif step == "end" and in_flight:
             instances.pool.ended(*in_flight.pop(size % len(in_flight)))
         elif step == "answer":
-            load = Load(size % 20, size * 50, 1 + number % 4, size % 7 == 0)
-            instances.pool.answered(candidate, instances.pace, load, instances.now)
+            load = LoadReport(size % 20, size * 50, 1 + number % 4, size % 7 == 0)
+            instances.pool.record_response(candidate, instances.pace, load, instances.now)
         elif step == "fail":
             instances.pool.failed(candidate, instances.now)
         elif step == "drain":

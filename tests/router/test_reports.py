@@ -20,7 +20,7 @@ from microos._cluster.membership.health import (
     health_of,
     name_hash,
 )
-from microos.router._pick import Pool
+from microos.router._pick import LoadBalancer
 from microos.router._reports import FailureReports
 from tests.gossip.network import Process, Simulation
 from tests.router.fake import Endpoint, FakeKernel, node, raises, refused, router_on
@@ -89,9 +89,9 @@ class Caller:
             members=SimpleNamespace(health=HealthAnnouncer(membership, clock)),
         )
         self.reports = FailureReports(cast(Any, kernel))
-        self.pools: dict[str, Pool] = {}
+        self.pools: dict[str, LoadBalancer] = {}
         for number in range(20):
-            pool = self.pools[f"service-{number}"] = Pool(process.me.node, random)
+            pool = self.pools[f"service-{number}"] = LoadBalancer(process.me.node, random)
             pool.on_failing = partial(self.reports.add, f"service-{number}")
             pool.sync([(f"node-{2 * number:03}", False)])
 

@@ -21,9 +21,9 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router._budget import RESERVE, Budget
+from microos.router._budget import RESERVE, RetryBudget
 from microos.router._policy import Retry
-from microos.router._retry import Tries
+from microos.router._retry import RetryState
 
 PATIENT = Retry(attempts=5, budget=1.0)
 
@@ -37,20 +37,20 @@ class FailingCall:
         retry: Retry | None = PATIENT,
         idempotent: bool = True,
         deadline: float = 10.0,
-        has_others: bool = True,
+        has_untried: bool = True,
     ) -> None:
-        self.tries = Tries(retry, idempotent=idempotent, deadline=deadline)
-        self.budget = Budget()
+        self.tries = RetryState(retry, idempotent=idempotent, deadline=deadline)
+        self.budget = RetryBudget()
         self.random = random.Random(1)
-        self.has_others = has_others
+        self.has_untried = has_untried
         self.now = 0.0
         self.attempts = 0
 
     def fail(self, error: MicroosError) -> float | None:
         self.tries.failed(f"n{self.attempts}", error)
         self.attempts += 1
-        others = self.has_others
-        pause = self.tries.pause(self.now, self.budget, self.random, has_others=others)
+        others = self.has_untried
+        pause = self.tries.next_delay(self.now, self.budget, self.random, has_untried=others)
         self.tries.check()
         return pause
 
@@ -92,7 +92,7 @@ def test_the_first_retry_is_immediate_if_there_is_another_instance() -> None:
 
 
 def test_a_single_instance_is_retried_after_a_pause() -> None:
-    pause = FailingCall(has_others=False).fail(refused())
+    pause = FailingCall(has_untried=False).fail(refused())
 
     assert pause is not None
     assert 0.0 < pause <= 0.025
@@ -160,7 +160,7 @@ def test_there_is_no_retry_after_the_deadline() -> None:
 
 
 def test_a_pause_beyond_the_deadline_ends_the_call_without_cost_to_the_budget() -> None:
-    call = FailingCall(deadline=1e-9, has_others=False)
+    call = FailingCall(deadline=1e-9, has_untried=False)
 
     assert call.fail(refused()) is None
     assert call.budget.used == 0
@@ -197,7 +197,7 @@ def test_the_error_of_a_single_attempt_is_unchanged() -> None:
     call, error = FailingCall(idempotent=False), lost()
     call.fail(error)
 
-    assert call.tries.ending(error) is error
+    assert call.tries.final_error(error) is error
     assert error.facts == {}
 
 
@@ -206,7 +206,7 @@ def test_an_uncertain_attempt_makes_the_final_error_uncertain() -> None:
     call.fail(lost())
     call.fail(refused())
 
-    ending = call.tries.ending(NoMemberError("all gone", reason="none_usable"))
+    ending = call.tries.final_error(NoMemberError("all gone", reason="none_usable"))
 
     assert isinstance(ending, UncertainError)
     assert ending.reason == "connection_lost"
@@ -217,7 +217,7 @@ def test_a_deadline_after_an_uncertain_attempt_is_an_uncertain_deadline() -> Non
     call = FailingCall()
     call.fail(lost())
 
-    ending = call.tries.ending(UnavailableError("late", reason="deadline"))
+    ending = call.tries.final_error(UnavailableError("late", reason="deadline"))
 
     assert isinstance(ending, UncertainError)
     assert ending.reason == "deadline"
@@ -227,7 +227,7 @@ def test_an_answer_after_an_uncertain_attempt_is_unchanged() -> None:
     call, answer = FailingCall(), RemoteError("raised")
     call.fail(lost())
 
-    assert call.tries.ending(answer) is answer
+    assert call.tries.final_error(answer) is answer
 
 
 def test_the_caller_does_not_retry_an_error_that_was_already_retried() -> None:
@@ -236,7 +236,7 @@ def test_the_caller_does_not_retry_an_error_that_was_already_retried() -> None:
     error = refused()
     assert call.fail(error) is None
 
-    assert call.tries.ending(error).facts["retried"] is True
+    assert call.tries.final_error(error).facts["retried"] is True
     outer = FailingCall()
     assert outer.fail(error) is None
 
@@ -256,7 +256,7 @@ def test_the_limits_hold_in_random_sequences_of_errors(
     idempotent: bool,
     others: bool,
 ) -> None:
-    call = FailingCall(retry=Retry(attempts, 1.0), idempotent=idempotent, has_others=others)
+    call = FailingCall(retry=Retry(attempts, 1.0), idempotent=idempotent, has_untried=others)
     maybe_done = False
     for make, duration in steps:
         error = make()
@@ -264,7 +264,7 @@ def test_the_limits_hold_in_random_sequences_of_errors(
         pause = call.fail(error)
         maybe_done |= isinstance(error, UncertainError)
         if pause is None:
-            ending = call.tries.ending(error)
+            ending = call.tries.final_error(error)
             assert not (maybe_done and isinstance(ending, UnavailableError))
             break
         assert not isinstance(error, RemoteError)

@@ -13,9 +13,9 @@ from microos.discovery._discovery import Instance
 from microos.errors import NoMemberError
 from microos.router._explain import rank
 from microos.router._policy import Policy
-from microos.router._selection import ANY, Selection
-from microos.router._split import Split
-from microos.router._view import EndpointView, View
+from microos.router._selection import ANY, InstanceSelector
+from microos.router._split import TrafficSplit
+from microos.router._view import EndpointView, ServiceView
 from tests.router.model import instance
 
 KEYS = [f"user-{number}" for number in range(10_000)]
@@ -24,7 +24,7 @@ KEYS = [f"user-{number}" for number in range(10_000)]
 def endpoint_with(*versions: str, seed: int = 0) -> EndpointView:
     """Return the view of an endpoint with one instance of each version."""
     generator = random.Random(seed)
-    view = View("shop", "me", generator)
+    view = ServiceView("shop", "me", generator)
     view.sync(
         [
             Instance("shop", version, found.node, found.name, "127.0.0.1:1", {}, (), "alive")
@@ -39,7 +39,7 @@ def endpoint_with(*versions: str, seed: int = 0) -> EndpointView:
 
 def keys_of(share: float, version: str = "2") -> set[str]:
     """Return the keys whose calls go to a version with this share."""
-    split = Split("shop", {version: share})
+    split = TrafficSplit("shop", {version: share})
     return {k for k in KEYS if split.choose(k, random.Random(0)).version == version}
 
 
@@ -52,7 +52,7 @@ def test_a_version_gets_its_exact_share_and_keeps_its_keys() -> None:
     assert 0.085 <= len(found[60] - found[50]) / len(KEYS) <= 0.115
     # Nodes and their restarts agree, because only service and key decide.
     assert [number for number in range(8) if KEYS[number] in found[50]] == [0, 2, 6, 7]
-    plain = Split("shop", {"2": 0.5})
+    plain = TrafficSplit("shop", {"2": 0.5})
     generator = random.Random(1)
     assert 4850 <= sum(plain.choose(None, generator).version == "2" for _ in KEYS) <= 5150
 
@@ -60,16 +60,16 @@ def test_a_version_gets_its_exact_share_and_keeps_its_keys() -> None:
 @given(
     st.lists(
         st.builds(
-            Selection,
+            InstanceSelector,
             version=st.sampled_from([None, "1", "2", "9"]),
-            without=st.sampled_from([(), (Selection(version="1"),), (ANY,)]),
+            without=st.sampled_from([(), (InstanceSelector(version="1"),), (ANY,)]),
             fallback=st.sampled_from([None, ANY]),
         ),
         max_size=8,
     )
 )
 def test_a_call_that_selects_instances_leaves_those_of_other_calls_unchanged(
-    selections: list[Selection],
+    selections: list[InstanceSelector],
 ) -> None:
     endpoint = endpoint_with("1", "2", "2", "3")
     before, calls = endpoint.candidates, 0
@@ -94,9 +94,11 @@ def test_a_call_that_selects_instances_leaves_those_of_other_calls_unchanged(
 def test_a_split_call_falls_back_to_any_version_and_a_selected_one_fails() -> None:
     endpoint = endpoint_with("1", "1")
 
-    assert endpoint.choose(0.0, only=Selection(version="2", fallback=ANY), tried={}, drained={})
+    assert endpoint.choose(
+        0.0, only=InstanceSelector(version="2", fallback=ANY), tried={}, drained={}
+    )
     with pytest.raises(NoMemberError) as caught:
-        endpoint.choose(0.0, only=Selection(version="2"), tried={}, drained={})
+        endpoint.choose(0.0, only=InstanceSelector(version="2"), tried={}, drained={})
     assert caught.value.reason == "none_usable"
 
 
@@ -105,7 +107,7 @@ def test_a_split_call_avoids_a_version_whose_checks_fail() -> None:
     old, new = endpoint.view.instances.values()
     endpoint.view.sync([old, msgspec.structs.replace(new, health="critical")], callers=1)
 
-    only = Selection(version="2", fallback=ANY)
+    only = InstanceSelector(version="2", fallback=ANY)
     found = endpoint.choose(0.0, only=only, tried={}, drained={})
 
     assert found is not None
@@ -114,7 +116,7 @@ def test_a_split_call_avoids_a_version_whose_checks_fail() -> None:
 
 def test_a_retry_of_a_split_call_may_leave_its_version() -> None:
     endpoint = endpoint_with("1", "2")
-    only = Selection(version="2", fallback=ANY)
+    only = InstanceSelector(version="2", fallback=ANY)
     first = endpoint.choose(0.0, only=only, tried={}, drained={})
     assert first is not None
 
@@ -127,7 +129,7 @@ def test_a_retry_of_a_split_call_may_leave_its_version() -> None:
 def test_a_retry_does_not_reach_a_version_without_calls_while_another_is_usable() -> None:
     endpoint = endpoint_with("1", "2")
     old, new = endpoint.view.instances.values()
-    only = Split("shop", {"2": 0.0}).choose(None, random.Random(1))
+    only = TrafficSplit("shop", {"2": 0.0}).choose(None, random.Random(1))
 
     def second() -> str:
         found = endpoint.choose(0.0, only=only, tried={old.node: False}, drained={})
@@ -142,9 +144,9 @@ def test_a_retry_does_not_reach_a_version_without_calls_while_another_is_usable(
 @pytest.mark.parametrize(("share", "best"), [(0.1, "1"), (0.9, "2")])
 def test_instances_of_the_version_with_most_calls_rank_first(share: float, best: str) -> None:
     endpoint = endpoint_with("1", "2")
-    endpoint.view.splits = (Split("shop", {"2": share}),)
+    endpoint.view.splits = (TrafficSplit("shop", {"2": share}),)
 
-    first, last = [row.shown for row in rank(endpoint, 0.0)]
+    first, last = [row.ranked for row in rank(endpoint, 0.0)]
 
     assert first.version == best
     assert "its version gets 10 % of the calls" in last.reasons

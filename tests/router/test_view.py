@@ -17,15 +17,15 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.router import Breaker, Policy
-from microos.router._breaker import State
+from microos.router._breaker import CircuitState
 from microos.router._explain import rank
 from microos.router._pick import DRAIN_WAIT
 from microos.router._policy import LeastLoad, Random, RoundRobin
-from microos.router._view import Attempt, EndpointView, View
-from microos.rpc.messages import Load
+from microos.router._view import CallAttempt, EndpointView, ServiceView
+from microos.rpc.messages import LoadReport
 from tests.router.model import instance
 
-IDLE = Load(0, 10_000)
+IDLE = LoadReport(0, 10_000)
 
 
 class Shop:
@@ -34,7 +34,7 @@ class Shop:
     def __init__(self, count: int, *, breaker: Breaker | None = None) -> None:
         generator = random.Random(1)
         self.now = 100.0
-        self.view = View("shop", "me", generator)
+        self.view = ServiceView("shop", "me", generator)
         policy = Policy(breaker=breaker or Breaker())
         self.buy = EndpointView("shop.buy", self.view, policy, generator, lambda note: None)
         self.view.endpoints["shop.buy"] = self.buy
@@ -57,17 +57,17 @@ class Shop:
         assert found is not None
         return int(found.node, 16)
 
-    def attempt(self, number: int, outcome: UnavailableError | RejectedError | Load) -> None:
-        attempt = Attempt(self.buy, self.view.pool.candidates[number], self.now)
-        if isinstance(outcome, Load):
-            attempt.answered(outcome, self.now)
+    def attempt(self, number: int, outcome: UnavailableError | RejectedError | LoadReport) -> None:
+        attempt = CallAttempt(self.buy, self.view.pool.candidates[number], self.now)
+        if isinstance(outcome, LoadReport):
+            attempt.record_response(outcome, self.now)
         else:
             attempt.failed(outcome, self.now)
         attempt.close()
         self.view.check()
 
 
-def refused(load: Load | None = None) -> UnavailableError:
+def refused(load: LoadReport | None = None) -> UnavailableError:
     error = UnavailableError("refused", reason="connection_refused")
     error._load = load
     return error
@@ -106,7 +106,7 @@ def test_an_instance_whose_circuit_closes_gets_its_calls_back_slowly(count: int)
             shop.attempt(number, IDLE)
 
     assert shop.buy.circuits is not None
-    assert set(shop.buy.circuits.states().values()) == {State.CLOSED}
+    assert set(shop.buy.circuits.states().values()) == {CircuitState.CLOSED}
     assert 0 not in {shop.choose() for _ in range(100)}
     shop.now += 10.0
     assert Counter(shop.choose() for _ in range(200))[0] > 15
@@ -115,10 +115,10 @@ def test_an_instance_whose_circuit_closes_gets_its_calls_back_slowly(count: int)
 def test_errors_report_the_queue_too() -> None:
     shop = Shop(3)
     no = RejectedError("no")
-    no._load = Load(8, 1)
+    no._load = LoadReport(8, 1)
 
     shop.attempt(0, no)
-    shop.attempt(1, refused(Load(6, 1)))
+    shop.attempt(1, refused(LoadReport(6, 1)))
 
     assert [candidate.queue for candidate in shop.view.pool.candidates] == [4.0, 3.0, 0.0]
 
@@ -126,9 +126,9 @@ def test_errors_report_the_queue_too() -> None:
 def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     shop = Shop(3, breaker=Breaker(consecutive=1))
     candidate = shop.view.pool.candidates[0]
-    attempt = Attempt(shop.buy, candidate, shop.now)
+    attempt = CallAttempt(shop.buy, candidate, shop.now)
 
-    attempt.answered(IDLE, shop.now)
+    attempt.record_response(IDLE, shop.now)
     attempt.failed(refused(), shop.now)
     attempt.timed_out(shop.now)
     attempt.close()
@@ -211,7 +211,7 @@ def test_critical_instances_are_chosen_only_if_no_other_is_usable(
     pick: LeastLoad | RoundRobin | Random,
 ) -> None:
     shop = Shop(4)
-    shop.buy.adopt(Policy(pick=pick))
+    shop.buy.set_policy(Policy(pick=pick))
 
     def chosen(*tried: int) -> set[int]:
         keyed = {shop.choose(*tried, key=str(n)) for n in range(50)}
@@ -233,7 +233,7 @@ def test_an_instance_with_a_warning_gets_half_as_many_calls(
     pick: LeastLoad | RoundRobin | Random,
 ) -> None:
     shop = Shop(4)
-    shop.buy.adopt(Policy(pick=pick))
+    shop.buy.set_policy(Policy(pick=pick))
     shop.set_health("passing", "warning", "passing", "passing")
 
     counts = Counter(shop.choose() for _ in range(8000))
@@ -251,11 +251,11 @@ def test_the_reasons_of_ranks_name_the_cause() -> None:
     shop.view.sync([near, msgspec.structs.replace(far, health="critical")], callers=1)
     wrong = EndpointView("shop.bye", shop.view, Policy(), random.Random(1), lambda note: None)
 
-    assert [row.shown.reasons for row in rank(shop.buy, shop.now)] == [
+    assert [row.ranked.reasons for row in rank(shop.buy, shop.now)] == [
         (),
         ("this node cannot reach it",),
     ]
-    assert rank(wrong, shop.now)[0].shown.reasons == (
+    assert rank(wrong, shop.now)[0].ranked.reasons == (
         "no instance announces the endpoint; check its name",
     )
 
@@ -304,7 +304,7 @@ def test_calls_of_an_overloaded_region_go_to_another_one() -> None:
 def test_the_reason_says_whether_an_instance_is_in_another_zone_or_region(
     critical: tuple[int, ...],
 ) -> None:
-    shown = [row.shown for row in rank(shop_at("eu/a", critical=critical).buy, 100.0)]
+    shown = [row.ranked for row in rank(shop_at("eu/a", critical=critical).buy, 100.0)]
     reasons = {each.zone: each.reasons for each in shown}
 
     assert shown[0].zone == "eu/a"

@@ -6,8 +6,8 @@ from collections import deque
 from itertools import count
 from typing import NamedTuple
 
-from microos.rpc.core import Connection
-from microos.rpc.effects import Effects, Event
+from microos.rpc.core import RpcConnection
+from microos.rpc.effects import Event, RpcEffects
 
 
 class InFlight(NamedTuple):
@@ -20,12 +20,12 @@ class InFlight(NamedTuple):
     """Bytes received of incomplete bodies."""
 
 
-def in_flight(core: Connection) -> InFlight:
-    arriving = core._partial_answers.size_bytes + core._partial_calls.size_bytes
+def in_flight(core: RpcConnection) -> InFlight:
+    arriving = core._partial_responses.size_bytes + core._partial_calls.size_bytes
     return InFlight(len(core._pending), len(core._running), arriving)
 
 
-def drain(core: Connection, now: float = 100.0) -> Effects:
+def drain(core: RpcConnection, now: float = 100.0) -> RpcEffects:
     """Return the effects of a connection whose link takes everything."""
     while core.is_blocked:
         core.resume(now)
@@ -36,7 +36,7 @@ class Side:
     """One end of the link: its core, and the frames it has sent that have not arrived."""
 
     def __init__(self, first_id: int) -> None:
-        self.core = Connection(count(first_id), same_clock=True)
+        self.core = RpcConnection(count(first_id), same_clock=True)
         self.frames: deque[bytes] = deque()
 
     def take(self) -> list[Event]:

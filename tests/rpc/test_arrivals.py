@@ -6,18 +6,18 @@ from hypothesis import strategies as st
 
 from microos._base import limits
 from microos.errors import RemoteProtocolError
-from microos.rpc.arrivals import Arrivals, ArrivingTotal, Progress
-from microos.rpc.messages import Answer, Chunk
+from microos.rpc.arrivals import BodyReassembler, ReassemblyStatus, ReassemblyTotal
+from microos.rpc.messages import ChunkFrame, ResponseFrame
 
 
-def begun(size: int = 6, body: bytes = b"ab") -> Arrivals[Answer]:
-    arrivals: Arrivals[Answer] = Arrivals(ArrivingTotal())
-    arrivals.begin(Answer(1, None, size, body))
+def begun(size: int = 6, body: bytes = b"ab") -> BodyReassembler[ResponseFrame]:
+    arrivals: BodyReassembler[ResponseFrame] = BodyReassembler(ReassemblyTotal())
+    arrivals.begin(ResponseFrame(1, None, size, body))
     return arrivals
 
 
-def chunk(offset: int, data: bytes, id: int = 1) -> Chunk:
-    return Chunk(id, False, offset, data)
+def chunk(offset: int, data: bytes, id: int = 1) -> ChunkFrame:
+    return ChunkFrame(id, False, offset, data)
 
 
 @given(body=st.binary(min_size=2, max_size=60), cuts=st.sets(st.integers(1, 59)))
@@ -32,15 +32,15 @@ def test_chunks_in_order_complete_the_body(body: bytes, cuts: set[int]) -> None:
         if offset < end
     ]
 
-    assert progress == [Progress.MORE] * (len(progress) - 1) + [Progress.WHOLE]
-    assert arrivals.pop(1) == (Answer(1, None, len(body), body[:first]), body)
+    assert progress == [ReassemblyStatus.MORE] * (len(progress) - 1) + [ReassemblyStatus.COMPLETE]
+    assert arrivals.pop(1) == (ResponseFrame(1, None, len(body), body[:first]), body)
     assert arrivals.size_bytes == 0
 
 
 def test_a_gap_between_chunks_is_detected() -> None:
     arrivals = begun()
 
-    assert arrivals.add(chunk(4, b"ef")) is Progress.MISSING
+    assert arrivals.add(chunk(4, b"ef")) is ReassemblyStatus.MISSING
 
 
 @pytest.mark.parametrize(("offset", "data"), [(0, b"ab"), (1, b"bc"), (2, b"cdefg"), (5, b"xx")])
@@ -60,28 +60,28 @@ def test_a_first_frame_with_the_whole_body_is_refused(size: int) -> None:
 
 
 def test_the_bytes_of_incomplete_bodies_are_bounded() -> None:
-    arrivals: Arrivals[Answer] = Arrivals(ArrivingTotal())
+    arrivals: BodyReassembler[ResponseFrame] = BodyReassembler(ReassemblyTotal())
     data = b"x" * limits.RPC_CHUNK
     chunks = limits.RPC_BODY_MAX // limits.RPC_CHUNK - 1  # The last one is missing.
     found = []
 
     for id in range(1, 10):
-        arrivals.begin(Answer(id, None, limits.RPC_BODY_MAX, b""))
+        arrivals.begin(ResponseFrame(id, None, limits.RPC_BODY_MAX, b""))
         found += [arrivals.add(chunk(n * limits.RPC_CHUNK, data, id)) for n in range(chunks)]
         arrivals.check()
 
     room = limits.RPC_REASSEMBLY_MAX // limits.RPC_CHUNK
-    assert found == [Progress.MORE] * room + found[room:]
-    assert Progress.FULL in found
+    assert found == [ReassemblyStatus.MORE] * room + found[room:]
+    assert ReassemblyStatus.FULL in found
     assert arrivals.size_bytes <= limits.RPC_REASSEMBLY_MAX
 
 
 def test_the_bytes_of_incomplete_bodies_on_all_links_are_bounded() -> None:
-    total, data = ArrivingTotal(), b"x" * limits.RPC_CHUNK
-    links = [Arrivals[Answer](total) for _ in range(10)]
+    total, data = ReassemblyTotal(), b"x" * limits.RPC_CHUNK
+    links = [BodyReassembler[ResponseFrame](total) for _ in range(10)]
     for arrivals in links:
         for id in range(1, 4):
-            arrivals.begin(Answer(id, None, limits.RPC_BODY_MAX, b""))
+            arrivals.begin(ResponseFrame(id, None, limits.RPC_BODY_MAX, b""))
             for offset in range(0, limits.RPC_BODY_MAX - limits.RPC_CHUNK, limits.RPC_CHUNK):
                 arrivals.add(chunk(offset, data, id))
 

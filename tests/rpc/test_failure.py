@@ -21,16 +21,23 @@ from microos.errors import (
     SettingsError,
 )
 from microos.router._error_classes import capture, restore
-from microos.rpc.failure import error_of, failure_of
-from microos.rpc.messages import CAUSES_MAX, FACT_BYTES, Failure, Load, Subclass, decode_frame
+from microos.rpc.failure import error_to_frame, frame_to_error
+from microos.rpc.messages import (
+    CAUSES_MAX,
+    FACT_BYTES,
+    ErrorSubclass,
+    FailureFrame,
+    LoadReport,
+    decode_frame,
+)
 
 
 def sent_and_decoded(error: MicroosError) -> MicroosError:
     capture(error)
-    frame = decode_frame(encode(failure_of(7, error, Load(1, 2))))
-    assert isinstance(frame, Failure)
-    assert (frame.id, frame.load) == (7, Load(1, 2))
-    return restore(error_of(frame))
+    frame = decode_frame(encode(error_to_frame(7, error, LoadReport(1, 2))))
+    assert isinstance(frame, FailureFrame)
+    assert (frame.id, frame.load) == (7, LoadReport(1, 2))
+    return restore(frame_to_error(frame))
 
 
 def test_an_error_arrives_as_its_class_with_reason_message_and_facts() -> None:
@@ -68,7 +75,7 @@ def test_an_error_whose_text_raises_is_sent_by_its_class_name() -> None:
 
     assert type(arrived) is Odd
     assert (arrived.reason, arrived.facts) == ("quota", {"owner": "Secret"})
-    assert failure_of(1, arrived, None).message == "Odd"
+    assert error_to_frame(1, arrived, None).message == "Odd"
 
 
 def test_retry_after_is_kept_as_a_fact() -> None:
@@ -88,39 +95,41 @@ def test_a_users_subclass_arrives_as_itself() -> None:
     assert type(sent_and_decoded(OutOfStock("none left", reason="stock"))) is OutOfStock
 
 
-def naming(*names: str) -> Failure:
-    subclass = Subclass(list(names), {"shelf": b"u\x07", "_load": b"u\x01", "add_note": b"u\x01"})
-    return Failure(1, None, "RejectedError", "stock", "none left", subclass=subclass)
+def naming(*names: str) -> FailureFrame:
+    subclass = ErrorSubclass(
+        list(names), {"shelf": b"u\x07", "_load": b"u\x01", "add_note": b"u\x01"}
+    )
+    return FailureFrame(1, None, "RejectedError", "stock", "none left", subclass=subclass)
 
 
 def test_a_class_that_is_not_imported_arrives_as_its_nearest_base_and_is_forwarded() -> None:
     sent = naming("this:SoldOut", f"{__name__}:OutOfStock")
 
-    arrived = restore(error_of(sent))
+    arrived = restore(frame_to_error(sent))
 
     assert "this" not in sys.modules
     assert type(arrived) is OutOfStock
     assert (str(arrived), vars(arrived)["shelf"], arrived._load) == ("none left", 7, None)
     assert callable(arrived.add_note)
     capture(arrived)
-    assert failure_of(1, arrived, None).subclass == sent.subclass
+    assert error_to_frame(1, arrived, None).subclass == sent.subclass
 
 
 @pytest.mark.parametrize(
     "name", ["elsewhere:OutOfStock", "builtins:SystemExit", "microos.errors:UnavailableError"]
 )
 def test_a_peer_cannot_choose_an_unrelated_class(name: str) -> None:
-    assert type(restore(error_of(naming(name)))) is RejectedError
+    assert type(restore(frame_to_error(naming(name)))) is RejectedError
 
 
 def test_a_class_of_a_script_matches_that_of_its_module(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__="/srv/shop.py"))
     in_script = type("Closed", (RejectedError,), {"__module__": "__main__"})
 
-    assert type(restore(error_of(naming("shop:Closed")))) is in_script
+    assert type(restore(frame_to_error(naming("shop:Closed")))) is in_script
     error = in_script("until Monday")
     capture(error)
-    assert failure_of(1, error, None).subclass.names[:2] == ["__main__:Closed", "shop:Closed"]  # type: ignore[union-attr]
+    assert error_to_frame(1, error, None).subclass.names[:2] == ["__main__:Closed", "shop:Closed"]  # type: ignore[union-attr]
 
 
 def test_a_long_chain_of_large_causes_fits_into_a_frame_and_keeps_its_root() -> None:
@@ -132,14 +141,14 @@ def test_a_long_chain_of_large_causes_fits_into_a_frame_and_keeps_its_root() -> 
 
     *outer, root = errors._causes(sent_and_decoded(error))
 
-    assert len(encode(failure_of(1, error, None))) <= limits.RPC_FRAME_MAX
+    assert len(encode(error_to_frame(1, error, None))) <= limits.RPC_FRAME_MAX
     assert len(outer) == CAUSES_MAX
     assert (type(root), vars(root)["small"]) == (OutOfStock, 1)
     assert "'huge' was lost" in root.__notes__[0]
 
 
 def test_an_unknown_class_arrives_as_microos_error() -> None:
-    arrived = error_of(Failure(1, None, "NewerError", "new", "what we do not know yet"))
+    arrived = frame_to_error(FailureFrame(1, None, "NewerError", "new", "what we do not know yet"))
 
     assert type(arrived) is MicroosError
     assert arrived.reason == "new"
@@ -197,9 +206,9 @@ def test_any_error_fits_into_one_frame(
     error = kind(message, reason=reason)
     error.facts.update(facts)
 
-    packed = encode(failure_of(1, error, None))
+    packed = encode(error_to_frame(1, error, None))
 
     assert len(packed) <= limits.RPC_FRAME_MAX
     frame = decode_frame(packed)
-    assert isinstance(frame, Failure)
-    assert type(error_of(frame)) is kind
+    assert isinstance(frame, FailureFrame)
+    assert type(frame_to_error(frame)) is kind

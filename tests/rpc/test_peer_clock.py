@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from microos.rpc.core import Connection
+from microos.rpc.core import RpcConnection
 from microos.rpc.effects import CallArrived, Event
 from tests.rpc.pair import drain
 
@@ -15,7 +15,7 @@ class Link:
     """A caller and a callee whose clocks are unrelated."""
 
     def __init__(self, latency: float, *, is_new: bool = False) -> None:
-        self.caller, self.callee = Connection(count(1)), Connection(count(1))
+        self.caller, self.callee = RpcConnection(count(1)), RpcConnection(count(1))
         self.caller_now, self.callee_now = 7000.0, 100.0
         self.latency = latency
         if not is_new:

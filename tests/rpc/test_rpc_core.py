@@ -17,25 +17,25 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.rpc.core import Connection
-from microos.rpc.effects import NOTHING, CallArrived, Cancelled, Event, Failed
+from microos.rpc.core import RpcConnection
+from microos.rpc.effects import NOTHING, CallArrived, CallCancelled, CallFailed, Event
 from microos.rpc.messages import (
     DEPTH_SHIFT,
     FOREVER_MS,
     LONG_POLL,
-    Answer,
-    Call,
-    Cancel,
+    CallFrame,
+    CancelFrame,
     CancelReason,
-    Chunk,
-    Failure,
+    ChunkFrame,
+    FailureFrame,
     Frame,
-    Load,
+    LoadReport,
+    ResponseFrame,
     decode_frame,
 )
 from tests.rpc.pair import Pair, drain, in_flight
 
-LOAD = Load(3, 250)
+LOAD = LoadReport(3, 250)
 LONG = bytes(range(256)) * 700  # 175 KiB: three chunks.
 
 
@@ -45,13 +45,13 @@ def incoming(events: list[Event]) -> CallArrived:
     return event
 
 
-def failed(events: list[Event]) -> Failed:
+def failed(events: list[Event]) -> CallFailed:
     [event] = events
-    assert isinstance(event, Failed)
+    assert isinstance(event, CallFailed)
     return event
 
 
-def sent(core: Connection) -> list[Frame]:
+def sent(core: RpcConnection) -> list[Frame]:
     return [decode_frame(frame) for frame in drain(core).frames]
 
 
@@ -68,7 +68,7 @@ def test_a_call_is_answered() -> None:
     pair.b.core.answer(call.id, b"answer", LOAD)
 
     assert call == CallArrived(id, "s.f", b"question", 101.0, 2, {"k": "v"})
-    assert pair.deliver_to_a() == [Answer(id, LOAD, 0, b"answer")]
+    assert pair.deliver_to_a() == [ResponseFrame(id, LOAD, 0, b"answer")]
     assert pair.a.core.take() == NOTHING
 
 
@@ -96,7 +96,7 @@ def test_both_sides_may_use_the_same_ids() -> None:
     pair.a.core.answer(1, b"from b, answered", None)
     pair.b.core.receive(pair.a.core.take().frames[0], 100.0)
 
-    assert pair.b.core.take().events[1:] == [Answer(1, None, 0, b"from b, answered")]
+    assert pair.b.core.take().events[1:] == [ResponseFrame(1, None, 0, b"from b, answered")]
     assert in_flight(pair.a.core).pending == 1
 
 
@@ -108,7 +108,7 @@ def test_answers_may_arrive_in_any_order() -> None:
     for id in reversed(ids):
         pair.b.core.answer(id, b"%d" % id, None)
 
-    assert pair.deliver_to_a() == [Answer(id, None, 0, b"%d" % id) for id in reversed(ids)]
+    assert pair.deliver_to_a() == [ResponseFrame(id, None, 0, b"%d" % id) for id in reversed(ids)]
 
 
 def test_only_the_first_answer_is_sent() -> None:
@@ -120,14 +120,14 @@ def test_only_the_first_answer_is_sent() -> None:
     pair.b.core.answer(id, b"second", None)
     pair.b.core.fail(id, RejectedError("third"), None)
 
-    assert pair.deliver_to_a() == [Answer(id, None, 0, b"first")]
+    assert pair.deliver_to_a() == [ResponseFrame(id, None, 0, b"first")]
 
 
 # Limits.
 
 
 def test_an_invalid_call_raises_and_sends_nothing() -> None:
-    core = Connection(count(1))
+    core = RpcConnection(count(1))
     ok: dict[str, Any] = {"deadline": 101.0, "now": 100.0}
 
     with pytest.raises(UnavailableError, match="nothing was sent") as late:
@@ -197,11 +197,11 @@ def test_a_backlog_leaves_in_windows_and_shares_them_with_other_lanes() -> None:
 
 
 def test_a_peer_that_calls_without_reading_its_responses_is_cut_off() -> None:
-    core = Connection(count(1))
+    core = RpcConnection(count(1))
 
     def flood() -> None:
         for id in range(1, 3 * limits.RPC_CALLS_MAX):
-            core.receive(encode(Call(id, "s.f", 1000, 1, None, 0, b"")), 100.0)
+            core.receive(encode(CallFrame(id, "s.f", 1000, 1, None, 0, b"")), 100.0)
             core.answer(id, LONG, None)
 
     with pytest.raises(RemoteProtocolError, match="has not read"):
@@ -209,13 +209,13 @@ def test_a_peer_that_calls_without_reading_its_responses_is_cut_off() -> None:
 
 
 def test_the_callee_limits_the_number_of_running_calls() -> None:
-    core = Connection(count(1))
+    core = RpcConnection(count(1))
     for id in range(1, limits.RPC_CALLS_MAX + 2):
-        core.receive(encode(Call(id, "s.f", 1000, 1, None, 0, b"")), 100.0)
+        core.receive(encode(CallFrame(id, "s.f", 1000, 1, None, 0, b"")), 100.0)
 
     [frame] = sent(core)
 
-    assert isinstance(frame, Failure)
+    assert isinstance(frame, FailureFrame)
     assert (frame.id, frame.error) == (limits.RPC_CALLS_MAX + 1, "OverloadedError")
     core.check()
 
@@ -224,12 +224,15 @@ def test_the_callee_limits_the_number_of_running_calls() -> None:
 
 
 def test_the_time_left_is_sent_in_milliseconds_rounded_down() -> None:
-    core = Connection(count(1))
+    core = RpcConnection(count(1))
 
     core.call("s.f", b"", deadline=100.2509, now=100.0)
     core.call("s.f", b"", deadline=inf, now=100.0)
 
-    assert [frame.budget_ms for frame in sent(core) if isinstance(frame, Call)] == [250, FOREVER_MS]
+    assert [frame.budget_ms for frame in sent(core) if isinstance(frame, CallFrame)] == [
+        250,
+        FOREVER_MS,
+    ]
 
 
 def test_a_call_without_a_deadline_has_none_at_the_callee() -> None:
@@ -253,7 +256,7 @@ def test_a_call_fails_at_its_deadline_and_is_cancelled_at_the_callee() -> None:
     error = failed(list(effects.events)).error
     assert isinstance(error, UncertainError)
     assert error.reason == "deadline"
-    assert list(map(decode_frame, effects.frames)) == [Cancel(id, CancelReason.DEADLINE)]
+    assert list(map(decode_frame, effects.frames)) == [CancelFrame(id, CancelReason.DEADLINE)]
 
 
 def test_a_call_that_expires_before_it_was_sent_is_not_sent() -> None:
@@ -269,7 +272,7 @@ def test_a_call_that_expires_before_it_was_sent_is_not_sent() -> None:
     assert isinstance(error, UnavailableError)
     assert error.reason == "deadline"
     (frame,) = map(decode_frame, effects.frames)
-    assert isinstance(frame, Call)
+    assert isinstance(frame, CallFrame)
     assert frame.body == b"stays"
 
 
@@ -278,7 +281,7 @@ def test_a_callee_stops_the_handler_at_the_deadline_and_sends_nothing() -> None:
     pair.call(timeout=1.0)
     id = incoming(pair.deliver_to_b()).id
 
-    assert pair.wake(pair.b, 101.02) == [Cancelled(id, CancelReason.DEADLINE)]
+    assert pair.wake(pair.b, 101.02) == [CallCancelled(id, CancelReason.DEADLINE)]
     pair.b.core.answer(id, b"too late", None)
     pair.b.core.fail(id, RejectedError("too late"), None)
 
@@ -286,12 +289,12 @@ def test_a_callee_stops_the_handler_at_the_deadline_and_sends_nothing() -> None:
 
 
 def test_a_call_that_arrives_without_time_left_is_refused() -> None:
-    core = Connection(count(1))
+    core = RpcConnection(count(1))
 
-    core.receive(encode(Call(1, "s.f", 0, 1, None, 0, b"")), 100.0)
+    core.receive(encode(CallFrame(1, "s.f", 0, 1, None, 0, b"")), 100.0)
 
     [frame] = sent(core)
-    assert isinstance(frame, Failure)
+    assert isinstance(frame, FailureFrame)
     assert (frame.error, frame.reason) == ("UnavailableError", "deadline")
     assert core.deadline == inf
 
@@ -304,7 +307,7 @@ def test_an_answer_after_the_deadline_but_before_wake_counts() -> None:
 
     pair.now = 101.005
 
-    assert pair.deliver_to_a() == [Answer(id, None, 0, b"just")]
+    assert pair.deliver_to_a() == [ResponseFrame(id, None, 0, b"just")]
     assert pair.wake(pair.a, 102.0) == []
 
 
@@ -319,7 +322,7 @@ def test_a_cancelled_call_stops_its_handler() -> None:
     pair.a.core.cancel(id, CancelReason.HEDGE)
     pair.a.core.cancel(id)
 
-    assert pair.deliver_to_b() == [Cancelled(id, CancelReason.HEDGE)]
+    assert pair.deliver_to_b() == [CallCancelled(id, CancelReason.HEDGE)]
     assert in_flight(pair.a.core).pending == in_flight(pair.b.core).running == 0
     assert pair.a.core.take() is NOTHING
 
@@ -336,11 +339,11 @@ def test_an_answer_to_a_cancelled_call_is_dropped() -> None:
 
 
 def test_frames_of_an_unknown_call_are_dropped() -> None:
-    core = Connection(count(1))
+    core = RpcConnection(count(1))
 
-    core.receive(encode(Failure(7, LOAD, "RejectedError", "", "")), 100.0)
-    core.receive(encode(Answer(7, None, 0, b"")), 100.0)
-    core.receive(encode(Cancel(7, CancelReason.CALLER)), 100.0)
+    core.receive(encode(FailureFrame(7, LOAD, "RejectedError", "", "")), 100.0)
+    core.receive(encode(ResponseFrame(7, None, 0, b"")), 100.0)
+    core.receive(encode(CancelFrame(7, CancelReason.CALLER)), 100.0)
 
     assert core.take() is NOTHING
 
@@ -361,7 +364,7 @@ def test_bodies_of_all_sizes_arrive_complete(size: int) -> None:
     pair.b.core.answer(id, body[::-1], LOAD)
 
     assert call.body == body
-    assert pair.deliver_to_a() == [Answer(id, LOAD, 0, body[::-1])]
+    assert pair.deliver_to_a() == [ResponseFrame(id, LOAD, 0, body[::-1])]
     assert in_flight(pair.a.core).arriving_bytes == 0
     assert in_flight(pair.b.core).arriving_bytes == 0
 
@@ -372,7 +375,7 @@ def test_a_long_body_is_sent_as_one_frame_and_chunks() -> None:
 
     frames = drain(pair.a.core).frames
 
-    assert [type(decode_frame(frame)) for frame in frames] == [Call, Chunk, Chunk]
+    assert [type(decode_frame(frame)) for frame in frames] == [CallFrame, ChunkFrame, ChunkFrame]
     assert max(map(len, frames)) <= limits.RPC_FRAME_MAX
 
 
@@ -380,11 +383,11 @@ def test_a_call_that_is_too_large_is_refused_and_the_connection_continues() -> N
     pair = Pair()
     size = limits.RPC_BODY_MAX + 1
 
-    pair.b.core.receive(encode(Call(1, "s.f", 1000, 1, None, size, b"x")), 100.0)
-    pair.b.core.receive(encode(Chunk(1, True, 1, b"x")), 100.0)
+    pair.b.core.receive(encode(CallFrame(1, "s.f", 1000, 1, None, size, b"x")), 100.0)
+    pair.b.core.receive(encode(ChunkFrame(1, True, 1, b"x")), 100.0)
 
     [frame] = sent(pair.b.core)
-    assert isinstance(frame, Failure)
+    assert isinstance(frame, FailureFrame)
     assert (frame.error, frame.reason) == ("LimitError", "size")
     pair.call()
     assert incoming(pair.deliver_to_b()).id == 1
@@ -408,8 +411,8 @@ def test_an_answer_that_announces_too_many_bytes_fails_its_call() -> None:
     id = pair.call()
     pair.a.take()
 
-    pair.a.core.receive(encode(Answer(id, LOAD, limits.RPC_BODY_MAX + 1, b"x")), 100.0)
-    pair.a.core.receive(encode(Chunk(id, False, 1, b"x")), 100.0)
+    pair.a.core.receive(encode(ResponseFrame(id, LOAD, limits.RPC_BODY_MAX + 1, b"x")), 100.0)
+    pair.a.core.receive(encode(ChunkFrame(id, False, 1, b"x")), 100.0)
 
     assert type(failed(pair.a.take()).error) is RemoteError
     assert in_flight(pair.a.core).pending == 0
@@ -449,7 +452,7 @@ def test_a_call_whose_body_is_complete_after_the_deadline_is_refused() -> None:
         pair.b.core.receive(frame, 100.0 if frame is effects.frames[0] else 101.005)
 
     [failure] = sent(pair.b.core)
-    assert isinstance(failure, Failure)
+    assert isinstance(failure, FailureFrame)
     assert (failure.id, failure.error, failure.reason) == (id, "UnavailableError", "deadline")
     pair.b.core.check()
 
@@ -486,17 +489,17 @@ def test_a_call_whose_answer_lost_a_chunk_is_uncertain() -> None:
 
 
 def test_incomplete_calls_beyond_the_memory_limit_are_refused() -> None:
-    core, piece = Connection(count(1)), b"x" * limits.RPC_CHUNK
+    core, piece = RpcConnection(count(1)), b"x" * limits.RPC_CHUNK
     size = 256 * len(piece) + 1
 
     for id in range(1, 6):
-        core.receive(encode(Call(id, "s.f", 1000, 1, None, size, piece)), 100.0)
+        core.receive(encode(CallFrame(id, "s.f", 1000, 1, None, size, piece)), 100.0)
         for offset in range(len(piece), size - 1, len(piece)):
-            core.receive(encode(Chunk(id, True, offset, piece)), 100.0)
+            core.receive(encode(ChunkFrame(id, True, offset, piece)), 100.0)
     core.check()
 
     [failure] = sent(core)
-    assert isinstance(failure, Failure)
+    assert isinstance(failure, FailureFrame)
     assert (failure.id, failure.error) == (5, "OverloadedError")
 
 
@@ -511,7 +514,7 @@ def test_a_call_that_could_not_be_sent_fails_with_the_error_of_the_driver() -> N
 
     pair.a.core.unsent(frame, error)
 
-    assert pair.a.take() == [Failed(id, error)]
+    assert pair.a.take() == [CallFailed(id, error)]
     assert in_flight(pair.a.core).pending == 0
 
 
@@ -525,10 +528,10 @@ def test_a_call_of_which_a_chunk_could_not_be_sent_is_cancelled() -> None:
         pair.a.core.unsent(chunk, OverloadedError("the link is full"))
 
     [failure] = pair.a.take()
-    assert isinstance(failure, Failed)
+    assert isinstance(failure, CallFailed)
     assert isinstance(failure.error, OverloadedError)
     pair.b.core.receive(pair.a.frames[-1], 100.0)
-    assert decode_frame(pair.a.frames[-1]) == Cancel(id, CancelReason.CALLER)
+    assert decode_frame(pair.a.frames[-1]) == CancelFrame(id, CancelReason.CALLER)
     assert pair.b.core.take() is NOTHING
     assert in_flight(pair.b.core).running == 0
 
@@ -568,12 +571,12 @@ def test_a_lost_link_ends_the_calls_of_both_directions() -> None:
 
     effects = pair.a.core.take()
     first, second, third = effects.events
-    assert isinstance(first, Failed)
-    assert isinstance(second, Failed)
+    assert isinstance(first, CallFailed)
+    assert isinstance(second, CallFailed)
     assert (first.id, type(first.error)) == (ours, UncertainError)
     assert (second.id, type(second.error)) == (unsent, UnavailableError)
     assert first.error.reason == second.error.reason == "connection_lost"
-    assert third == Cancelled(theirs, CancelReason.CONNECTION_LOST)
+    assert third == CallCancelled(theirs, CancelReason.CONNECTION_LOST)
     assert effects.frames == []
     assert pair.a.core.deadline == inf
     pair.a.core.check()
@@ -585,19 +588,19 @@ def test_a_lost_link_ends_the_calls_of_both_directions() -> None:
 @pytest.mark.parametrize(
     "frames",
     [
-        [Call(1, "s.f", 9000, 1, None, 0, b""), Call(1, "s.f", 9000, 1, None, 0, b"")],
-        [Call(1, "s.f", 9000, 1, None, 9, b"x"), Call(1, "s.f", 9000, 1, None, 0, b"")],
-        [Call(1, "s.f", 9000, 1, None, 3, b"xyz")],
-        [Call(1, "s.f", 9000, 1, None, 9, b"x"), Chunk(1, True, 0, b"x")],
-        [Call(1, "s.f", 9000, 1, None, 3, b"x"), Chunk(1, True, 1, b"xyz")],
-        [Answer(1, None, 9, b"x"), Answer(1, None, 0, b"y")],
-        [Answer(1, None, 9, b"x"), Failure(1, None, "RejectedError", "", "")],
-        [Answer(1, None, 1, b"xyz")],
-        [Answer(1, None, 9, b"x"), Chunk(1, False, 0, b"x")],
+        [CallFrame(1, "s.f", 9000, 1, None, 0, b""), CallFrame(1, "s.f", 9000, 1, None, 0, b"")],
+        [CallFrame(1, "s.f", 9000, 1, None, 9, b"x"), CallFrame(1, "s.f", 9000, 1, None, 0, b"")],
+        [CallFrame(1, "s.f", 9000, 1, None, 3, b"xyz")],
+        [CallFrame(1, "s.f", 9000, 1, None, 9, b"x"), ChunkFrame(1, True, 0, b"x")],
+        [CallFrame(1, "s.f", 9000, 1, None, 3, b"x"), ChunkFrame(1, True, 1, b"xyz")],
+        [ResponseFrame(1, None, 9, b"x"), ResponseFrame(1, None, 0, b"y")],
+        [ResponseFrame(1, None, 9, b"x"), FailureFrame(1, None, "RejectedError", "", "")],
+        [ResponseFrame(1, None, 1, b"xyz")],
+        [ResponseFrame(1, None, 9, b"x"), ChunkFrame(1, False, 0, b"x")],
     ],
 )
 def test_impossible_sequences_of_frames_break_the_protocol(frames: list[Frame]) -> None:
-    core = Connection(count(1))
+    core = RpcConnection(count(1))
     core.call("s.f", b"", deadline=109.0, now=100.0)
     *before, last = map(encode, frames)
     for frame in before:
@@ -612,8 +615,8 @@ def test_impossible_sequences_of_frames_break_the_protocol(frames: list[Frame]) 
 
 
 def test_an_id_may_be_reused_after_its_call() -> None:
-    core = Connection(count(1))
-    call = encode(Call(1, "s.f", 9000, 1, None, 0, b""))
+    core = RpcConnection(count(1))
+    call = encode(CallFrame(1, "s.f", 9000, 1, None, 0, b""))
     core.receive(call, 100.0)
     core.answer(1, b"", None)
 
@@ -627,10 +630,10 @@ def test_errors_name_the_endpoint_and_a_remedy() -> None:
     for _ in range(limits.RPC_CALLS_MAX):
         pair.call()
     pair.deliver_to_b()
-    pair.b.core.receive(encode(Call(1 << 40, "s.f", 9000, 1, None, 0, b"")), 100.0)
+    pair.b.core.receive(encode(CallFrame(1 << 40, "s.f", 9000, 1, None, 0, b"")), 100.0)
 
     frames = map(decode_frame, pair.b.core.take().frames)
-    (failure,) = [frame for frame in frames if isinstance(frame, Failure)]
+    (failure,) = [frame for frame in frames if isinstance(frame, FailureFrame)]
     assert "s.f" in failure.message
     assert "make fewer calls" in failure.message
 
@@ -666,7 +669,7 @@ def test_a_callee_that_has_lost_a_token_gets_it_with_the_next_call() -> None:
 
     call()
     # The callee alone has noticed that a link was lost.
-    pair.b.core = Connection(count(1), same_clock=True)
+    pair.b.core = RpcConnection(count(1), same_clock=True)
 
     assert call() == []
     error = failed(pair.deliver_to_a()).error

@@ -14,18 +14,18 @@ from hypothesis import strategies as st
 from microos._base import limits
 from microos._base.codec import encode
 from microos.errors import RejectedError, RemoteProtocolError
-from microos.rpc.core import Connection
+from microos.rpc.core import RpcConnection
 from microos.rpc.effects import CallArrived
 from microos.rpc.messages import (
     FOREVER_MS,
-    Answer,
-    Call,
-    Cancel,
+    CallFrame,
+    CancelFrame,
     CancelReason,
-    Chunk,
-    Failure,
+    ChunkFrame,
+    FailureFrame,
     Frame,
-    Load,
+    LoadReport,
+    ResponseFrame,
 )
 from tests.rpc.pair import in_flight
 from tests.sim.nonsense import Nonsense
@@ -33,15 +33,17 @@ from tests.sim.nonsense import Nonsense
 ids = st.integers(1, 6)
 small = st.binary(max_size=9)
 sizes = st.sampled_from([0, 0, 1, 9, 20, limits.RPC_BODY_MAX, limits.RPC_BODY_MAX + 1, 2**63 - 1])
-loads = st.none() | st.just(Load(2**63 - 1, 0, 0, 255))
+loads = st.none() | st.just(LoadReport(2**63 - 1, 0, 0, 255))
 budgets = st.sampled_from([0, 1, 20, 5000, FOREVER_MS])
 offsets = st.integers(0, 20) | st.sampled_from([limits.RPC_CHUNK, 2**63 - 1])
 frames = st.one_of(
-    st.builds(Call, ids, st.text(max_size=9), budgets, st.integers(0, 9), st.none(), sizes, small),
-    st.builds(Answer, ids, loads, sizes, small),
-    st.builds(Failure, ids, loads, st.text(max_size=9), st.text(max_size=9), st.text()),
-    st.builds(Chunk, ids, st.booleans(), offsets, st.binary(min_size=1, max_size=9)),
-    st.builds(Cancel, ids, st.sampled_from(CancelReason)),
+    st.builds(
+        CallFrame, ids, st.text(max_size=9), budgets, st.integers(0, 9), st.none(), sizes, small
+    ),
+    st.builds(ResponseFrame, ids, loads, sizes, small),
+    st.builds(FailureFrame, ids, loads, st.text(max_size=9), st.text(max_size=9), st.text()),
+    st.builds(ChunkFrame, ids, st.booleans(), offsets, st.binary(min_size=1, max_size=9)),
+    st.builds(CancelFrame, ids, st.sampled_from(CancelReason)),
 )
 
 
@@ -49,7 +51,7 @@ class Victim:
     """A connection that also makes calls, and whose handlers sometimes answer or fail."""
 
     def __init__(self) -> None:
-        self.core = Connection(count(1))
+        self.core = RpcConnection(count(1))
         self.now = 100.0
 
     def receive(self, body: bytes) -> None:
@@ -134,9 +136,9 @@ def test_the_memory_for_incomplete_calls_is_bounded() -> None:
 
     for id in range(1, 2 * limits.RPC_CALLS_MAX):
         victim.core.receive(
-            encode(Call(id, "f", 9999, 1, None, limits.RPC_BODY_MAX, b"")), victim.now
+            encode(CallFrame(id, "f", 9999, 1, None, limits.RPC_BODY_MAX, b"")), victim.now
         )
-        victim.core.receive(encode(Chunk(id, True, 0, data)), victim.now)
+        victim.core.receive(encode(ChunkFrame(id, True, 0, data)), victim.now)
 
     victim.core.check()
     statistics = in_flight(victim.core)
@@ -146,7 +148,7 @@ def test_the_memory_for_incomplete_calls_is_bounded() -> None:
 
 def test_a_call_whose_arguments_never_arrive_is_dropped() -> None:
     victim = Victim()
-    call = Call(1, "f", FOREVER_MS, 1, None, limits.RPC_BODY_MAX, b"x")
+    call = CallFrame(1, "f", FOREVER_MS, 1, None, limits.RPC_BODY_MAX, b"x")
     victim.core.receive(encode(call), victim.now)
 
     victim.core.wake(victim.now + limits.RPC_REASSEMBLY_TIMEOUT)
@@ -156,12 +158,12 @@ def test_a_call_whose_arguments_never_arrive_is_dropped() -> None:
 
 
 def test_slow_arguments_arrive_as_long_as_the_caller_waits() -> None:
-    core = Connection(count(1))
+    core = RpcConnection(count(1))
     seconds, budget_ms = 10 * int(limits.RPC_REASSEMBLY_TIMEOUT), 10_000_000
-    core.receive(encode(Call(1, "f", budget_ms, 1, None, seconds + 1, b"x")), 0.0)
+    core.receive(encode(CallFrame(1, "f", budget_ms, 1, None, seconds + 1, b"x")), 0.0)
     for now in range(1, seconds + 1):
         core.wake(now)
-        core.receive(encode(Chunk(1, True, now, b"x")), now)
+        core.receive(encode(ChunkFrame(1, True, now, b"x")), now)
         core.check()
 
     (arrived,) = core.take().events

@@ -16,28 +16,30 @@ from microos.rpc.messages import (
     FACTS_BYTES,
     FOREVER_MS,
     MESSAGE_BYTES,
-    METADATA_KEY_TEXT,
-    Answer,
-    Call,
-    Cancel,
+    METADATA_KEY_CHARS,
+    CallFrame,
+    CancelFrame,
     CancelReason,
-    Chunk,
+    ChunkFrame,
     ClockRequest,
     ClockResponse,
-    Failure,
-    Load,
+    FailureFrame,
+    LoadReport,
+    ResponseFrame,
     decode_frame,
 )
 
 FRAMES = [
-    Call(2**63 - 1, "payments.charge", FOREVER_MS, 1, {"zone": "eu"}, 70_000, b"body"),
-    Call(1, "s.f", 0, 2, None, 0, b""),
-    Answer(1, Load(3, 250, 1, 0), 0, b"result"),
-    Answer(1, None, 70_000, b""),
-    Failure(1, None, "LimitError", "size", "too big", 0.5, {"a": 1, "b": None, "c": True}),
-    Failure(1, Load(0, 0), "RemoteError", "handler", "oops", -1.0, None, {"id": b"\xff"}),
-    Chunk(1, True, 65_536, b"more"),
-    Cancel(1, CancelReason.HEDGE),
+    CallFrame(2**63 - 1, "payments.charge", FOREVER_MS, 1, {"zone": "eu"}, 70_000, b"body"),
+    CallFrame(1, "s.f", 0, 2, None, 0, b""),
+    ResponseFrame(1, LoadReport(3, 250, 1, 0), 0, b"result"),
+    ResponseFrame(1, None, 70_000, b""),
+    FailureFrame(1, None, "LimitError", "size", "too big", 0.5, {"a": 1, "b": None, "c": True}),
+    FailureFrame(
+        1, LoadReport(0, 0), "RemoteError", "handler", "oops", -1.0, None, {"id": b"\xff"}
+    ),
+    ChunkFrame(1, True, 65_536, b"more"),
+    CancelFrame(1, CancelReason.HEDGE),
     ClockRequest(5),
     ClockResponse(5, 2**40),
 ]
@@ -59,7 +61,7 @@ def test_another_msgpack_library_reads_and_writes_the_same_frames(frame: msgspec
 @given(
     frame=st.one_of(
         st.builds(
-            Call,
+            CallFrame,
             id=st.integers(1, 2**63 - 1),
             endpoint=st.text(max_size=limits.ENDPOINT_LENGTH),
             budget_ms=st.integers(0, FOREVER_MS),
@@ -69,7 +71,7 @@ def test_another_msgpack_library_reads_and_writes_the_same_frames(frame: msgspec
             body=st.binary(),
         ),
         st.builds(
-            Failure,
+            FailureFrame,
             id=st.integers(1, 2**63 - 1),
             load=st.none(),
             error=st.text(max_size=9),
@@ -84,7 +86,7 @@ def test_another_msgpack_library_reads_and_writes_the_same_frames(frame: msgspec
         ),
     )
 )
-def test_another_msgpack_library_preserves_random_frames(frame: Call | Failure) -> None:
+def test_another_msgpack_library_preserves_random_frames(frame: CallFrame | FailureFrame) -> None:
     assert decode_frame(msgpack.packb(msgpack.unpackb(encode(frame)))) == frame
 
 
@@ -96,7 +98,7 @@ def test_another_msgpack_library_preserves_random_frames(frame: Call | Failure) 
         [1, 1, "f" * (limits.ENDPOINT_LENGTH + 1), 1, 1, None, 0, b""],
         [1, 1, "f", -1, 1, None, 0, b""],
         [1, 1, "f", FOREVER_MS + 1, 1, None, 0, b""],
-        [1, 1, "f", 1, 1, {"k" * (METADATA_KEY_TEXT + 1): ""}, 0, b""],
+        [1, 1, "f", 1, 1, {"k" * (METADATA_KEY_CHARS + 1): ""}, 0, b""],
         [1, 1, "f", 1, 1, {str(n): "" for n in range(65)}, 0, b""],
         [1, 1, "f", 1, 1, None, -1, b""],
         [1, 1, "f", 1, 1, None, 0, b"x" * (limits.RPC_CHUNK + 1)],
@@ -119,28 +121,30 @@ def test_values_out_of_range_break_the_protocol(wrong: list[Any]) -> None:
 
 
 def test_fields_and_reasons_of_later_versions_are_ignored() -> None:
-    assert decode_frame(encode([2, 1, [3, 250, 1, 0, "new"], 0, b"", None, "new"])) == Answer(
-        1, Load(3, 250), 0, b""
-    )
-    assert decode_frame(encode([5, 1, 99])) == Cancel(1, CancelReason.UNKNOWN)
-    assert decode_frame(encode([3, 1, None, "E", "r", "m"])) == Failure(1, None, "E", "r", "m")
+    assert decode_frame(
+        encode([2, 1, [3, 250, 1, 0, "new"], 0, b"", None, "new"])
+    ) == ResponseFrame(1, LoadReport(3, 250), 0, b"")
+    assert decode_frame(encode([5, 1, 99])) == CancelFrame(1, CancelReason.UNKNOWN)
+    assert decode_frame(encode([3, 1, None, "E", "r", "m"])) == FailureFrame(1, None, "E", "r", "m")
 
 
 def test_the_largest_frames_are_within_the_frame_limit() -> None:
     widest = "\U0001f600"
     pairs = {f"{n:02}": "x" * (limits.RPC_METADATA_MAX // 64 - 2) for n in range(64)}
-    call = Call(2**62, widest * limits.ENDPOINT_LENGTH, 1, 1, pairs, 2**62, b"x" * limits.RPC_CHUNK)
-    chunk = Chunk(2**62, True, 2**62, b"x" * limits.RPC_CHUNK)
+    call = CallFrame(
+        2**62, widest * limits.ENDPOINT_LENGTH, 1, 1, pairs, 2**62, b"x" * limits.RPC_CHUNK
+    )
+    chunk = ChunkFrame(2**62, True, 2**62, b"x" * limits.RPC_CHUNK)
     facts = {str(n): "x" * FACT_BYTES for n in range(FACTS_BYTES // FACT_BYTES)}
-    failure = Failure(2**62, None, "E" * 64, "r" * 64, "m" * MESSAGE_BYTES, 1.5, dict(facts))
+    failure = FailureFrame(2**62, None, "E" * 64, "r" * 64, "m" * MESSAGE_BYTES, 1.5, dict(facts))
 
     for frame in (call, chunk, failure):
         assert len(encode(frame)) <= limits.RPC_FRAME_MAX
 
 
 def test_a_frame_has_at_most_20_bytes_of_overhead_besides_its_send_time() -> None:
-    call = Call(100_000, "", 5000, 1, None, 0, b"x" * 100, sent_ms=10**9)
-    answer = Answer(100_000, Load(3, 250, 1, 0), 0, b"x" * 100)
+    call = CallFrame(100_000, "", 5000, 1, None, 0, b"x" * 100, sent_ms=10**9)
+    answer = ResponseFrame(100_000, LoadReport(3, 250, 1, 0), 0, b"x" * 100)
 
     assert len(encode(call)) <= 100 + 20 + len(encode(call.sent_ms))
     assert len(encode(answer)) <= 100 + 20

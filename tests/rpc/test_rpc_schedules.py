@@ -12,8 +12,8 @@ import pytest
 
 from microos._base import limits
 from microos.errors import RemoteError, UnavailableError, UncertainError
-from microos.rpc.effects import CallArrived, Cancelled, Event, Failed
-from microos.rpc.messages import DEPTH_SHIFT, Answer, Load
+from microos.rpc.effects import CallArrived, CallCancelled, CallFailed, Event
+from microos.rpc.messages import DEPTH_SHIFT, LoadReport, ResponseFrame
 from tests.rpc.pair import Side, in_flight
 
 pytestmark = pytest.mark.prop
@@ -126,7 +126,7 @@ class Walk:
         if end.handlers:
             id = self.random.choice(list(end.handlers))
             body = padded(b"re:" + end.handlers.pop(id), self.random.choice(SIZES))
-            end.side.core.answer(id, body, Load(len(end.handlers), 1))
+            end.side.core.answer(id, body, LoadReport(len(end.handlers), 1))
 
     def fail(self, end: End, other: End) -> None:
         self.take(end, other)
@@ -164,10 +164,10 @@ class Walk:
     def check_event(self, end: End, other: End, event: Event) -> None:
         kind = type(event).__name__
         match event:
-            case Answer(id=id, body=body):
+            case ResponseFrame(id=id, body=body):
                 assert body.partition(b"/")[0] == b"re:" + end.open.pop(id)
                 kind += " long" * (len(body) > limits.RPC_CHUNK)
-            case Failed(id=id, error=error):
+            case CallFailed(id=id, error=error):
                 tag = end.open.pop(id)
                 kind = f"{type(error).__name__} {error.reason}"
                 if isinstance(error, UnavailableError):
@@ -182,7 +182,7 @@ class Walk:
                 assert token == token_of(tag)
                 end.started.add(tag)
                 end.handlers[id] = tag
-            case Cancelled(id=id, reason=reason):
+            case CallCancelled(id=id, reason=reason):
                 del end.handlers[id]
                 kind += f" {reason.name}"
         self.seen[kind] += 1

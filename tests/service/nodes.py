@@ -10,13 +10,13 @@ from typing import Any, Protocol, TypeVar, TypeVarTuple
 from microos._base.clock import SystemClock
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
-from microos._portal.proxy import OwnLoop
+from microos._portal.proxy import SameLoopAdapter
 from microos._security.access import Authorizer
-from microos.rpc.messages import Reply
-from microos.service._current import closed, opened
+from microos.rpc.messages import HandlerResponse
+from microos.service._current import register_node, unregister_node
 from microos.service._remote import contract_of
 from microos.service._service import Service
-from microos.service._serving import Middleware, Runner, serve_endpoints
+from microos.service._serving import HandlerRunner, Middleware, serve_endpoints
 from microos.settings import RpcSettings
 
 A = TypeVarTuple("A")
@@ -57,8 +57,8 @@ class Node:
         self.entropy = iter(range(1, 1000))
         self.served = serve_endpoints(
             services,
-            program=Runner(OwnLoop(), self),
-            threads=Runner(OwnLoop(), self),
+            application=HandlerRunner(SameLoopAdapter(), self),
+            threads=HandlerRunner(SameLoopAdapter(), self),
             observe=self._observe,
             entropy=lambda count: next(self.entropy).to_bytes(count, "big"),
             middleware=middleware,
@@ -73,7 +73,7 @@ class Node:
 
     async def send(self, sent: Sent) -> bytes:
         answer = await self.served[sent.endpoint](sent)
-        return answer.body if isinstance(answer, Reply) else answer
+        return answer.body if isinstance(answer, HandlerResponse) else answer
 
     async def call(
         self,
@@ -93,9 +93,9 @@ class Node:
 def open_now(*nodes: object) -> Iterator[None]:
     """Register `nodes` as open within the block."""
     for node in nodes:
-        opened(node)
+        register_node(node)
     try:
         yield
     finally:
         for node in nodes:
-            closed(node)
+            unregister_node(node)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from microos.service._protection import LEAST, START, LoadLimiter
+from microos.service._protection import INITIAL_LIMIT, LIMIT_MIN, ConcurrencyLimiter
 
 
 async def test_a_few_calls_with_too_little_time_do_not_reduce_the_limit() -> None:
     clock: Any = SimpleNamespace(time=0.0, now=lambda: clock.time)
-    limiter = LoadLimiter("api", clock)
+    limiter = ConcurrencyLimiter("api", clock)
 
     async def work(_: Any) -> bytes:
         clock.time += 0.01
@@ -24,7 +24,7 @@ async def test_a_few_calls_with_too_little_time_do_not_reduce_the_limit() -> Non
 
     for number in range(400):
         await call(0.015 if number % 4 == 0 else 1.0)
-    assert limiter.limit == START
+    assert limiter.limit == INITIAL_LIMIT
     for _ in range(400):
         await call(0.015)
-    assert limiter.limit == LEAST
+    assert limiter.limit == LIMIT_MIN

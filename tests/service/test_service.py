@@ -11,7 +11,7 @@ import pytest
 from microos import Event
 from microos.discovery._record import decode_record
 from microos.service._remote import contract_of
-from microos.service._service import Service, records
+from microos.service._service import Service, service_records
 from microos.sync._lock import Lease
 from tests.service.contract import Order, Receipt
 
@@ -96,7 +96,7 @@ def test_labels_are_copied_and_immutable() -> None:
 def test_internal_endpoints_are_not_announced() -> None:
     service = declared()
 
-    (record,) = records([service])
+    (record,) = service_records([service])
 
     assert (record.name, record.version, record.labels) == ("orders", "1.4.0", {"tier": "core"})
     assert record.endpoints == ("place",)

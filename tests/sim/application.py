@@ -20,14 +20,14 @@ import trio
 from microos._base.clock import Clock
 from microos._portal.activity import current_activity
 from microos._portal.portal import Portal
-from microos._portal.proxy import Adapter, OwnLoop
+from microos._portal.proxy import Adapter, SameLoopAdapter
 from microos._portal.threads import ThreadBridge
 from microos.testing._sim.process import SimulatedProcess
 
 FrontEnd = Literal["trio", "threads", "asyncio"]
 
 
-class SimulatedApplication(OwnLoop):
+class SimulatedApplication(SameLoopAdapter):
     """Runs the code that holds a lease as the given front end would."""
 
     def __init__(self, clock: Clock, front_end: FrontEnd = "trio") -> None:

@@ -17,7 +17,7 @@ from microos._cluster.calls.outgoing import CallerStreams, Outcome, OutcomeWaite
 from microos._cluster.calls.peer import CallPeer, DeferredResponder
 from microos._cluster.calls.streams import ItemReceiver, PullRequest
 from microos.errors import MicroosError, RejectedError
-from microos.rpc.messages import INTERNAL, Answer
+from microos.rpc.messages import INTERNAL, ResponseFrame
 
 
 @dataclass(eq=False, repr=False)
@@ -38,7 +38,7 @@ class CallStreams:
         endpoint: str,
         streams: CallerStreams,
         post: Callable[..., Callable[[], None]],
-    ) -> Answer:
+    ) -> ResponseFrame:
         """Make one attempt while its items travel.
 
         Args:

@@ -46,12 +46,12 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.rpc.arrivals import ArrivingTotal
-from microos.rpc.core import Connection
-from microos.rpc.effects import NOTHING, CallArrived, CallSent, Cancelled, Event, Failed
+from microos.rpc.arrivals import ReassemblyTotal
+from microos.rpc.core import RpcConnection
+from microos.rpc.effects import NOTHING, CallArrived, CallCancelled, CallFailed, CallSent, Event
 from microos.rpc.messages import (
     DEPTH_SHIFT,
-    Answer,
+    ResponseFrame,
 )
 
 Send = Callable[[NodeId, Sequence[bytes]], int]
@@ -91,7 +91,7 @@ class CallDriver:
         self._on_error = on_error
         self._name_of = name_of
         self._ids = count(1)
-        self._arriving = ArrivingTotal()
+        self._arriving = ReassemblyTotal()
         self._peers: dict[NodeId, CallPeer] = {}
         self._handlers: dict[str, Handler] = {}
         self._inline: dict[str, InlineHandler] = {}
@@ -111,7 +111,7 @@ class CallDriver:
         """Set the id and the first service of this node: calls to it need no link."""
         here, there = (CallPeer(me, self._ids, self._arriving) for _ in range(2))
         for end in (here, there):
-            end.connection = Connection(self._ids, self._arriving, same_clock=True)
+            end.connection = RpcConnection(self._ids, self._arriving, same_clock=True)
         here.service = there.service = service
         here.other, there.other = there, here
         here.linked = there.linked = True
@@ -220,7 +220,7 @@ class CallDriver:
         token: str = "",
         streams: CallerStreams | None = None,
         fail_if_peer_dead: FailIfPeerDead = True,
-    ) -> Awaitable[Answer]:
+    ) -> Awaitable[ResponseFrame]:
         """Make one attempt at one node; `await` it for the answer.
 
         Args:
@@ -412,7 +412,7 @@ class CallDriver:
     def _tell(self, peer: CallPeer, event: Event) -> None:
         """Hand one event to the task that waits for it."""
         match event:
-            case Answer():
+            case ResponseFrame():
                 pending = peer.waiting.pop(event.id, None)
                 if pending is not None:
                     pending.done(event)
@@ -425,7 +425,7 @@ class CallDriver:
                 finally:
                     if before is not None:
                         actor.reset(before)
-            case Failed():
+            case CallFailed():
                 self._queue_timeouts += event.was_queued
                 pending = peer.waiting.pop(event.id, None)
                 if pending is not None:
@@ -433,7 +433,7 @@ class CallDriver:
                     pending.done(event.error)
             case CallSent():
                 peer.on_sent.pop(event.id, do_nothing)()
-            case Cancelled():
+            case CallCancelled():
                 peer.deferred.pop(event.id, None)
                 scope = peer.scopes.pop(event.id, None)
                 if scope is not None:

@@ -18,10 +18,10 @@ from microos._cluster.calls.streams import ItemSender
 from microos._cluster.calls.task_pool import TaskPool
 from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.rpc.effects import CallArrived
-from microos.rpc.messages import COMMAND, DEPTH_SHIFT, STREAMS, Load, Reply
+from microos.rpc.messages import COMMAND, DEPTH_SHIFT, STREAMS, HandlerResponse, LoadReport
 
 DRAINING = 1
-"""Flag of a `Load`: this node accepts no more calls of services."""
+"""Flag of a `LoadReport`: this node accepts no more calls of services."""
 
 
 @dataclass(eq=False, repr=False)
@@ -56,7 +56,7 @@ class HandlerRunner:
     def accept(self, peer: CallPeer, call: CallArrived, handler: Handler) -> None:
         """Start the handler of a call, or reject the call if the node is stopping."""
         if (self.draining and call.endpoint not in self.undrained) or self.workers is None:
-            load = Load(self.running, 0, 1, DRAINING)
+            load = LoadReport(self.running, 0, 1, DRAINING)
             peer.connection.fail(call.id, self.rejection(call.endpoint), load)
         else:
             peer.scopes[call.id] = None
@@ -105,7 +105,7 @@ class HandlerRunner:
         self._running[service] = self._running.get(service, 0) + 1
         if call.endpoint in self.undrained:
             self.undrained_scopes.add(scope)
-        result: bytes | Reply | None = None
+        result: bytes | HandlerResponse | None = None
         failure: MicroosError | None = None
         try:
             result = await handler(
@@ -143,12 +143,12 @@ class HandlerRunner:
         if not is_awaited:
             return  # Cancelled or expired.
         took = int((self._clock.now() - begun) * 1e6)
-        load = Load(left, took, 1, DRAINING if self.draining else 0)
+        load = LoadReport(left, took, 1, DRAINING if self.draining else 0)
         if failure is not None:
             peer.connection.fail(call.id, failure, load)
         elif type(result) is bytes:
             peer.connection.answer(call.id, result, load)
-        elif isinstance(result, Reply):
+        elif isinstance(result, HandlerResponse):
             peer.connection.answer(call.id, result.body, load, result.metadata)
         self._pump_soon(peer)
 

@@ -10,7 +10,7 @@ import msgspec
 
 from microos._base.types import NodeId
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
-from microos.rpc.messages import Reply
+from microos.rpc.messages import HandlerResponse
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
@@ -50,4 +50,4 @@ class HandlerStreams(msgspec.Struct, frozen=True):
     """Lets a receiver read what the caller sends."""
 
 
-Handler = Callable[[IncomingCall], Awaitable[bytes | Reply]]
+Handler = Callable[[IncomingCall], Awaitable[bytes | HandlerResponse]]

@@ -10,9 +10,9 @@ import trio
 
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos.errors import MicroosError
-from microos.rpc.messages import RETURNS_ITEMS, TAKES_ITEMS, Answer
+from microos.rpc.messages import RETURNS_ITEMS, TAKES_ITEMS, ResponseFrame
 
-Outcome = Answer | MicroosError
+Outcome = ResponseFrame | MicroosError
 
 FailIfPeerDead = bool | Callable[[], bool]
 """Whether a call fails when gossip declares its callee dead, or a function that decides it then.
@@ -63,7 +63,7 @@ class OutcomeWaiter:
         if self._task is not None:
             trio.lowlevel.reschedule(self._task)
 
-    async def wait(self, cancel: Callable[[], object]) -> Answer:
+    async def wait(self, cancel: Callable[[], object]) -> ResponseFrame:
         """Return the answer, or raise the error. `cancel` is called if the task is cancelled."""
         if self._outcome is not None:
             await trio.lowlevel.checkpoint()

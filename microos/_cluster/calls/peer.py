@@ -12,8 +12,8 @@ import trio
 from microos._base.types import BootId, NodeId
 from microos._cluster.calls.outgoing import FailIfPeerDead, Outcome
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
-from microos.rpc.arrivals import ArrivingTotal
-from microos.rpc.core import Connection
+from microos.rpc.arrivals import ReassemblyTotal
+from microos.rpc.core import RpcConnection
 from microos.rpc.effects import CallArrived
 
 
@@ -27,13 +27,13 @@ class PendingCall(msgspec.Struct):
 class CallPeer:
     """One node, its connection, and the calls and handlers in flight."""
 
-    def __init__(self, node: NodeId, ids: count[int], arriving: ArrivingTotal) -> None:
+    def __init__(self, node: NodeId, ids: count[int], arriving: ReassemblyTotal) -> None:
         self.node = node
         self.boot: BootId | None = None
         """Its process; None until a link or a frame identifies it."""
         self.service = ""
         """Its first service."""
-        self.connection = Connection(ids, arriving)
+        self.connection = RpcConnection(ids, arriving)
         self.linked = False
         self.early: list[bytes] = []
         """Frames handed over before there was a link: if the dial fails, they were never sent."""

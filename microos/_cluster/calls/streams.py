@@ -42,8 +42,8 @@ from microos.errors import (
     RemoteProtocolError,
     UncertainError,
 )
-from microos.rpc.failure import error_of, failure_of
-from microos.rpc.messages import ITEMS, Answer, Count, Failure, Id
+from microos.rpc.failure import error_to_frame, frame_to_error
+from microos.rpc.messages import ITEMS, Count, FailureFrame, Id, ResponseFrame
 
 T = TypeVar("T")
 
@@ -76,7 +76,7 @@ class ItemBatch(msgspec.Struct, frozen=True, array_like=True):
 
     items: Annotated[list[msgspec.Raw], msgspec.Meta(max_length=limits.STREAM_BATCH_ITEMS)]
     is_last: bool = False
-    failure: Failure | None = None
+    failure: FailureFrame | None = None
     """Why the stream has ended, if its producer has failed."""
 
 
@@ -107,7 +107,7 @@ class ItemSender:
         self._has_ended = False
         self._end_is_sent = False
         """The end was sent, and is not acknowledged yet."""
-        self._failure: Failure | None = None
+        self._failure: FailureFrame | None = None
         self._has_room = trio.lowlevel.ParkingLot()
         self._all_arrived = trio.Event()
 
@@ -144,7 +144,7 @@ class ItemSender:
         """End the stream after the items sent so far. Its consumer then raises `error`."""
         self._has_ended = True
         if error is not None:
-            self._failure = failure_of(1, error, None)
+            self._failure = error_to_frame(1, error, None)
         self._answer_now()
 
     async def wait_arrived(self) -> None:
@@ -209,7 +209,7 @@ class PullFunction(Protocol):
     """Asks for the items from a position on; returns the function that cancels the request."""
 
     def __call__(
-        self, position: int, timeout: float, done: Callable[[Answer | MicroosError], None], /
+        self, position: int, timeout: float, done: Callable[[ResponseFrame | MicroosError], None], /
     ) -> Callable[[], None]: ...
 
 
@@ -342,7 +342,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._items = iter(items)
         self._position += len(items) + is_last
         if is_last and not self._at_caller:
-            self.end(None if failure is None else mark_as_request_error(error_of(failure)))
+            self.end(None if failure is None else mark_as_request_error(frame_to_error(failure)))
         else:
             self._request()
 
@@ -386,11 +386,11 @@ class ItemReceiver(Handle, Generic[T]):
             if self._is_asking:
                 self._cancel_request = cancel
 
-    def _received(self, outcome: Answer | MicroosError) -> None:
+    def _received(self, outcome: ResponseFrame | MicroosError) -> None:
         """Process the outcome of a request. It may arrive before `_request` ends."""
         self._is_asking = False
         self._cancel_request = do_nothing
-        if isinstance(outcome, Answer):
+        if isinstance(outcome, ResponseFrame):
             self._timeouts = 0
             self._batch = outcome.body
             self._changed.unpark_all()

@@ -19,7 +19,7 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
 from microos.errors import MicroosError, UnavailableError, UncertainError
-from microos.rpc.messages import Answer
+from microos.rpc.messages import ResponseFrame
 
 LATENCY = 0.001
 TIMEOUT = 0.5
@@ -123,7 +123,7 @@ async def test_an_exception_costs_one_message_and_no_task_waits_for_ever(
         await trio.sleep(TIMEOUT + TICK)
 
         assert len(outcomes) == 300
-        assert sum(isinstance(outcome, Answer) for outcome in outcomes) > 150
+        assert sum(isinstance(outcome, ResponseFrame) for outcome in outcomes) > 150
         assert a.faults + b.faults == a.raised + b.raised > 20
         a.buggy = b.buggy = False
         for side in (a, b):

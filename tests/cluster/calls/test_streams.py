@@ -15,7 +15,7 @@ from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos.errors import MicroosError, RemoteError, UncertainError
-from microos.rpc.messages import Answer
+from microos.rpc.messages import ResponseFrame
 
 
 class Wire:
@@ -28,7 +28,7 @@ class Wire:
         self.requests = 0
 
     def ask(
-        self, position: int, timeout: float, done: Callable[[Answer | MicroosError], None], /
+        self, position: int, timeout: float, done: Callable[[ResponseFrame | MicroosError], None], /
     ) -> Callable[[], None]:
         self.requests += 1
         scope = trio.CancelScope()
@@ -39,7 +39,7 @@ class Wire:
                 if self._chance.random() < 0.2:
                     done(UncertainError("no answer arrived", reason="deadline"))
                 else:
-                    done(Answer(1, None, 0, body))
+                    done(ResponseFrame(1, None, 0, body))
 
         def answer(body: bytes) -> None:
             self._nursery.start_soon(travel, body)
