@@ -178,13 +178,13 @@ ENTRY_POINT_GROUP = "microos.db"
 """The group of entry points in which other distributions register their backends."""
 
 BUILTIN_BACKENDS = {
-    "sqlite": "microos.db._sqlite:Sqlite",
-    "postgresql": "microos.db._postgresql:PostgreSQL",
-    "mysql": "microos.db._mysql:MySQL",
-    "mariadb": "microos.db._mysql:MySQL",
-    "cassandra": "microos.db._cassandra:Cassandra",
-    "opensearch": "microos.db._opensearch:OpenSearch",
-    "elasticsearch": "microos.db._opensearch:OpenSearch",
+    "sqlite": "microos.db._sqlite:SQLiteBackend",
+    "postgresql": "microos.db._postgresql:PostgreSQLBackend",
+    "mysql": "microos.db._mysql:MySQLBackend",
+    "mariadb": "microos.db._mysql:MySQLBackend",
+    "cassandra": "microos.db._cassandra:CassandraBackend",
+    "opensearch": "microos.db._opensearch:OpenSearchBackend",
+    "elasticsearch": "microos.db._opensearch:OpenSearchBackend",
 }
 """The backends of microos, by scheme."""
 

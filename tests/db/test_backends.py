@@ -88,7 +88,7 @@ SERVERS = [
     *(shared("cassandra"), shared("opensearch")),
 ]
 
-UNSORTED = ("Cassandra",)
+UNSORTED = ("CassandraBackend",)
 """Backends that do not sort by id, unless the order is reversed."""
 
 
