@@ -54,7 +54,7 @@ def form(cluster: Cluster, screen: Screen) -> None:
         count = len(cluster.running)
         cluster.wait(lambda node: len(node.ring()["members"]) == count, "all nodes own keys")
         cluster.wait_until_complete()
-        copies = [member["copies"] for member in cluster.nodes[0].ring()["members"]]
+        copies = [member["replicas"] for member in cluster.nodes[0].ring()["members"]]
         row.detail = f"three copies of 1024 slots, {min(copies)}..{max(copies)} on each node"
 
 

@@ -241,7 +241,7 @@ def _dead(seen: Picture) -> Iterator[Finding]:
         if node.state == "dead" and node.owns_keys:
             yield _critical(
                 f"{node.name} is dead and has copies of keys",
-                f"start it again; if it is lost, run `microos ring gone {node.name} --yes`",
+                f"start it again; if it is lost, run `microos ring force-remove {node.name} --yes`",
             )
         elif node.state == "dead" and node.name in group:
             yield _critical(
@@ -256,7 +256,7 @@ def _store(seen: Picture) -> Iterator[Finding]:
     if seen.is_paused:
         yield _critical(
             "too many owners of keys have died at once, so none of them is replaced",
-            "start the dead nodes again, or run `microos ring gone NAME --yes` for each lost one",
+            "start the dead nodes again, or run `microos ring force-remove NAME --yes` for each lost one",
         )
     elif seen.lacking:
         yield _critical(
@@ -318,7 +318,7 @@ def _disks(seen: Picture) -> Iterator[Finding]:
             yield Finding(
                 "critical" if free < needed else "warning",
                 f"the disk of {node.name} is nearly full: {free / limits.MIB:.0f} MiB are free",
-                f"{_disk_remedy(node)}, or keep fewer events: `microos event keep --size 500MB`",
+                f"{_disk_remedy(node)}, or keep fewer events: `microos event retention --size 500MB`",
             )
 
 
@@ -472,7 +472,7 @@ def _events(seen: Picture) -> Iterator[Finding]:
         if group.behind and not group.members:
             yield _warning(
                 f"the group {group.name} has no members, and {_count(group.behind, 'event')} wait",
-                f"start its service, or run `microos event forget {group.name}`",
+                f"start its service, or run `microos event delete-group {group.name}`",
             )
         elif group.behind > BEHIND:
             yield _warning(

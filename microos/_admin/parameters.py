@@ -74,7 +74,7 @@ def parse_time(text: str) -> float:
 
 
 HIDDEN = Cli(hidden=True)
-DURATION = Cli("--for", "TIME", parse_duration)
+DURATION = Cli(metavar="DURATION", parse=parse_duration)
 
 Json = Any
 """An application value. The command line parses it as JSON, or with `--text` takes it literally."""

@@ -140,7 +140,7 @@ class Operation:
             (each.name, each.type) + (() if each.default is REQUIRED else (each.default,))
             for each in self.parameters.values()
         ]
-        name = self.name.title().replace(".", "") + "Arguments"
+        name = self.name.title().replace(".", "").replace("_", "") + "Arguments"
         return msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=True)
 
     @cached_property

@@ -248,7 +248,7 @@ EVENTS_IN_MEMORY = 64 * MIB
 
 EVENT_RETENTION_SECONDS = 24 * 3600
 EVENT_RETENTION_BYTES = 1024 * MIB
-"""Defaults for the time and size of all events. `microos event keep` changes them."""
+"""Defaults for the time and size of all events. `microos event retention` changes them."""
 
 EVENT_GROUPS_MAX = 1000
 EVENT_CONSUMERS_MAX = 1000

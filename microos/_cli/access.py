@@ -59,11 +59,11 @@ def _check_denials(target: Target) -> None:
             "the rules are off, so it is unknown what they would refuse; use `microos policy mode "
             "permissive` for a while, or pass --yes"
         )
-    report = target.ask("policy.refused")
+    report = target.ask("policy.denials")
     denials = [each for each in report["refusals"] if not each["enforced"]]
     if denials:
         target._replace(as_json=False).render(
-            "policy.refused", {"refusals": denials, "missing": []}
+            "policy.denials", {"refusals": denials, "missing": []}
         )
     if denials or report["missing"]:
         silent = f", and {', '.join(report['missing'])} did not answer" if report["missing"] else ""

@@ -80,7 +80,7 @@ class CommandTable(Mapping[str, click.Command]):
 
 def _declared() -> dict[str, Operation]:
     return {
-        each.command or name.replace(".", " "): each
+        each.command or name.replace(".", " ").replace("_", "-"): each
         for name, each in operations().items()
         if each.command is not None
     }

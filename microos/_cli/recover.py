@@ -68,7 +68,7 @@ def main(arguments: Sequence[str]) -> int:
             yield "Nothing was changed. Pass --yes on the survivor with the highest term and index."
             return
         yield f"Epoch {found.epoch + 1} begins with this node. Start it now."
-        yield "For each node that will not return, run `microos ring gone ID --yes`."
+        yield "For each node that will not return, run `microos ring force-remove ID --yes`."
         yield "`microos ring show` lists the ids of all nodes with keys. This node has known these:"
         yield from (f"  {node}  {name}" for node, name in found.others)
         yield f"The old log was kept as epoch-{found.epoch}-*; delete it when all is well."

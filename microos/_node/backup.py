@@ -120,7 +120,7 @@ async def backup(
             if size > limits.SNAPSHOT_MAX:
                 raise LimitError(
                     f"a backup has at most {limits.SNAPSHOT_MAX // limits.MIB} MiB, and there are "
-                    "more events; leave them out, or keep fewer (`microos event keep`)"
+                    "more events; leave them out, or keep fewer (`microos event retention`)"
                 )
     data: bytes = await node.runtime.work(partial(encode_snapshot, mark, chunks))
     if node.keyring is None:

@@ -199,7 +199,7 @@ class Databases(Handle):
         try:
             await served.connect()
         except (RejectedError, ValueError, ImportError) as error:
-            # If this node has lost its own database, it must run for `microos db forget`.
+            # If this node has lost its own database, it must run for `microos db deregister`.
             if not (isinstance(error, ConflictError) and error.reason == "version"):
                 del self._served[name]
                 await served.close()

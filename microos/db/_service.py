@@ -308,7 +308,7 @@ class ServedDatabase:
                     raise ConflictError(
                         f"node {self._node!r} cannot serve the database {self.name!r}: it is "
                         f"another one than {than}; use the same URL or another name. If the other "
-                        f"database is gone for good, run `microos db forget {self.name}`",
+                        f"database is gone for good, run `microos db deregister {self.name}`",
                         reason="version" if node == self._node else "exists",
                     )
             return {**known, self.name: DatabaseAssignment(id, self._node)}

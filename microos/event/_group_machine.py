@@ -230,7 +230,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             if len(self.groups) >= limits.EVENT_GROUPS_MAX:
                 raise LimitError(
                     f"group {body.group!r} cannot be created: there are already "
-                    f"{limits.EVENT_GROUPS_MAX}; delete some with `microos event forget`",
+                    f"{limits.EVENT_GROUPS_MAX}; delete some with `microos event delete-group`",
                     reason="count",
                 )
             partitions = [

@@ -267,7 +267,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             if used + size > quota:
                 raise LimitError(
                     f"topic {topic!r} has {used} bytes of events, and its quota is {quota}; raise "
-                    "it with `microos event keep`, or wait until old events are removed",
+                    "it with `microos event retention`, or wait until old events are removed",
                     reason="quota",
                 )
 

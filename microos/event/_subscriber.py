@@ -222,9 +222,9 @@ class ConsumerGroups:
             if count:
                 self._expired.labels(name).inc(count)
                 advice = (
-                    "add members to the group, or keep events longer with `microos event keep`"
+                    "add members to the group, or keep events longer with `microos event retention`"
                     if group.members
-                    else f"start a member of the group, or run `microos event forget {name}`"
+                    else f"start a member of the group, or run `microos event delete-group {name}`"
                 )
                 self.kernel.runtime.observe("event", EventsExpired(name, count, advice))
 

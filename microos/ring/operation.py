@@ -272,7 +272,9 @@ class Operation(msgspec.Struct, eq=False):
         dead = [o for o in owners if not context.is_up(o) and o not in gone]
         silent = [o for o in {**self._asked, **self._to_retry} if o not in dead and o not in gone]
         if dead:
-            advice = "restart the dead nodes, or declare them gone (`microos ring gone NODE`)"
+            advice = (
+                "restart the dead nodes, or declare them gone (`microos ring force-remove NODE`)"
+            )
         elif silent:
             advice = "check these nodes and the network between them"
         else:

@@ -247,7 +247,7 @@ def test_another_database_of_the_same_name_is_refused() -> None:
         with pytest.raises(RejectedError, match=r"'fo'; the known ones are: foo"):
             await cluster[other].db.forget("fo")
         await cluster.stop(first)
-        with pytest.raises(ConflictError, match="microos db forget foo"):
+        with pytest.raises(ConflictError, match="microos db deregister foo"):
             await cluster[other].db.serve("foo", "sqlite://")
         await cluster[other].db.forget("foo")
         await cluster[other].db.serve("foo", "sqlite://")

@@ -134,9 +134,9 @@ async def test_the_ring_is_described_with_node_names(
 
         assert (ring["epoch"], ring["joint"], ring["paused"]) == (3, 1, "")
         assert ring["under_replicated"] == setup.node.kv.statistics().under_replicated
-        rows = [(m["name"], m["weight"], m["first"], m["copies"]) for m in ring["members"]]
+        rows = [(m["name"], m["weight"], m["primaries"], m["replicas"]) for m in ring["members"]]
         assert rows == [("a", 2, SLOTS - 1, SLOTS), ("b", 1, 1, SLOTS)]
-        dead = {"name": "d" * 32, "node": "d" * 32, "copies": 1, "gone": "left"}
+        dead = {"name": "d" * 32, "node": "d" * 32, "replicas": 1, "removal_reason": "left"}
         assert ring["former"] == [dead]
         assert ring["slots"][0] == [["a", "b"]]
         assert ring["slots"][-1] == [["b", "d" * 32], ["b", "a"]]
@@ -144,7 +144,7 @@ async def test_the_ring_is_described_with_node_names(
 
 async def test_a_dead_node_is_declared_gone(autojump_clock: MockClock, setup: NodeSetup) -> None:
     async with setup.clients() as [client]:
-        answer = await client.ask("ring.gone", dead="b")
+        answer = await client.ask("ring.force_remove", member="b")
 
         assert answer == Answer(1, {"node": "b", "owners": 1})
         assert setup.node.kv.gone == ["b"]

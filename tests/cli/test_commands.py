@@ -74,7 +74,7 @@ async def test_every_command_prints_json() -> None:
             "kv get carts nobody",
             "kv delete carts ann --if-version 1267650600228229401496703205377",
             "ring show --slots",
-            "ring gone b --yes",
+            "ring force-remove b --yes",
             "leave",
         ):
             ended = await ask(*line.split(), "--json")
@@ -142,9 +142,9 @@ async def test_without_json_tables_and_plain_values_are_printed() -> None:
         selected = ("--on", "a", "--version", "1.2", "--label", "tier=gold")
         await ask("call", "orders.place", *selected)
         ring = (await ask("ring", "show", "--slots")).stdout.decode().split()
-        gone = (await ask("ring", "gone", "b", "--yes")).stdout
+        gone = (await ask("ring", "force-remove", "b", "--yes")).stdout
 
-    assert members.split()[:6] == ["NAME", "ADDRESS", "STATE", "READY", "SECONDS", "HEARD"]
+    assert members.split()[:6] == ["NAME", "ADDRESS", "STATE", "READY", "SECONDS", "LAST_SEEN"]
     assert "zone=[x]" in members
     assert "foreign=2" in status
     assert "retries=8" in status

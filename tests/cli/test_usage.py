@@ -35,7 +35,7 @@ from microos._cli.target import Target
         (["config", "get", "a..b"], "'PATH': expected names joined by dots, found 'a..b'"),
         (["call", "orders"], "'SERVICE.FUNCTION': expected SERVICE.FUNCTION, found 'orders'"),
         (["services", ""], "expected at least one character"),
-        (["ring", "gone", "n3"], "may be lost for good; pass --yes to confirm"),
+        (["ring", "force-remove", "n3"], "may be lost for good; pass --yes to confirm"),
     ],
 )
 def test_wrong_usage_exits_with_2_and_names_the_argument(

@@ -79,7 +79,7 @@ async def test_excluded_machines_are_listed_with_the_nodes(monkeypatch: pytest.M
 
     (row,) = await node_statistics.list_nodes(node, caller=Mock())
 
-    assert (row.name, row.state, row.since) == ("b", "excluded", 86_400_000)
+    assert (row.name, row.state, row.since) == ("b", "revoked", 86_400_000)
     assert (
         node_statistics._rights(machine)
         == "may announce orders, certificate until 1970-01-02 00:00 UTC"

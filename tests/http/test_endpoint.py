@@ -89,7 +89,7 @@ def test_operations_that_administer_the_cluster_are_not_exposed() -> None:
     names = {each.operation.name for each in bindings()}
 
     assert not scopes & {"", "admin", "node:write", "ring:write", "lock:write"}
-    assert not names & {"console", "config.get", "db.forget"}
+    assert not names & {"console", "config.get", "db.deregister"}
 
 
 def test_a_new_operation_gets_a_route_authorization_and_a_schema(connect: Connect) -> None:

@@ -104,7 +104,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert microos("account create Ann --user --scope admin", "correct horse") == "Ann is created"
     secret = microos("account create billing --scope kv:read --meta team=shop")
     assert len(secret) == 43
-    ann = microos("token issue ann --for 5m", "correct horse")
+    ann = microos("token issue ann --ttl 5m", "correct horse")
     billing = microos("token issue billing", secret)
     assert microos("token issue ann", "wrong horse").startswith("5 microos: the name or the secret")
     assert microos("token show", ann).startswith("ann, until ")
@@ -125,7 +125,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert trial.startswith("2 ")
     assert "kv.write/stock" in trial
     microos("policy allow kv.*/stock --scope admin", token=ann)
-    assert "kv.write/stock" not in microos("policy refused", token=ann)
+    assert "kv.write/stock" not in microos("policy denials", token=ann)
     microos("policy mode enforce --yes", token=ann)
 
     # From now on, commands need a token with their scope.

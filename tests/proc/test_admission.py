@@ -68,7 +68,7 @@ def test_machine_joins_with_one_line_and_cannot_return_once_it_is_excluded(tmp_p
             return a.states()["b"] == "left"
 
         eventually(exclude, "a has excluded b")
-        assert "excluded" in microos(a, "cluster", "list")
+        assert "revoked" in microos(a, "cluster", "list")
         assert a.ask("audit", since=0.0, limit=1)[0]["action"] == "exclude machine"
         b.kill()
         b.start()

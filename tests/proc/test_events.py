@@ -83,8 +83,8 @@ def test_events_are_published_once_and_found(event: Run, single_node: Process) -
         ("publish order.* 1", 5, "wildcards"),
         ("publish microos.node.died 1", 5, "belong to microos"),
         ("search --since yesterday", 2, "10m"),
-        ("keep --size many", 2, "2GiB"),
-        ("keep --quota sensor.*=1MB", 5, "wildcards"),
+        ("retention --size many", 2, "2GiB"),
+        ("retention --quota sensor.*=1MB", 5, "wildcards"),
         ("serach", 2, "search"),
     ):
         found = event(wrong)
@@ -92,13 +92,13 @@ def test_events_are_published_once_and_found(event: Run, single_node: Process) -
 
 
 def test_retention_is_shown_and_changed_in_parts(event: Run) -> None:
-    assert event("keep")[1] == ["events are kept for 24h, up to 1GiB"]
+    assert event("retention")[1] == ["events are kept for 24h, up to 1GiB"]
     kept = ["events are kept for 48h, up to 2GB", "sensor.read has a quota of 10B"]
-    assert event("keep --for 48h --quota sensor.read=10")[0] == 0
-    assert event("keep --size 2GB")[1] == event("keep")[1] == kept
+    assert event("retention --max-age 48h --quota sensor.read=10")[0] == 0
+    assert event("retention --size 2GB")[1] == event("retention")[1] == kept
     refused = event("publish sensor.read 1")
-    assert (refused[0], "microos event keep" in refused[2]) == (5, True)
-    assert event("keep --quota sensor.read=0")[1] == kept[:1]
+    assert (refused[0], "microos event retention" in refused[2]) == (5, True)
+    assert event("retention --quota sensor.read=0")[1] == kept[:1]
     assert event("publish sensor.read 1")[0] == 0
 
 
@@ -132,8 +132,8 @@ def test_dead_letters_are_handled_after_a_retry(event: Run, single_node: Process
         eventually(lambda: group()["behind"] == 0, "everything is handled")
         expected = {"name": "mailer", "patterns": ["mail.*"], "members": ["mailer-1"]}
         assert group() == {**expected, "behind": 0, "failing": 0}
-        refused = event("forget mailer")
+        refused = event("delete-group mailer")
         assert (refused[0], "members" in refused[2]) == (5, True)
     assert handled == ["hello"]
-    eventually(lambda: event("forget mailer")[0] == 0, "the group has no members")
+    eventually(lambda: event("delete-group mailer")[0] == 0, "the group has no members")
     assert json.loads(event("groups --json")[1][0]) == []

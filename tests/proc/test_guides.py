@@ -321,7 +321,7 @@ await node.db.table("orders", Sale, database="shop").create("o-1", Sale("ann", 5
 
 ELSEWHERE = re.compile(
     r"top +#|--follow|event tail|curl -N"  # They run until they are stopped.
-    r"|API|AUTH|ID|VERSION|[0-9a-f]{32}|secret-file|ring gone|--db |shop.py|^MICROOS"
+    r"|API|AUTH|ID|VERSION|[0-9a-f]{32}|secret-file|ring force-remove|--db |shop.py|^MICROOS"
     r"|microos cluster|--bootstrap tokens|--join-token"
 )
 """Commands that other tests run, with values of their own."""

@@ -38,7 +38,7 @@ def released(tmp_path: Path) -> Path:
 
 def has_all_copies(node: Process) -> bool:
     ring = node.ask("ring")
-    copies = [member["copies"] for member in ring["members"]]
+    copies = [member["replicas"] for member in ring["members"]]
     return copies == [1024, 1024] and not ring["joint"]
 
 

@@ -164,7 +164,7 @@ def test_services_status_and_ring_show_the_cluster(microos: Run) -> None:
     assert {name: found.get(name) for name in SERVICES} == SERVICES
     assert status["calls"]["success"] >= 1
     assert status["store"]["ring_epoch"] == ring["epoch"]
-    assert [(each["copies"], each["weight"]) for each in ring["members"]] == [(1024, 1)] * 2
+    assert [(each["replicas"], each["weight"]) for each in ring["members"]] == [(1024, 1)] * 2
     assert {len(chain[0]) for chain in ring["slots"]} == {2}
 
 
@@ -184,8 +184,8 @@ def test_route_splits_calls_and_explains_the_router(microos: Run) -> None:
 
 
 def test_ring_gone_refuses_a_node_that_is_alive(microos: Run) -> None:
-    alive = microos("ring", "gone", "shop", "--yes")
-    unsure = microos("ring", "gone", "shop")
+    alive = microos("ring", "force-remove", "shop", "--yes")
+    unsure = microos("ring", "force-remove", "shop")
 
     assert (alive.returncode, "alive" in alive.stderr) == (5, True)
     assert (unsure.returncode, "--yes" in unsure.stderr) == (2, True)
@@ -201,10 +201,10 @@ def test_ring_replaces_nodes_declared_gone(nodes: Processes) -> None:
     for node in dead:
         eventually(lambda node=node: a.states()[node.name] == "dead", f"a sees {node} dead")  # type: ignore[misc]
 
-    answers = [a.ask("ring.gone", dead=node.name) for node in dead]
+    answers = [a.ask("ring.force_remove", member=node.name) for node in dead]
 
     assert answers == [{"node": node.name, "owners": 1} for node in dead]
-    gone = {each["name"]: each["gone"] for each in a.ring()["former"]}
+    gone = {each["name"]: each["removal_reason"] for each in a.ring()["former"]}
     assert gone == {node.name: "operator" for node in dead}
 
 
@@ -217,7 +217,7 @@ def test_config_commands_show_and_undo_changes(single_node: Process) -> None:
     microos("set", "undo.a", "2")
     diff = microos("diff", "undo", "1")
     rolled_back = microos("rollback", "undo", "1")
-    audit = data(microos("audit", "--name", "undo", "--last", "600", "--json"))
+    audit = data(microos("audit", "--name", "undo", "--since", "10m", "--json"))
     sources = data(microos("sources", "undo", "--json"))
 
     changed = [line for line in diff.stdout.splitlines()[2:] if line[0] in "+-"]
@@ -274,7 +274,7 @@ event publish order.packed 1 --key o-1
 event search order.packed
 event chain o-1
 event groups
-event keep
+event retention
 event retry order.packed
 lock nightly -- true
 leader nightly -- true
@@ -293,7 +293,7 @@ account delete ann
 policy allow kv.read/carts --scope carts:read
 policy list
 policy explain kv.read/carts
-policy refused
+policy denials
 policy remove {number}
 policy deny kv.read/carts
 policy remove {number}
@@ -304,8 +304,13 @@ backup {file}
 """
 
 WITH_OWN_TESTS = {
-    *("leave", "restore", "ring gone", "db forget"),  # They end or replace parts of the cluster.
-    "event forget",  # It needs a group without members.
+    *(
+        "leave",
+        "restore",
+        "ring force-remove",
+        "db deregister",
+    ),  # They end or replace parts of the cluster.
+    "event delete-group",  # It needs a group without members.
     *("event tail", "kv watch", "subscribe"),  # They end with Ctrl-C.
     *("account recover", "console"),  # They need a secret, or HTTP.
     # They need a cluster with join tokens.

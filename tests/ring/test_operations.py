@@ -120,7 +120,7 @@ def test_error_names_the_dead_owners_and_the_command_that_gives_them_up() -> Non
     error = harness.done[harness.put()]
 
     assert "dead: b, c" in str(error) or "dead: c, b" in str(error)
-    assert "`microos ring gone NODE`" in str(error)
+    assert "`microos ring force-remove NODE`" in str(error)
 
 
 def test_unacknowledged_write_is_uncertain_and_reports_its_version() -> None:

@@ -220,7 +220,7 @@ async def issue(
 
     Examples:
         export MICROOS_TOKEN="$(microos token issue ann)"
-        microos token issue billing --scope orders:read --for 5m < billing.secret
+        microos token issue billing --scope orders:read --ttl 5m < billing.secret
     """
     # The empty address makes all local processes share one limit of failed logins.
     token = await node.auth.issue(

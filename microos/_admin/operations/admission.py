@@ -39,7 +39,7 @@ class BackupSecret(Struct):
     scope="node:read",
     show=table(
         "name state services joined until address node",
-        state=lambda row: "excluded" if row["is_excluded"] else "member",
+        state=lambda row: "revoked" if row["is_excluded"] else "member",
         services=lambda row: row["services"] or "all",
         joined=time_in("joined"),
         until=time_in("until"),
@@ -73,7 +73,7 @@ async def create_token(
         uses: How many machines can join with it.
 
     Example:
-        microos cluster token --service orders --for 1h
+        microos cluster token --service orders --ttl 1h
     """
     token = await node.auth.cluster.create_join_token(
         services=services, ttl=ttl, uses=uses, timeout=timeout

@@ -35,7 +35,7 @@ class MemberStatus(Struct):
     score: int
     node: str
     labels: dict[str, str]
-    heard: float | None
+    last_seen: float | None
 
 
 class NodeStatus(NodeStatistics, frozen=True, kw_only=True):
@@ -61,7 +61,7 @@ class ConsoleAccess(Struct):
     "members",
     scope="node:read",
     anonymous=True,
-    show=table("name address state ready seconds heard node labels"),
+    show=table("name address state ready seconds last_seen node labels"),
 )
 async def members(node: Node, *, all: bool = False, caller: Caller) -> list[MemberStatus]:
     """List the members of the cluster and their state, as the node sees them.
@@ -80,7 +80,7 @@ async def members(node: Node, *, all: bool = False, caller: Caller) -> list[Memb
 
     known, now, wall = node.members(), caller.clock.now(), caller.clock.wall()
     heartbeats = node.discovery.heartbeats(limit=len(known))
-    heard = {each.node: round(max(0.0, wall - each.time), 3) for each in heartbeats}
+    last_seen = {each.node: round(max(0.0, wall - each.time), 3) for each in heartbeats}
     rows = []
     for member in known if all else listed_members(known):
         health, is_alive = health_of(member), member.state <= MemberState.SUSPECT
@@ -91,7 +91,7 @@ async def members(node: Node, *, all: bool = False, caller: Caller) -> list[Memb
             state=member.state.name.lower(),
             ready=health.phase == "ready" if is_alive and health.since else None,
             seconds=round(max(0.0, now - member.since), 3),
-            heard=heard.get(member.node),
+            last_seen=last_seen.get(member.node),
         )
         rows.append(row)
     return rows
@@ -229,6 +229,6 @@ def _check_may_leave(node: Node) -> None:
         raise RejectedError(
             f"node {now.name!r} cannot leave now: it may have the last copy of some keys, because "
             f"{store.under_replicated} slots of the store lack a copy; wait until `microos ring "
-            "show` shows 0 `under_replicated`, or give up dead nodes with `microos ring gone`",
+            "show` shows 0 `under_replicated`, or give up dead nodes with `microos ring force-remove`",
             reason="needed",
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from math import inf
@@ -22,7 +21,7 @@ from microos._admin.output import (
     time_in,
     value_only,
 )
-from microos._admin.parameters import HIDDEN, AuditLimit, Cli, Json, Version
+from microos._admin.parameters import HIDDEN, AuditLimit, Cli, Json, UnixTime, Version
 from microos._admin.registry import GROUPS, Arguments, Caller, operation
 from microos._base import limits
 from microos._security.access import ADMIN
@@ -315,13 +314,6 @@ async def rollback(
     return ConfigWritten(path, version)
 
 
-def _parse_age(text: str) -> float:
-    """Return the Unix time of that many seconds ago."""
-    if not float(text) >= 0.0:
-        raise ValueError(f"{text!r} is not a number of seconds")
-    return time.time() - float(text)
-
-
 @operation(
     "config.audit",
     scope="config:read",
@@ -332,7 +324,7 @@ async def audit(
     *,
     name: Name = "",
     author: Annotated[str, Meta(max_length=limits.LABEL_LENGTH), Cli(metavar="NODE")] = "",
-    since: Annotated[float, Cli("--last", "SECONDS", _parse_age)] = 0.0,
+    since: UnixTime = 0.0,
     limit: AuditLimit = 100,
     offset: Annotated[int, Meta(ge=0, le=limits.AUDIT_RECORDS_MAX)] = 0,
     reverse: bool = False,

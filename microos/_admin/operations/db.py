@@ -64,7 +64,7 @@ class RecordDeleted(Struct):
     id: str
 
 
-class DatabaseForgotten(Struct):
+class DatabaseDeregistered(Struct):
     database: str
 
 
@@ -215,11 +215,11 @@ async def delete(
     return RecordDeleted(id)
 
 
-@operation("db.forget", scope="db:write", show="{database} can be another database now")
-async def forget(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseForgotten:
+@operation("db.deregister", scope="db:write", show="{database} can be another database now")
+async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseDeregistered:
     """Let nodes serve another database as DATABASE, because the present one is gone for good."""
     await node.db.forget(database, timeout=timeout)
-    return DatabaseForgotten(database)
+    return DatabaseDeregistered(database)
 
 
 class DatabaseTraffic(CallRates):

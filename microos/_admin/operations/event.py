@@ -11,7 +11,15 @@ from msgspec import Meta, Struct
 
 from microos._admin.cluster_view import milliseconds
 from microos._admin.output import Output, json_text, local_time, project, table
-from microos._admin.parameters import DURATION, HIDDEN, WAIT_MAX, Cli, Json, UnixTime, parse_label
+from microos._admin.parameters import (
+    HIDDEN,
+    WAIT_MAX,
+    Cli,
+    Json,
+    UnixTime,
+    parse_duration,
+    parse_label,
+)
 from microos._admin.registry import GROUPS, Arguments, Caller, operation, view
 from microos._base import limits
 from microos._telemetry.log_record import quoted, shown
@@ -285,9 +293,12 @@ async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersR
 
 
 @operation(
-    "event.forget", scope="event:write", http="DELETE /groups/{group}", show="{group} is deleted"
+    "event.delete_group",
+    scope="event:write",
+    http="DELETE /groups/{group}",
+    show="{group} is deleted",
 )
-async def forget(
+async def delete_group(
     node: Node,
     group: Annotated[
         str, Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH), Cli(complete="groups")
@@ -301,7 +312,7 @@ async def forget(
     events again.
 
     Example:
-        microos event forget mailer
+        microos event delete-group mailer
     """
     await node.event.forget(group, timeout=timeout)
     return GroupDeleted(group)
@@ -313,11 +324,14 @@ def _show_retention(policy: Any, _: Arguments) -> Output:
         yield f"{topic} has a quota of {_format_size(size)}"
 
 
-@operation("event.keep", scope="event:write", http="PUT /retention", show=_show_retention)
-async def keep(
+@operation("event.retention", scope="event:write", http="PUT /retention", show=_show_retention)
+async def set_retention(
     node: Node,
     *,
-    seconds: Annotated[float, Meta(ge=0.0, le=WAIT_MAX), DURATION] | None = None,
+    seconds: Annotated[
+        float, Meta(ge=0.0, le=WAIT_MAX), Cli("--max-age", "DURATION", parse_duration)
+    ]
+    | None = None,
     size: Size | None = None,
     quotas: Annotated[Mapping[str, Size], Cli("--quota", "TOPIC=SIZE", _parse_quota)] = {},
     timeout: float,
@@ -330,8 +344,8 @@ async def keep(
         quotas: Refuse events of a topic above this size; 0 ends the quota.
 
     Examples:
-        microos event keep
-        microos event keep --for 48h --size 2GB --quota sensor.read=500MB
+        microos event retention
+        microos event retention --max-age 48h --size 2GB --quota sensor.read=500MB
     """
     retention = await node.event.keep(seconds=seconds, size=size, quotas=quotas, timeout=timeout)
     return project(RetentionPolicy, retention)

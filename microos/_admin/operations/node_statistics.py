@@ -19,7 +19,7 @@ RaftRoleName = Literal["leader", "follower", "learner", "observer"]
 
 
 class NodeDetail(Struct):
-    """A member, or a machine whose access has been revoked (state `excluded`)."""
+    """A member, or a machine whose access has been revoked (state `revoked`)."""
 
     name: str
     id: str
@@ -54,7 +54,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: Caller) -> list[
     rights = {machine.node: _rights(machine) for machine in machines}
     revoked = {
         each.node: NodeDetail(
-            each.name, each.node, each.address, "excluded", milliseconds(each.until)
+            each.name, each.node, each.address, "revoked", milliseconds(each.until)
         )
         for each in machines
         if each.is_excluded

@@ -112,8 +112,8 @@ async def list_rules(node: Node) -> PolicyRules:
 
 
 def _check_subject(arguments: Arguments) -> None:
-    if arguments["scope"] and arguments["everybody"]:
-        raise ValueError("--scope and --everybody exclude each other; give one of them")
+    if arguments["scope"] and arguments["anyone"]:
+        raise ValueError("--scope and --anyone exclude each other; give one of them")
 
 
 @operation("policy.allow", scope=ADMIN, resource="policy.add", check=_check_subject, show="{text}")
@@ -122,7 +122,7 @@ async def allow(
     resource: str,
     *,
     scope: str = "",
-    everybody: bool = False,
+    anyone: bool = False,
     source: Source = "*",
     priority: int = 0,
     timeout: float,
@@ -131,15 +131,15 @@ async def allow(
 
     Args:
         scope: Only accounts with this scope.
-        everybody: Also without a token.
+        anyone: Also without a token.
         source: Only programs of this service. It may contain `*`.
         priority: The highest one decides.
 
     Examples:
-        microos policy allow 'orders.*' --source web --everybody
+        microos policy allow 'orders.*' --source web --anyone
         microos policy allow 'kv.*/carts' --scope carts
     """
-    scope = ANYONE if everybody else scope or ANY_ACCOUNT
+    scope = ANYONE if anyone else scope or ANY_ACCOUNT
     rule = await node.auth.policy.allow(
         resource, scope=scope, source=source, priority=priority, timeout=timeout
     )
@@ -152,7 +152,7 @@ async def deny(
     resource: str,
     *,
     scope: str = ANYONE,
-    everybody: bool = False,
+    anyone: bool = False,
     source: Source = "*",
     priority: int = 0,
     timeout: float,
@@ -161,7 +161,7 @@ async def deny(
 
     Args:
         scope: Only accounts with this scope.
-        everybody: Also without a token.
+        anyone: Also without a token.
         source: Only programs of this service. It may contain `*`.
         priority: The highest one decides.
 
@@ -231,7 +231,7 @@ def _show_denials(report: Any, _: Arguments) -> Output:
     yield from missing(report["missing"])
 
 
-@operation("policy.refused", scope="policy:read", show=_show_denials)
+@operation("policy.denials", scope="policy:read", show=_show_denials)
 async def denials(node: Node, *, timeout: float) -> FoundRefusals:
     """List what all nodes have refused, and what they would refuse if the rules were enforced.
 

@@ -22,8 +22,8 @@ class RingMemberStatus(Struct):
     name: str
     weight: int
     zone: str
-    first: int
-    copies: int
+    primaries: int
+    replicas: int
     node: str
 
 
@@ -31,8 +31,8 @@ class FormerOwner(Struct):
     """A node that still owns slots, but isn't a member of the newest epoch."""
 
     name: str
-    copies: int
-    gone: str
+    replicas: int
+    removal_reason: str
     node: str
 
 
@@ -56,9 +56,9 @@ class OwnersRemoved(Struct):
 def _show_ring(ring: Any, _: Arguments) -> Output:
     summary = ("epoch", "revision", "under_replicated", "joint", "paused")
     yield properties({key: ring[key] for key in summary})
-    yield TextTable(ring["members"], "name weight zone first copies node")
+    yield TextTable(ring["members"], "name weight zone primaries replicas node")
     if ring["former"]:
-        yield TextTable(ring["former"], "name copies gone node")
+        yield TextTable(ring["former"], "name replicas removal_reason node")
     if "slots" in ring:
         padded = enumerate([*sets, (), ()] for sets in ring["slots"])
         rows = ({"slot": slot, "owners": sets[0], "next": sets[1]} for slot, sets in padded)
@@ -106,8 +106,8 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
                 RingMemberStatus,
                 member,
                 name=name(owner),
-                first=first[owner],
-                copies=len(ring.slots_of(owner)),
+                primaries=first[owner],
+                replicas=len(ring.slots_of(owner)),
             )
             for owner, member in members.items()
         ],
@@ -123,12 +123,12 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
 
 
 @operation(
-    "ring.gone",
+    "ring.force_remove",
     scope="ring:write",
-    confirm="data stored only on {dead} may be lost for good",
-    show="{dead} was declared gone; owners removed: {owners}",
+    confirm="data stored only on {member} may be lost for good",
+    show="{member} was declared gone; owners removed: {owners}",
 )
-async def declare_gone(node: Node, dead: MemberName, *, timeout: float) -> OwnersRemoved:
+async def force_remove(node: Node, member: MemberName, *, timeout: float) -> OwnersRemoved:
     """Declare that the dead node DEAD (a name or an id) will never come back with its data.
 
     Dead nodes are normally replaced automatically after `ring.replace_after`. This command is
@@ -136,6 +136,6 @@ async def declare_gone(node: Node, dead: MemberName, *, timeout: float) -> Owner
     The ring then continues without the data that only those nodes had. A living node is refused.
 
     Example:
-        microos ring gone n3 --yes
+        microos ring force-remove n3 --yes
     """
-    return OwnersRemoved(dead, await node.kv.declare_gone(dead, timeout=timeout))
+    return OwnersRemoved(member, await node.kv.declare_gone(member, timeout=timeout))
