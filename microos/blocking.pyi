@@ -35,7 +35,7 @@ from microos.event._machine import Retention
 from microos.event._record import Event
 from microos.event._transient import Message
 from microos.gossip.members import GossipMember
-from microos.kv._bucket import Item, Level
+from microos.kv._bucket import ConsistencyLevel, Item
 from microos.kv._durable import DurableUsage
 from microos.kv._kv import KvStatistics
 from microos.kv._losses import DataLoss
@@ -523,16 +523,32 @@ class MessageReader(ClosableIterator[Message[T]]):
 
 class Bucket(Generic[T]):
     def get(
-        self, key: str | bytes, *, consistency: Level | None = ..., timeout: float | None = ...
+        self,
+        key: str | bytes,
+        *,
+        consistency: ConsistencyLevel | None = ...,
+        timeout: float | None = ...,
     ) -> T | None: ...
     def read(
-        self, key: str | bytes, *, consistency: Level | None = ..., timeout: float | None = ...
+        self,
+        key: str | bytes,
+        *,
+        consistency: ConsistencyLevel | None = ...,
+        timeout: float | None = ...,
     ) -> Item[T] | None: ...
     def exists(
-        self, key: str | bytes, *, consistency: Level | None = ..., timeout: float | None = ...
+        self,
+        key: str | bytes,
+        *,
+        consistency: ConsistencyLevel | None = ...,
+        timeout: float | None = ...,
     ) -> bool: ...
     def get_many(
-        self, keys: Collection[K], *, consistency: Level | None = ..., timeout: float | None = ...
+        self,
+        keys: Collection[K],
+        *,
+        consistency: ConsistencyLevel | None = ...,
+        timeout: float | None = ...,
     ) -> dict[K, T]: ...
     @overload
     def scan(
@@ -552,7 +568,7 @@ class Bucket(Generic[T]):
         if_absent: bool = ...,
         if_version: Version | int | None = ...,
         version: Version | int | None = ...,
-        consistency: Level | None = ...,
+        consistency: ConsistencyLevel | None = ...,
         timeout: float | None = ...,
     ) -> Version: ...
     def put_many(
@@ -560,7 +576,7 @@ class Bucket(Generic[T]):
         values: Mapping[K, T],
         *,
         ttl: float | None = ...,
-        consistency: Level | None = ...,
+        consistency: ConsistencyLevel | None = ...,
         timeout: float | None = ...,
     ) -> dict[K, Version]: ...
     def delete(
@@ -568,7 +584,7 @@ class Bucket(Generic[T]):
         key: str | bytes,
         *,
         if_version: Version | int | None = ...,
-        consistency: Level | None = ...,
+        consistency: ConsistencyLevel | None = ...,
         timeout: float | None = ...,
     ) -> Version: ...
     def update(
@@ -598,7 +614,7 @@ class Kv:
         type: type[T],
         *,
         ttl: float | None = ...,
-        consistency: Level = ...,
+        consistency: ConsistencyLevel = ...,
         evict: bool = ...,
         durable: bool = ...,
     ) -> Bucket[T]: ...
@@ -609,7 +625,7 @@ class Kv:
         type: Any = ...,
         *,
         ttl: float | None = ...,
-        consistency: Level = ...,
+        consistency: ConsistencyLevel = ...,
         evict: bool = ...,
         durable: bool = ...,
     ) -> Bucket[Any]: ...

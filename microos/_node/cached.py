@@ -20,7 +20,7 @@ from microos._base.exceptions import importable_name
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
 from microos._values import Codec, codec_of, hints_of
-from microos.kv._cache import Cache, Lookup
+from microos.kv._cache import CacheLookup, ResultCache
 from microos.kv._fingerprint import fingerprint, qualified_name
 from microos.service._current import current_node
 
@@ -123,7 +123,7 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorat
     return decorate
 
 
-_Operation = Callable[[Cache], Coroutine[Any, Any, None]]
+_Operation = Callable[[ResultCache], Coroutine[Any, Any, None]]
 
 
 def _wrap_async(function: Callable[..., Any], results: _Results) -> tuple[Any, Any]:
@@ -193,7 +193,7 @@ class _Results:
         self._signature = inspect.signature(function)
         self._ttl = ttl
         self._timeout = timeout
-        self._caches: WeakKeyDictionary[Node, Cache] = WeakKeyDictionary()
+        self._caches: WeakKeyDictionary[Node, ResultCache] = WeakKeyDictionary()
         with suppress(NameError):  # The annotation may name a class that is defined later.
             _ = self.codec
 
@@ -208,7 +208,7 @@ class _Results:
         )
         return codec_of(hints_of(annotated)["return"], self.name)
 
-    def cache_of(self, node: Node) -> Cache:
+    def cache_of(self, node: Node) -> ResultCache:
         node._portal.check_process()
         cache = self._caches.get(node)
         if cache is None:
@@ -216,7 +216,7 @@ class _Results:
         return cache
 
     def invalidate(
-        self, cache: Cache, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, cache: ResultCache, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, None]:
         key = self.key_of(args, kwargs)
         return cache.clear(key) if self._suffix else cache.invalidate(key)
@@ -235,11 +235,11 @@ class _Results:
     @contextmanager
     def lookup(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Iterator[tuple[Node, Lookup]]:
+    ) -> Iterator[tuple[Node, CacheLookup]]:
         """Yield the node and the lookup for a call, and release its claim if the call fails."""
         _ = self.codec  # A deferred error must not be mistaken for a value that doesn't decode.
         key, node = self.key_of(args, kwargs), handle_of(current_node())
-        lookup = Lookup(self.cache_of(node), key + self._suffix)
+        lookup = CacheLookup(self.cache_of(node), key + self._suffix)
         try:
             yield node, lookup
         except Exception:

@@ -45,7 +45,7 @@ from microos.gossip.members import GossipMember
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
 from microos.kv._kv import Kv
-from microos.kv._losses import LossReporter
+from microos.kv._losses import DataLossReporter
 from microos.log._logs import Logs
 from microos.metrics._history import History
 from microos.metrics._metrics import Metrics
@@ -173,7 +173,7 @@ class Node(Handle):
         self.sync = Sync(kernel, settings.sync, kernel.name)
         LeaderTasks(kernel, self.sync, host.tasks(services))
         driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
-        losses = LossReporter(kernel, driver).machine
+        losses = DataLossReporter(kernel, driver).machine
         self.kv = Kv(kernel, driver, DurableStore(kernel), losses, settings.kv.timeout)
         self.routes = Routes(kernel, self.router, self.config)
         self.metrics = Metrics(kernel, self.statistics)

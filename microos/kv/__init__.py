@@ -7,7 +7,7 @@ from microos._base.exports import export_lazily
 if TYPE_CHECKING:
     from microos._base.types import Version
     from microos._node.cached import CacheDecorator, CachedFunction
-    from microos.kv._bucket import Bucket, Item, Level
+    from microos.kv._bucket import Bucket, ConsistencyLevel, Item
     from microos.kv._durable import DurableUsage
     from microos.kv._iterators import KeyWatch, Scan
     from microos.kv._kv import Kv, KvStatistics
@@ -20,13 +20,13 @@ __all__ = [
     "Bucket",
     "CacheDecorator",
     "CachedFunction",
+    "ConsistencyLevel",
     "DataLoss",
     "DurableUsage",
     "Item",
     "KeyWatch",
     "Kv",
     "KvStatistics",
-    "Level",
     "MemcachedBuckets",
     "MemoryBuckets",
     "RedisBuckets",

@@ -44,28 +44,28 @@ from microos.errors import LimitError, MicroosError, RejectedError, UncertainErr
 from microos.kv._iterators import KeyWatch, Scan
 from microos.ring.entry import (
     NO_VERSION,
-    end_of,
+    expiry_of,
     is_tombstone,
-    milliseconds,
-    number_of,
-    pack,
-    shown_version_of,
+    pack_entry,
+    ttl_to_ms,
     value_of,
+    version_to_int,
+    visible_version_of,
 )
-from microos.ring.find import Page
+from microos.ring.find import KeyPage
 
 K = TypeVar("K", bound=str | bytes)
 T = TypeVar("T")
 
-Level = Literal["one", "quorum"]
+ConsistencyLevel = Literal["one", "quorum"]
 """A consistency level: how many replicas must respond."""
 
-LEVELS = ("one", "quorum")
+CONSISTENCY_LEVELS = ("one", "quorum")
 
 TIMEOUT_MAX = 1e9
 """Longer timeouts are cut to this [s], so that they fit into the fields of messages."""
 
-VERSIONS_END = 1 << 127
+VERSION_LIMIT = 1 << 127
 """Versions stay below this even if a faulty node advanced the clock (`ring/version_clock.py`)."""
 
 
@@ -84,11 +84,11 @@ class BucketOptions(NamedTuple):
     name: str
     type: Any
     ttl: float | None
-    consistency: Level
+    consistency: ConsistencyLevel
     timeout: float
 
 
-class _NoValue(Exception):
+class _KeyAbsentError(Exception):
     """The key has no value, so there is nothing to change."""
 
 
@@ -105,8 +105,8 @@ class Bucket(Handle, Generic[T]):
             )
         self.name = name
         """The name of the bucket."""
-        self._ttl = _checked_ttl(ttl)
-        self._level = _checked_level(consistency)
+        self._ttl = _validate_ttl(ttl)
+        self._level = _validate_consistency(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
         self._codec: Codec[T] = codec_of(type, f"bucket {name!r}")
 
@@ -117,7 +117,7 @@ class Bucket(Handle, Generic[T]):
         self,
         key: str | bytes,
         *,
-        consistency: Level | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> T | None:
         """Return the value of `key`, or None if it has none.
@@ -133,7 +133,7 @@ class Bucket(Handle, Generic[T]):
             TypeError: An argument has the wrong type.
         """
         one, wait = self._is_one(consistency), self._wait(timeout)
-        entry = await in_node(self._read(_key(key), one, wait))
+        entry = await in_node(self._read(_encode_key(key), one, wait))
         if entry is None or is_tombstone(entry):
             return None
         return self._decoded(key, value_of(entry))
@@ -143,7 +143,7 @@ class Bucket(Handle, Generic[T]):
         self,
         key: str | bytes,
         *,
-        consistency: Level | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> Item[T] | None:
         """Return the value of `key` with its version and remaining lifetime, or None.
@@ -151,18 +151,18 @@ class Bucket(Handle, Generic[T]):
         Raises the same errors as `get`.
         """
         one, wait = self._is_one(consistency), self._wait(timeout)
-        entry = await in_node(self._read(_key(key), one, wait))
+        entry = await in_node(self._read(_encode_key(key), one, wait))
         return self._item(key, entry)
 
     async def exists(
         self,
         key: str | bytes,
         *,
-        consistency: Level | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> bool:
         """Return whether `key` has a value. Raises the same errors as `get`."""
-        entry = await self._read(_key(key), self._is_one(consistency), self._wait(timeout))
+        entry = await self._read(_encode_key(key), self._is_one(consistency), self._wait(timeout))
         return entry is not None and not is_tombstone(entry)
 
     @in_caller
@@ -170,7 +170,7 @@ class Bucket(Handle, Generic[T]):
         self,
         keys: Collection[K],
         *,
-        consistency: Level | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> dict[K, T]:
         """Return the values of many keys, without the keys that have none.
@@ -183,7 +183,7 @@ class Bucket(Handle, Generic[T]):
         """
         if isinstance(keys, str | bytes):
             raise TypeError(f"expected a list of keys, found {keys!r}; use get for one key")
-        names = {key: _key(key) for key in keys}
+        names = {key: _encode_key(key) for key in keys}
         one, wait = self._is_one(consistency), self._wait(timeout)
         found = await in_node(self._read_values(names, one, wait))
         return {key: self._decoded(key, data) for key, data in found}
@@ -223,9 +223,9 @@ class Bucket(Handle, Generic[T]):
             timeout: Seconds to wait for each batch of keys; `kv.timeout` by default.
         """
         as_text, wait = isinstance(prefix, str), self._wait(timeout)
-        start = _key(prefix) if prefix else b""
+        start = _encode_key(prefix) if prefix else b""
 
-        page = Page([], False)
+        page = KeyPage([], False)
 
         async def read_page(last: bytes) -> tuple[list[tuple[Any, bytes]], bytes, bool]:
             nonlocal page
@@ -236,10 +236,10 @@ class Bucket(Handle, Generic[T]):
             keys: Any = [self._text_of(name) for name in names] if as_text else names
             by_key = dict(zip(keys, names, strict=True))
             found = await self._read_values(by_key, self._is_one(None), wait)
-            page = Page(rest, page.is_last)
+            page = KeyPage(rest, page.is_last)
             return found, names[-1] if names else last, page.is_last and not rest
 
-        return Scan(read_page, b"" if after is None else _key(after), self._decoded)
+        return Scan(read_page, b"" if after is None else _encode_key(after), self._decoded)
 
     def _text_of(self, key: bytes) -> str:
         try:
@@ -257,7 +257,7 @@ class Bucket(Handle, Generic[T]):
         The state is an `Item`, or None without a value. A slow reader skips states, and always
         receives the newest. While the owners of the key cannot be reached, the iterator waits.
         """
-        data = _key(key)
+        data = _encode_key(key)
         read = partial(self._read, data, False, self._timeout)
         wait_for_newer = partial(self._wait_for_newer, data)
         return KeyWatch(read, wait_for_newer, self._pause, partial(self._item, key))
@@ -265,10 +265,10 @@ class Bucket(Handle, Generic[T]):
     def _item(self, key: str | bytes, entry: bytes | None) -> Item[T] | None:
         if entry is None or is_tombstone(entry):
             return None
-        left = end_of(entry)
+        left = expiry_of(entry)
         return Item(
             self._decoded(key, value_of(entry)),
-            number_of(shown_version_of(entry)),
+            version_to_int(visible_version_of(entry)),
             left / 1000.0 if left else None,
         )
 
@@ -308,7 +308,7 @@ class Bucket(Handle, Generic[T]):
         if_absent: bool = False,
         if_version: Version | int | None = None,
         version: Version | int | None = None,
-        consistency: Level | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> Version:
         """Write a value; return its version.
@@ -333,7 +333,7 @@ class Bucket(Handle, Generic[T]):
             TypeError: The value is not of the bucket's type, or an argument has the wrong type.
         """
         data = self._encoded(key, value)
-        left = milliseconds(_checked_ttl(ttl) or self._ttl)
+        left = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
         condition = _condition(if_absent, if_version)
         return await in_node(self._put(key, data, left, condition, version, consistency, timeout))
 
@@ -343,7 +343,7 @@ class Bucket(Handle, Generic[T]):
         values: Mapping[K, T],
         *,
         ttl: float | None = None,
-        consistency: Level | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> dict[K, Version]:
         """Write many values at the same time, with few requests; return their versions.
@@ -362,8 +362,10 @@ class Bucket(Handle, Generic[T]):
                 were not written, and all others were. Otherwise as for `put`.
             TypeError, NoQuorumError, OverloadedError: As `put`; nothing was written.
         """
-        entries = {key: (_key(key), self._encoded(key, value)) for key, value in values.items()}
-        left = milliseconds(_checked_ttl(ttl) or self._ttl)
+        entries = {
+            key: (_encode_key(key), self._encoded(key, value)) for key, value in values.items()
+        }
+        left = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
         one, wait = self._is_one(consistency), self._wait(timeout)
         results = await in_node(self._write_all(list(entries.values()), left, one, wait))
         written: dict[K, Version] = {}
@@ -398,7 +400,7 @@ class Bucket(Handle, Generic[T]):
         key: str | bytes,
         *,
         if_version: Version | int | None = None,
-        consistency: Level | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> Version:
         """Delete the key, whether or not it exists; return the version of the delete.
@@ -446,8 +448,8 @@ class Bucket(Handle, Generic[T]):
         timeout: float | None,
         executor: Executor,
     ) -> T:
-        data = _key(key)
-        lifetime = _checked_ttl(ttl)
+        data = _encode_key(key)
+        lifetime = _validate_ttl(ttl)
         results: list[T] = []
 
         def apply_change(entry: bytes | None) -> bytes:
@@ -455,12 +457,12 @@ class Bucket(Handle, Generic[T]):
             if entry is None or is_tombstone(entry):
                 value = deepcopy(initial)  # `change` may have modified it in an earlier attempt.
             else:
-                value, left = self._decoded(key, value_of(entry)), end_of(entry)
+                value, left = self._decoded(key, value_of(entry)), expiry_of(entry)
             value = change(value)
             if lifetime is not None or not left:
-                left = milliseconds(lifetime or self._ttl)
+                left = ttl_to_ms(lifetime or self._ttl)
             results.append(value)
-            return pack(NO_VERSION, end=left, flags=0, value=self._encoded(key, value))
+            return pack_entry(NO_VERSION, end=left, flags=0, value=self._encoded(key, value))
 
         await self._change(data, apply_change, self._wait(timeout), executor)
         return results[-1]
@@ -491,16 +493,16 @@ class Bucket(Handle, Generic[T]):
             ttl: Lifetime from now on [s]. inf: until it is deleted.
         """
         require_seconds("ttl", ttl)
-        left = milliseconds(_checked_ttl(ttl))
+        left = ttl_to_ms(_validate_ttl(ttl))
 
         def with_ttl(entry: bytes | None) -> bytes:
             if entry is None or is_tombstone(entry):
-                raise _NoValue
-            return pack(NO_VERSION, end=left, flags=0, value=value_of(entry))
+                raise _KeyAbsentError
+            return pack_entry(NO_VERSION, end=left, flags=0, value=value_of(entry))
 
         try:
-            await self._change(_key(key), with_ttl, self._wait(timeout), run_inline)
-        except _NoValue:
+            await self._change(_encode_key(key), with_ttl, self._wait(timeout), run_inline)
+        except _KeyAbsentError:
             return False
         return True
 
@@ -511,12 +513,12 @@ class Bucket(Handle, Generic[T]):
         left: int,
         condition: Version | None,
         version: Version | int | None,
-        consistency: Level | None,
+        consistency: ConsistencyLevel | None,
         timeout: float | None,
     ) -> Version:
-        data = _key(key)
+        data = _encode_key(key)
         one, wait = self._is_one(consistency), self._wait(timeout)
-        repeated = None if version is None else _checked_version(version, least=1)
+        repeated = None if version is None else _validate_version(version, least=1)
         if condition is not None and version is not None:
             raise TypeError("version excludes if_absent and if_version; give one of them")
         if condition is not None and consistency == "one":
@@ -570,7 +572,7 @@ class Bucket(Handle, Generic[T]):
         """Replace an entry by `change(entry)` atomically."""
         raise NotImplementedError
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
         """Return the next keys after `after` that begin with `prefix`."""
         raise NotImplementedError
 
@@ -585,8 +587,8 @@ class Bucket(Handle, Generic[T]):
     async def _pause(self, seconds: float) -> None:
         raise NotImplementedError
 
-    def _is_one(self, consistency: Level | None) -> bool:
-        return (self._level if consistency is None else _checked_level(consistency)) == "one"
+    def _is_one(self, consistency: ConsistencyLevel | None) -> bool:
+        return (self._level if consistency is None else _validate_consistency(consistency)) == "one"
 
     def _wait(self, timeout: float | None) -> float:
         if timeout is None:
@@ -612,7 +614,7 @@ def batches(
             start, size = end, 0
 
 
-def _key(key: str | bytes) -> bytes:
+def _encode_key(key: str | bytes) -> bytes:
     if isinstance(key, str):
         try:
             data = key.encode()
@@ -638,20 +640,20 @@ def _condition(if_absent: bool, if_version: Version | int | None) -> Version | N
         raise TypeError(f"if_absent excludes if_version={if_version!r}; give one of them")
     if if_absent:
         return Version(0)
-    return None if if_version is None else _checked_version(if_version, least=0)
+    return None if if_version is None else _validate_version(if_version, least=0)
 
 
-def _checked_version(version: int, *, least: int) -> Version:
+def _validate_version(version: int, *, least: int) -> Version:
     if not isinstance(version, int):
         raise TypeError(f"a version must be an int, found {type(version).__name__} {version!r}")
-    if not least <= version < VERSIONS_END:
+    if not least <= version < VERSION_LIMIT:
         raise ValueError(
             f"{version!r} is not a version; use one returned by put or read, or given in an error"
         )
     return Version(version)
 
 
-def _checked_ttl(ttl: float | None) -> float | None:
+def _validate_ttl(ttl: float | None) -> float | None:
     if ttl is None:
         return None
     require_seconds("ttl", ttl)
@@ -660,7 +662,9 @@ def _checked_ttl(ttl: float | None) -> float | None:
     return ttl
 
 
-def _checked_level(consistency: str) -> Level:
-    if consistency not in LEVELS:
-        raise ValueError(f"consistency must be one of {', '.join(LEVELS)}, found {consistency!r}")
+def _validate_consistency(consistency: str) -> ConsistencyLevel:
+    if consistency not in CONSISTENCY_LEVELS:
+        raise ValueError(
+            f"consistency must be one of {', '.join(CONSISTENCY_LEVELS)}, found {consistency!r}"
+        )
     return "one" if consistency == "one" else "quorum"

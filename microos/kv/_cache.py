@@ -47,7 +47,7 @@ CLEAR_CONCURRENCY = 32
 """How many keys `clear` invalidates concurrently."""
 
 
-class Cache(msgspec.Struct, eq=False):
+class ResultCache(msgspec.Struct, eq=False):
     """The encoded results of one function. Its methods run in the node's thread.
 
     Args:
@@ -108,13 +108,13 @@ class Cache(msgspec.Struct, eq=False):
             raise failure
 
 
-class Lookup:
+class CacheLookup:
     """One caller's use of one key. Call `close` at the end, however the call ends.
 
     Any thread may create it. Its methods run in the node's thread.
     """
 
-    def __init__(self, cache: Cache, key: bytes) -> None:
+    def __init__(self, cache: ResultCache, key: bytes) -> None:
         self._cache = cache
         self._key = key
         self._clock = cache.kernel.runtime.clock

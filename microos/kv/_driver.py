@@ -4,7 +4,7 @@
       ▲                 │ done
       └── rescheduled ──┘
 
-All requests that operations send to one node in one turn of the loop travel as one call, `Many`.
+All requests that operations send to one node in one turn of the loop travel as one call, `RingRequestBatch`.
 So under load tens of requests share the cost of a call. A single request is sent at once.
 
 Requests of other nodes are answered by the task that reads their link, because they are bounded
@@ -46,37 +46,37 @@ from microos.errors import (
 from microos.kv._handover import draining_owners, handover_backlog, missing_replicas
 from microos.kv._watches import KeyWatches
 from microos.ring.core import (
-    AnswerMissing,
-    AnswerReceived,
-    Ask,
-    Effects,
-    MembersUp,
+    LiveMembersChanged,
     RingChanged,
+    RingRequestFailed,
+    RingResponseReceived,
+    SendRingRequest,
     StoreCore,
+    StoreEffects,
 )
-from microos.ring.fast_path import pages
+from microos.ring.fast_path import page_ranges
 from microos.ring.messages import (
-    Accept,
-    Answer,
-    Answers,
-    Compare,
-    Do,
-    Fetch,
-    Forward,
-    Keep,
-    List,
-    Many,
-    Poll,
-    Purge,
-    Request,
-    Single,
-    Watch,
-    Write,
-    decode_answer,
-    decode_answers,
-    decode_requests,
+    CompareDigestsRequest,
+    CoordinateRequest,
+    FetchKeysRequest,
+    ForwardToCoordinator,
+    KeyWriteRequest,
+    ListSlotRequest,
+    PaxosAccept,
+    PollKeysRequest,
+    PurgeTombstonesRequest,
+    ReplicaResponse,
+    RingRequest,
+    RingRequestBatch,
+    RingResponseBatch,
+    SingleKeyRequest,
+    StoreTombstonesRequest,
+    WatchKeysRequest,
+    decode_request,
+    decode_response,
+    decode_response_batch,
 )
-from microos.ring.planner import Report
+from microos.ring.planner import InSyncReport
 from microos.ring.ring import SLOTS, slot_set
 from microos.settings import KvSettings
 
@@ -84,17 +84,26 @@ ENDPOINT = "microos.kv"
 
 ENDPOINTS: dict[type, str] = {
     # A relayed write waits for requests to replicas, so the two must not compete for slots.
-    Do: "microos.kv.relay",
-    Forward: "microos.kv.forward",
-    **dict.fromkeys((Watch, Poll), "microos.kv.watch"),
-    **dict.fromkeys((Compare, List, Fetch, Keep, Purge), "microos.kv.repair"),
+    CoordinateRequest: "microos.kv.relay",
+    ForwardToCoordinator: "microos.kv.forward",
+    **dict.fromkeys((WatchKeysRequest, PollKeysRequest), "microos.kv.watch"),
+    **dict.fromkeys(
+        (
+            CompareDigestsRequest,
+            ListSlotRequest,
+            FetchKeysRequest,
+            StoreTombstonesRequest,
+            PurgeTombstonesRequest,
+        ),
+        "microos.kv.repair",
+    ),
 }
 """The requests that don't go to `ENDPOINT`."""
 
-REPORT_GAP = 0.25
+REPORT_INTERVAL_MIN = 0.25
 """Least time between two reports to the leader [s]."""
 
-REPORT_AGAIN = 1.0
+REPORT_REPEAT_INTERVAL = 1.0
 """Time after which a report is repeated while slots are joint: the leader may be new [s]."""
 
 PROGRESS_INTERVAL = 1.0
@@ -238,7 +247,7 @@ class StoreDriver:
         core = self._core
         if core is not None:
             views = self._kernel.members.adverts.views()
-            core.receive(MembersUp.of(views), self._clock.now())
+            core.receive(LiveMembersChanged.of(views), self._clock.now())
             self._has_draining_owner = bool(draining_owners(core.ring, views))
             self._watches.reroute()
             self._pump(core)
@@ -382,10 +391,10 @@ class StoreDriver:
             RemoteProtocolError: The body is not a request.
         """
         core = self._core
-        request = decode_requests(body)
+        request = decode_request(body)
         if core is None:
             raise RemoteProtocolError("expected a node that has started, found one that has not")
-        if isinstance(request, Many):
+        if isinstance(request, RingRequestBatch):
             answers = self._answer_many(core, request, sender)
             if core.has_effects:
                 self._pump(core)
@@ -398,18 +407,20 @@ class StoreDriver:
             self._pump(core)
         return None if answer is None else encode(answer)
 
-    def _answer_many(self, core: StoreCore, many: Many, sender: NodeId) -> Answers:
+    def _answer_many(
+        self, core: StoreCore, many: RingRequestBatch, sender: NodeId
+    ) -> RingResponseBatch:
         """Answer in order, as many as fit a page; the sender repeats the others one by one."""
         now, size = self._clock.now(), 0
-        answers: list[Answer] = []
+        answers: list[ReplicaResponse] = []
         for request in many.requests:
             answer = core.serve(request, sender, now, 0)
-            assert isinstance(answer, Answer)
+            assert isinstance(answer, ReplicaResponse)
             size += len(answer.entry or b"")
             if answers and size > limits.KV_PAGE_BYTES:
                 break
             answers.append(answer)
-        return Answers(tuple(answers))
+        return RingResponseBatch(tuple(answers))
 
     # Turns of the core.
 
@@ -434,11 +445,11 @@ class StoreDriver:
         self._moved.set()
         revision, ready = core.report()
         if (revision, len(ready)) != self._reported:
-            self._report_at = min(self._report_at, self._reported_at + REPORT_GAP)
-        whole = core.whole_epoch
+            self._report_at = min(self._report_at, self._reported_at + REPORT_INTERVAL_MIN)
+        whole = core.in_sync_epoch
         if whole > self._whole:
             self._whole = whole
-            self._kernel.members.adverts.copies_are_whole(whole)
+            self._kernel.members.adverts.set_in_sync_epoch(whole)
         if self._has_draining_owner or core.anti_entropy.is_full != self._progress[1]:
             self._announce_progress(core)
         self._alarm.moved()
@@ -451,7 +462,7 @@ class StoreDriver:
             if task is not None:
                 trio.lowlevel.reschedule(task)
 
-    def _perform(self, core: StoreCore, effects: Effects) -> None:
+    def _perform(self, core: StoreCore, effects: StoreEffects) -> None:
         """Send requests and answers."""
         self._send_all(core, effects.asks)
         for handle, answer in effects.answers:
@@ -464,51 +475,53 @@ class StoreDriver:
             self._begun = trio.Event()
             self._pump(self.core)
 
-    def _send_all(self, core: StoreCore, asks: Sequence[Ask]) -> None:
-        together: dict[NodeId, list[Ask]] = {}
+    def _send_all(self, core: StoreCore, asks: Sequence[SendRingRequest]) -> None:
+        together: dict[NodeId, list[SendRingRequest]] = {}
         for ask in asks:
-            if len(asks) > 1 and isinstance(ask.request, Single):
+            if len(asks) > 1 and isinstance(ask.request, SingleKeyRequest):
                 together.setdefault(ask.owner.node, []).append(ask)
             else:
                 self._send(core, ask)
         for node, those in together.items():
-            for start, end in pages([_size_of(ask.request) for ask in those]):
+            for start, end in page_ranges([_size_of(ask.request) for ask in those]):
                 if end - start == 1:
                     self._send(core, those[start])
                 else:
                     self._send_many(core, node, those[start:end])
 
-    def _send_many(self, core: StoreCore, node: NodeId, asks: list[Ask]) -> None:
+    def _send_many(self, core: StoreCore, node: NodeId, asks: list[SendRingRequest]) -> None:
         def done(outcome: Outcome) -> None:
             now, receive = self._clock.now(), core.receive
-            answers = _answers_in(outcome, len(asks))
+            answers = _batch_responses(outcome, len(asks))
             for ask, answer in zip(asks, answers, strict=False):
-                receive(AnswerReceived(ask.token, answer), now)
+                receive(RingResponseReceived(ask.token, answer), now)
             for ask in asks[len(answers) :]:
                 if answers:
                     self._send(core, ask)  # Its answer did not fit into the page.
                 else:
                     may_have_arrived = not isinstance(outcome, UnavailableError)
-                    receive(AnswerMissing(ask.token, may_have_arrived), now)
+                    receive(RingRequestFailed(ask.token, may_have_arrived), now)
             self._pump(core)
 
-        requests = tuple([ask.request for ask in asks if isinstance(ask.request, Single)])
+        requests = tuple([ask.request for ask in asks if isinstance(ask.request, SingleKeyRequest)])
         assert len(requests) == len(asks)
         deadline = max([ask.deadline for ask in asks])
-        self._post(node, Many(requests), deadline, done)
+        self._post(node, RingRequestBatch(requests), deadline, done)
 
-    def _send(self, core: StoreCore, ask: Ask) -> None:
+    def _send(self, core: StoreCore, ask: SendRingRequest) -> None:
         token = ask.token
 
         def done(outcome: Outcome) -> None:
             now = self._clock.now()
             if isinstance(outcome, MicroosError):
-                core.receive(AnswerMissing(token, not isinstance(outcome, UnavailableError)), now)
+                core.receive(
+                    RingRequestFailed(token, not isinstance(outcome, UnavailableError)), now
+                )
             else:
                 try:
-                    core.receive(AnswerReceived(token, decode_answer(outcome.body)), now)
+                    core.receive(RingResponseReceived(token, decode_response(outcome.body)), now)
                 except RemoteProtocolError:
-                    core.receive(AnswerMissing(token, True), now)
+                    core.receive(RingRequestFailed(token, True), now)
             self._pump(core)
 
         self._post(ask.owner.node, ask.request, ask.deadline, done)
@@ -516,7 +529,7 @@ class StoreDriver:
     def _post(
         self,
         node: NodeId,
-        request: Request | Many,
+        request: RingRequest | RingRequestBatch,
         deadline: float,
         done: Callable[[Outcome], None],
     ) -> None:
@@ -559,9 +572,9 @@ class StoreDriver:
         revision, ready = core.report()
         self._reported = (revision, len(ready))
         self._reported_at = now
-        self._report_at = now + REPORT_AGAIN if ready else inf
+        self._report_at = now + REPORT_REPEAT_INTERVAL if ready else inf
         if ready:
-            self._kernel.ring.report(Report(core.me, revision, slot_set(ready)))
+            self._kernel.ring.report(InSyncReport(core.me, revision, slot_set(ready)))
 
     # State.
 
@@ -596,16 +609,16 @@ class StoreDriver:
         return (self._capacity.statistics(),)
 
 
-def _size_of(request: Request) -> int:
-    return len(request.entry) if isinstance(request, Write | Accept) else 0
+def _size_of(request: RingRequest) -> int:
+    return len(request.entry) if isinstance(request, KeyWriteRequest | PaxosAccept) else 0
 
 
-def _answers_in(outcome: Outcome, count: int) -> tuple[Answer, ...]:
+def _batch_responses(outcome: Outcome, count: int) -> tuple[ReplicaResponse, ...]:
     """Return the answers to the first of `count` requests; none if they did not arrive."""
     if isinstance(outcome, MicroosError):
         return ()
     try:
-        answers = decode_answers(outcome.body).answers
+        answers = decode_response_batch(outcome.body).answers
     except RemoteProtocolError:
         return ()
     return answers if len(answers) <= count else ()

@@ -4,7 +4,7 @@
     read    ─▶ query, on this node or on a member (`_cluster/consensus/queries.py`)
     update  ─▶ wait for the key's turn at the leader ─▶ compute ─▶ conditional write
     watch   ◀─ one long poll per node, which reports the hashes of the changed keys
-    leader  ─▶ `Tick` when a key is due to expire, or when its quota differs
+    leader  ─▶ `DurableTick` when a key is due to expire, or when its quota differs
 
 The version condition alone makes an update atomic. Turns only prevent conflicts, in which the
 nodes closest to the leader would starve the others. So a turn may be lost or overrun at any time.
@@ -31,26 +31,26 @@ from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._telemetry.metric_registry import Family, Sample
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.kv._durable_machine import (
-    Conflict,
-    Declare,
+    DeclareDurableBucket,
+    DurableConflict,
+    DurableKeysTouched,
     DurableMachine,
     DurableNames,
+    DurableTick,
+    DurableWrite,
+    DurableWritten,
     Entry,
-    KeysTouched,
     Name,
-    Tick,
-    Write,
-    Written,
 )
 from microos.raft.notes import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
-from microos.ring.entry import end_of, pack, value_of, version_of
+from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
 
-TICK_INTERVAL = 5.0
+TICK_INTERVAL_MAX = 5.0
 """Most seconds between two commands while any key has a TTL. A new leader continues from the log
 time of the last entry, so this bounds how much an election extends a TTL."""
 
-TICK_GAP = 0.02
+TICK_INTERVAL_MIN = 0.02
 """Fewest seconds between two ticks."""
 
 TURN_WAIT = 1.0
@@ -59,29 +59,29 @@ TURN_WAIT = 1.0
 POLL_WAIT = 5.0
 """Seconds after which a poll for changes returns without any."""
 
-POLL_GAP = 0.005
+POLL_DELAY = 0.005
 """Seconds between two polls, in which further changes accumulate."""
 
-RETRY = 0.1
+RETRY_DELAY = 0.1
 """Seconds before a failed tick or poll is repeated, and between checks of the voters."""
 
 _Revision = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Get(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class DurableGet(msgspec.Struct, frozen=True, array_like=True, tag=1):
     names: Annotated[Sequence[Name], msgspec.Meta(max_length=limits.KV_BULK_KEYS)]
 
 
-class Find(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class DurableScan(msgspec.Struct, frozen=True, array_like=True, tag=2):
     prefix: Name
     after: Name
 
 
-class EndTurn(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class EndUpdateTurn(msgspec.Struct, frozen=True, array_like=True, tag=3):
     name: Name
 
 
-class Describe(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class GetDurableUsage(msgspec.Struct, frozen=True, array_like=True, tag=4):
     pass
 
 
@@ -97,26 +97,26 @@ class DurableUsage(msgspec.Struct, frozen=True, array_like=True):
     requires_data_dir: bool = True
 
 
-class ReadResponse(msgspec.Struct, frozen=True, array_like=True):
+class DurableReadResponse(msgspec.Struct, frozen=True, array_like=True):
     entries: Sequence[Entry | None] = ()
-    """For `Get`: the entries of as many of the first names as fit into one response."""
+    """For `DurableGet`: the entries of as many of the first names as fit into one response."""
     names: Sequence[Name] = ()
     usage: DurableUsage = DurableUsage()
 
 
-class ChangedKeys(msgspec.Struct, frozen=True, array_like=True):
+class DurableKeyChanges(msgspec.Struct, frozen=True, array_like=True):
     revision: _Revision
     hashes: list[int] | None
     """The hashes of their names. None if any key may have changed."""
 
 
-ReadRequest = Get | Find | EndTurn | Describe
-_decode_request: Decoder[ReadRequest] = Decoder(ReadRequest)
-_decode_response: Decoder[ReadResponse] = Decoder(ReadResponse)
+DurableReadRequest = DurableGet | DurableScan | EndUpdateTurn | GetDurableUsage
+_decode_request: Decoder[DurableReadRequest] = Decoder(DurableReadRequest)
+_decode_response: Decoder[DurableReadResponse] = Decoder(DurableReadResponse)
 _decode_name: Decoder[bytes] = Decoder(Name)
 _decode_entry: Decoder[bytes | None] = Decoder(Entry | None)
 _decode_revision: Decoder[int] = Decoder(_Revision)
-_decode_changes: Decoder[ChangedKeys] = Decoder(ChangedKeys)
+_decode_changes: Decoder[DurableKeyChanges] = Decoder(DurableKeyChanges)
 
 
 class DurableStore:
@@ -135,7 +135,7 @@ class DurableStore:
         """The revision and the hash of the name of each change after `_recent_after`."""
         self._recent_after = 0
         self._restores = 0
-        self._turns = _Turns(self._clock)
+        self._turns = _UpdateTurns(self._clock)
         self._watchers: dict[int, dict[trio.Event, None]] = {}
         """By the hash of a name."""
         self._is_polling = False
@@ -179,16 +179,16 @@ class DurableStore:
         """Return the entries of keys, waiting up to `wait` seconds for each response."""
         entries: list[bytes | None] = []
         while rest := names[len(entries) : len(entries) + limits.KV_BULK_KEYS]:
-            response = await self._reads.ask(Get(rest), self._clock.now() + wait)
+            response = await self._reads.ask(DurableGet(rest), self._clock.now() + wait)
             entries += response.entries[: len(rest)]
         return entries
 
     async def find(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
         """Return the next `limits.KV_TOGETHER_MAX` names, or all that remain."""
-        return (await self._reads.ask(Find(prefix, after), deadline)).names
+        return (await self._reads.ask(DurableScan(prefix, after), deadline)).names
 
     async def usage(self, deadline: float) -> DurableUsage:
-        return (await self._reads.ask(Describe(), deadline)).usage
+        return (await self._reads.ask(GetDurableUsage(), deadline)).usage
 
     async def begin_update(self, name: bytes, deadline: float) -> bytes | None:
         """Return the entry of a key once earlier updates of it have ended."""
@@ -198,9 +198,11 @@ class DurableStore:
         """Let the next update of a key begin, although this one has written nothing."""
         with suppress(MicroosError):  # The turn also ends by itself.
             deadline = self._clock.now() + UPDATE_HOLD
-            await self._reads.ask(EndTurn(name), deadline, prefer=self._kernel.log.leader)
+            await self._reads.ask(EndUpdateTurn(name), deadline, prefer=self._kernel.log.leader)
 
-    async def submit(self, command: Write | Tick, deadline: float) -> Written | Conflict:
+    async def submit(
+        self, command: DurableWrite | DurableTick, deadline: float
+    ) -> DurableWritten | DurableConflict:
         """Commit a command, with the errors of `kernel.log.execute`."""
         return await self._kernel.log.execute(
             DurableMachine, command, timeout=deadline - self._clock.now()
@@ -209,7 +211,7 @@ class DurableStore:
     async def declare(self, bucket: str, deadline: float) -> None:
         """Reserve a bucket name for durable use, with the same errors as `submit`."""
         await self._kernel.log.execute(
-            DurableNames, Declare(bucket), timeout=deadline - self._clock.now()
+            DurableNames, DeclareDurableBucket(bucket), timeout=deadline - self._clock.now()
         )
 
     async def require_data_dir(self, bucket: str, deadline: float) -> None:
@@ -238,11 +240,11 @@ class DurableStore:
                     "`kv.require_data_dir` to false",
                     reason="no_data_dir",
                 )
-            if self._clock.now() + 2 * RETRY >= deadline:
+            if self._clock.now() + 2 * RETRY_DELAY >= deadline:
                 raise UnavailableError(
                     f"{problem}; try again once the members that have one have taken over the votes"
                 )
-            await self._clock.sleep_until(self._clock.now() + RETRY)
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     @contextmanager
     def watching(self, name: bytes) -> Iterator[trio.Event]:
@@ -266,11 +268,11 @@ class DurableStore:
                 try:
                     changes = await self._polls.ask(revision, self._clock.now() + 3 * POLL_WAIT)
                 except MicroosError:
-                    await self._clock.sleep_until(self._clock.now() + RETRY)
+                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                     continue
                 revision = changes.revision
                 self._wake_watchers(changes.hashes)
-                await self._clock.sleep_until(self._clock.now() + POLL_GAP)
+                await self._clock.sleep_until(self._clock.now() + POLL_DELAY)
         finally:
             self._is_polling = False
             self._wake_watchers(None)  # If the node has stopped, their next read reports that.
@@ -284,7 +286,7 @@ class DurableStore:
 
     def _on_event(self, event: object) -> None:
         revision = self.machine.revision
-        if isinstance(event, KeysTouched):
+        if isinstance(event, DurableKeysTouched):
             for name in event.names:
                 self._turns.end(name)
                 self._recent.append((revision, xxh3(name)))
@@ -304,33 +306,33 @@ class DurableStore:
     def _entry(self, name: bytes) -> bytes | None:
         """Return an entry whose TTL also reflects the time since the last command."""
         entry = self.machine.get(name)
-        if entry is None or not end_of(entry):
+        if entry is None or not expiry_of(entry):
             return entry
-        left = end_of(entry) - int((self._clock.now() - self._applied_at) * 1000.0)
+        left = expiry_of(entry) - int((self._clock.now() - self._applied_at) * 1000.0)
         # Only a command expires a key. Otherwise it could reappear on a node with a slower clock.
-        return pack(version_of(entry), end=max(1, left), flags=0, value=value_of(entry))
+        return pack_entry(version_of(entry), end=max(1, left), flags=0, value=value_of(entry))
 
-    async def _read(self, request: ReadRequest) -> ReadResponse:
+    async def _read(self, request: DurableReadRequest) -> DurableReadResponse:
         machine = self.machine
         match request:
-            case Get(names):
+            case DurableGet(names):
                 entries, size = [], 0
                 for name in names:
                     entries.append(entry := self._entry(name))
                     size += len(entry or b"")
                     if size >= limits.KV_DURABLE_BATCH_BYTES:
                         break
-                return ReadResponse(entries)
-            case Find(prefix, after):
-                return ReadResponse(names=machine.find(prefix, after, limits.KV_BULK_KEYS))
-            case EndTurn(name):
+                return DurableReadResponse(entries)
+            case DurableScan(prefix, after):
+                return DurableReadResponse(names=machine.find(prefix, after, limits.KV_BULK_KEYS))
+            case EndUpdateTurn(name):
                 self._turns.end(name)
-                return ReadResponse()
-            case Describe():
+                return DurableReadResponse()
+            case GetDurableUsage():
                 buckets = tuple(name.decode(errors="replace") for name in machine.buckets())
                 requires = self._settings.require_data_dir
                 usage = DurableUsage(len(machine), machine.size, machine.quota, buckets, requires)
-                return ReadResponse(usage=usage)
+                return DurableReadResponse(usage=usage)
 
     async def _in_turn(self, name: bytes) -> bytes | None:
         restores = self._restores
@@ -339,20 +341,20 @@ class DurableStore:
             raise UnavailableError("the member's state was replaced while the update waited")
         return self._entry(name)
 
-    async def _changes_after(self, after: int) -> ChangedKeys:
+    async def _changes_after(self, after: int) -> DurableKeyChanges:
         if after == self.machine.revision:
             with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
                 await self._applied.wait()
         revision = self.machine.revision
         is_same_epoch = unpack_position(after)[0] == unpack_position(revision)[0]
         if not (is_same_epoch and self._recent_after <= after <= revision):
-            return ChangedKeys(revision, None)
+            return DurableKeyChanges(revision, None)
         hashes = []
         for changed_at, key in reversed(self._recent):
             if changed_at <= after:
                 break
             hashes.append(key)
-        return ChangedKeys(revision, hashes)
+        return DurableKeyChanges(revision, hashes)
 
     async def _tick(self) -> None:
         """While this node leads, let keys expire and keep its quota in the log."""
@@ -362,11 +364,11 @@ class DurableStore:
                     await self._applied.wait()
                 continue
             try:
-                tick = Tick(self._settings.durable_quota)
+                tick = DurableTick(self._settings.durable_quota)
                 await self.submit(tick, self._clock.now() + self._settings.timeout)
-                gap = TICK_GAP
+                gap = TICK_INTERVAL_MIN
             except MicroosError:
-                gap = RETRY
+                gap = RETRY_DELAY
             await self._clock.sleep_until(self._clock.now() + gap)
 
     def _next_tick(self) -> float:
@@ -377,7 +379,9 @@ class DurableStore:
             return -inf
         if machine.next_expiry is None:
             return inf
-        return self._applied_at + min(TICK_INTERVAL, (machine.next_expiry - machine.clock) / 1000.0)
+        return self._applied_at + min(
+            TICK_INTERVAL_MAX, (machine.next_expiry - machine.clock) / 1000.0
+        )
 
     def _metrics(self) -> Iterator[Family]:
         machine = self.machine
@@ -390,7 +394,7 @@ class DurableStore:
                 yield Family(f"microos_kv_durable_{name}", "gauge", help, (), [Sample((), value)])
 
 
-class _Turns:
+class _UpdateTurns:
     """Lets the updates of each key proceed one at a time, in the order of their arrival."""
 
     def __init__(self, clock: Clock) -> None:

@@ -21,11 +21,18 @@ from microos.errors import (
 from microos.kv._bucket import Bucket, BucketOptions, batches
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
-from microos.kv._durable_machine import Conflict, Write
+from microos.kv._durable_machine import DurableConflict, DurableWrite
 from microos.ring.conditional_write import conflict
 from microos.ring.core import StoreCore
-from microos.ring.entry import VERSION, end_of, number_of, value_of, version_bytes, version_of
-from microos.ring.find import Page
+from microos.ring.entry import (
+    VERSION_SIZE,
+    expiry_of,
+    value_of,
+    version_bytes,
+    version_of,
+    version_to_int,
+)
+from microos.ring.find import KeyPage
 from microos.ring.store import name_of
 
 T = TypeVar("T")
@@ -80,7 +87,7 @@ class DurableBucket(Bucket[T]):
         if not self._kernel.ring.current()[0].number:
             return
         page = await self._driver.run(f"scan {self.name}", find, deadline)
-        assert isinstance(page, Page)
+        assert isinstance(page, KeyPage)
         if page.names:
             raise RejectedError(
                 f"bucket {self.name!r} has keys in memory, so it can't be opened with "
@@ -112,10 +119,10 @@ class DurableBucket(Bucket[T]):
                 f"bucket {self.name!r}: a durable write gets its version when it commits, so it "
                 "can't be repeated with version=; read the key, and write it with if_version"
             )
-        required = None if condition is None else condition.to_bytes(VERSION, "big")
+        required = None if condition is None else condition.to_bytes(VERSION_SIZE, "big")
         with self._span("delete" if value is None else "put"):
             deadline = await self._begin(wait, writes=True)
-            write = Write(((self._prefix + key, value),), left, required)
+            write = DurableWrite(((self._prefix + key, value),), left, required)
             return (await _commit(self._store, write, deadline))[0]
 
     async def _write_all(
@@ -127,7 +134,7 @@ class DurableBucket(Bucket[T]):
             items = [(self._prefix + key, value) for key, value in values]
             for some, _ in batches(items, limits.KV_DURABLE_BATCH_BYTES):
                 try:
-                    results += await _commit(self._store, Write(tuple(some), left), deadline)
+                    results += await _commit(self._store, DurableWrite(tuple(some), left), deadline)
                 except MicroosError as error:
                     results += [error] * len(some)
                 deadline = self._clock.now() + wait
@@ -138,16 +145,16 @@ class DurableBucket(Bucket[T]):
     ) -> None:
         with self._span("update"):
             time_left = self._time_left(await self._begin(wait, writes=True))
-            target = _UpdateTarget(self._store, self._prefix + key)
+            target = _DurableUpdateTarget(self._store, self._prefix + key)
             await self._driver.updates.update(target, target, change, time_left, run=run)
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
         with self._span("scan"):
             deadline = await self._begin(wait, writes=False)
             last = self._prefix + after if after else b""
             names = await self._store.find(self._prefix + prefix, last, deadline)
         keys = [name.removeprefix(self._prefix) for name in names]
-        return Page(keys, len(keys) < limits.KV_BULK_KEYS)
+        return KeyPage(keys, len(keys) < limits.KV_BULK_KEYS)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         # The read that follows reports an error, and checks the access rules again.
@@ -168,7 +175,7 @@ class DurableBucket(Bucket[T]):
 
 
 @dataclass(frozen=True)
-class _UpdateTarget:
+class _DurableUpdateTarget:
     """Adapts one key to `_cluster/combiner.py`. Its state is the key's entry."""
 
     store: DurableStore
@@ -179,17 +186,21 @@ class _UpdateTarget:
 
     async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
         assert after is not None
-        ttl = None if before is not None and end_of(after) == end_of(before) else end_of(after)
-        write = Write(((self.name, value_of(after)),), ttl, version_of(before))
+        ttl = (
+            None
+            if before is not None and expiry_of(after) == expiry_of(before)
+            else expiry_of(after)
+        )
+        write = DurableWrite(((self.name, value_of(after)),), ttl, version_of(before))
         await _commit(self.store, write, deadline)
 
     async def release(self) -> None:
         await self.store.end_update(self.name)
 
 
-async def _commit(store: DurableStore, write: Write, deadline: float) -> list[Version]:
+async def _commit(store: DurableStore, write: DurableWrite, deadline: float) -> list[Version]:
     """Commit a write, and return the new version of each of its keys."""
     result = await store.submit(write, deadline)
-    if isinstance(result, Conflict):
-        raise conflict(number_of(write.condition or b""), number_of(result.found))
-    return [number_of(version_bytes(result.revision, n)) for n in range(len(write.items))]
+    if isinstance(result, DurableConflict):
+        raise conflict(version_to_int(write.condition or b""), version_to_int(result.found))
+    return [version_to_int(version_bytes(result.revision, n)) for n in range(len(write.items))]

@@ -28,12 +28,12 @@ from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.ring.entry import (
     EXPIRY_MAX,
-    HEAD,
-    VERSION,
-    end_of,
+    HEADER_SIZE,
+    VERSION_SIZE,
+    expiry_of,
     is_tombstone,
-    outgoing,
-    pack,
+    pack_entry,
+    to_wire,
     version_bytes,
     version_of,
 )
@@ -50,13 +50,13 @@ Name = Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
 """A bucket, a zero byte and a key."""
 
 _Value = Annotated[bytes, msgspec.Meta(max_length=limits.KV_VALUE_MAX)]
-Entry = Annotated[bytes, msgspec.Meta(min_length=HEAD)]
-_Version = Annotated[bytes, msgspec.Meta(min_length=VERSION, max_length=VERSION)]
+Entry = Annotated[bytes, msgspec.Meta(min_length=HEADER_SIZE)]
+_Version = Annotated[bytes, msgspec.Meta(min_length=VERSION_SIZE, max_length=VERSION_SIZE)]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Bucket = Annotated[str, msgspec.Meta(max_length=limits.KV_BUCKET_LENGTH)]
 
 
-class Write(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class DurableWrite(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Set or delete keys atomically."""
 
     items: Annotated[
@@ -69,31 +69,31 @@ class Write(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The version that the keys must have; `NO_VERSION` if they must be absent."""
 
 
-class Tick(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class DurableTick(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Advance the clock, and adopt the leader's quota."""
 
     quota: Annotated[int, msgspec.Meta(ge=0, le=limits.KV_DURABLE_QUOTA_MAX)]
 
 
-class Written(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class DurableWritten(msgspec.Struct, frozen=True, array_like=True, tag=1):
     revision: _Number
 
 
-class Conflict(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class DurableConflict(msgspec.Struct, frozen=True, array_like=True, tag=2):
     found: _Version
 
 
-Command = Write | Tick
-Result = Written | Conflict
+Command = DurableWrite | DurableTick
+Result = DurableWritten | DurableConflict
 
 
-class KeysTouched(msgspec.Struct, frozen=True):
+class DurableKeysTouched(msgspec.Struct, frozen=True):
     """A command has written these keys, tried to, or found them expired."""
 
     names: tuple[bytes, ...]
 
 
-class _State(msgspec.Struct, frozen=True, array_like=True):
+class _DurableSnapshot(msgspec.Struct, frozen=True, array_like=True):
     revision: _Number = 0
     log_time: _Number = 0
     clock: _Number = 0
@@ -102,16 +102,16 @@ class _State(msgspec.Struct, frozen=True, array_like=True):
     entries: list[Entry] = []
 
 
-class DurableMachine(TypedMachine[Command, Result, _State]):
+class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
     """The keys of all durable buckets, as entries in the format of `ring/entry.py`."""
 
     number = KEYS
     name = "durable buckets"
 
     def __init__(self) -> None:
-        self.load(_State())
+        self.load(_DurableSnapshot())
 
-    def load(self, state: _State) -> None:
+    def load(self, state: _DurableSnapshot) -> None:
         self.revision = state.revision
         """The revision of the last command."""
         self._log_time = state.log_time
@@ -122,14 +122,16 @@ class DurableMachine(TypedMachine[Command, Result, _State]):
         self._entries = entries = dict(zip(state.names, state.entries, strict=False))
         self._names: Any = SortedList(entries)
         self._expiries: Any = SortedList(
-            (end, name) for name, entry in entries.items() if (end := end_of(entry))
+            (end, name) for name, entry in entries.items() if (end := expiry_of(entry))
         )
         self.size = sum(map(cost_of, entries, entries.values()))
         """Bytes that count against the quota."""
 
-    def dump(self) -> _State:
+    def dump(self) -> _DurableSnapshot:
         names, entries = list(self._entries), list(self._entries.values())
-        return _State(self.revision, self._log_time, self.clock, self.quota, names, entries)
+        return _DurableSnapshot(
+            self.revision, self._log_time, self.clock, self.quota, names, entries
+        )
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
@@ -142,27 +144,27 @@ class DurableMachine(TypedMachine[Command, Result, _State]):
         while self._expiries and self._expiries[0][0] <= self.clock and len(touched) < EXPIRED_MAX:
             touched.append(self._expiries[0][1])
             self._replace(touched[-1], None)
-        if isinstance(command, Tick):
-            events.append(KeysTouched(tuple(touched)))
+        if isinstance(command, DurableTick):
+            events.append(DurableKeysTouched(tuple(touched)))
             self.quota = command.quota
-            return Written(self.revision)
-        events.append(KeysTouched((*touched, *[name for name, _ in command.items])))
+            return DurableWritten(self.revision)
+        events.append(DurableKeysTouched((*touched, *[name for name, _ in command.items])))
         return self._write(command)
 
-    def _write(self, write: Write) -> Result:
+    def _write(self, write: DurableWrite) -> Result:
         changes: dict[bytes, bytes | None] = {}
         for position, (name, value) in enumerate(write.items):
             current = self.get(name)
             if write.condition not in (None, version_of(current)):
-                return Conflict(version_of(current))
+                return DurableConflict(version_of(current))
             if value is None:
                 changes[name] = None
                 continue
-            kept_ttl = 0 if current is None else end_of(current)
+            kept_ttl = 0 if current is None else expiry_of(current)
             ttl = kept_ttl if write.ttl is None else write.ttl
             end = min(self.clock + ttl, EXPIRY_MAX) if ttl else 0
             version = version_bytes(self.revision, position)
-            changes[name] = pack(version, end=end, flags=0, value=value)
+            changes[name] = pack_entry(version, end=end, flags=0, value=value)
         growth = sum(_cost(n, new) - _cost(n, self._entries.get(n)) for n, new in changes.items())
         if growth > 0 and self.size + growth > self.quota:
             raise LimitError(
@@ -173,19 +175,19 @@ class DurableMachine(TypedMachine[Command, Result, _State]):
             )
         for name, entry in changes.items():
             self._replace(name, entry)
-        return Written(self.revision)
+        return DurableWritten(self.revision)
 
     def _replace(self, name: bytes, new: bytes | None) -> None:
         old = self._entries.get(name)
         self.size += _cost(name, new) - _cost(name, old)
-        if old is not None and end_of(old):
-            self._expiries.remove((end_of(old), name))
+        if old is not None and expiry_of(old):
+            self._expiries.remove((expiry_of(old), name))
         if new is not None:
             self._entries[name] = new
             if old is None:
                 self._names.add(name)
-            if end_of(new):
-                self._expiries.add((end_of(new), name))
+            if expiry_of(new):
+                self._expiries.add((expiry_of(new), name))
         elif old is not None:
             del self._entries[name]
             self._names.remove(name)
@@ -201,7 +203,7 @@ class DurableMachine(TypedMachine[Command, Result, _State]):
     def get(self, name: bytes) -> bytes | None:
         """Return the entry of a key with its remaining TTL, or None if the key has no value."""
         entry = self._entries.get(name)
-        entry = entry and outgoing(entry, self.clock)
+        entry = entry and to_wire(entry, self.clock)
         return None if entry is None or is_tombstone(entry) else entry
 
     def find(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
@@ -221,7 +223,7 @@ class DurableMachine(TypedMachine[Command, Result, _State]):
     def check(self) -> None:
         entries = self._entries
         assert list(self._names) == sorted(entries)
-        expiries = [(end_of(entry), name) for name, entry in entries.items() if end_of(entry)]
+        expiries = [(expiry_of(entry), name) for name, entry in entries.items() if expiry_of(entry)]
         assert list(self._expiries) == sorted(expiries)
         assert self.size == sum(map(cost_of, entries, entries.values()))
 
@@ -230,13 +232,13 @@ def _cost(name: bytes, entry: bytes | None) -> int:
     return 0 if entry is None else cost_of(name, entry)
 
 
-class Declare(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class DeclareDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Reserve a bucket name for durable use, permanently."""
 
     bucket: _Bucket
 
 
-class DurableNames(TypedMachine[Declare, Written, list[str]]):
+class DurableNames(TypedMachine[DeclareDurableBucket, DurableWritten, list[str]]):
     """The names of the durable buckets."""
 
     number = NAMES
@@ -247,8 +249,12 @@ class DurableNames(TypedMachine[Declare, Written, list[str]]):
         """Replaced as a whole, so that any thread can read it."""
 
     def execute(
-        self, command: Declare, session: SessionId, stamp: CommandStamp, events: list[object]
-    ) -> Written:
+        self,
+        command: DeclareDurableBucket,
+        session: SessionId,
+        stamp: CommandStamp,
+        events: list[object],
+    ) -> DurableWritten:
         if command.bucket not in self.names and len(self.names) >= limits.KV_DURABLE_BUCKETS_MAX:
             raise LimitError(
                 f"the cluster has {limits.KV_DURABLE_BUCKETS_MAX} durable buckets, which is the "
@@ -256,7 +262,7 @@ class DurableNames(TypedMachine[Declare, Written, list[str]]):
                 reason="count",
             )
         self.names |= {command.bucket}
-        return Written(pack_position(stamp.epoch, stamp.index))
+        return DurableWritten(pack_position(stamp.epoch, stamp.index))
 
     def dump(self) -> list[str]:
         return sorted(self.names)

@@ -13,9 +13,9 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import NO_ADVERT, advert_of
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos.ring.core import StoreCore
-from microos.ring.planner import REMOVALS, View
+from microos.ring.planner import REMOVALS, RingMemberView
 from microos.ring.quorum import sources_needed
-from microos.ring.ring import Owner, Ring
+from microos.ring.ring import ReplicaOwner, Ring
 
 INTERNAL_PREFIX = b"microos."
 """The name prefix of the telemetry buckets, whose loss deserves no warning."""
@@ -45,7 +45,7 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
         # The first ring moves no data, so nothing else shows that all its owners are alive.
         return "waiting for the other owners of the store's first ring"
     owned, synced = ring.slots_of(me), core.replica.synced
-    unsynced = (slot for slot in owned if slot not in synced and me in ring.chains[slot][-1])
+    unsynced = (slot for slot in owned if slot not in synced and me in ring.replica_sets[slot][-1])
     if not all(map(anti_entropy.is_beyond_repair, unsynced)):
         why = ", and kv.memory is too small for them" if anti_entropy.is_full else ""
         return f"{len(owned) - len(synced)} of its {len(owned)} slots are not in sync yet{why}"
@@ -55,14 +55,14 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     return ""
 
 
-def draining_owners(ring: Ring, views: Iterable[View]) -> list[Owner]:
+def draining_owners(ring: Ring, views: Iterable[RingMemberView]) -> list[ReplicaOwner]:
     """Return the live processes that have withdrawn from the ring but still own slots."""
     return [
         owner
         for view in views
         if not view.participate
         and view.state in ("alive", "suspect")
-        and (owner := Owner(view.node, view.boot)) in ring.holdings
+        and (owner := ReplicaOwner(view.node, view.boot)) in ring.holdings
     ]
 
 
@@ -87,7 +87,7 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         return None
     if not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
         # The ring can't change any more, which is harmless if the others have everything anyway.
-        live = {Owner(view.node, view.boot) for view in recipients if view.state == "alive"}
+        live = {ReplicaOwner(view.node, view.boot) for view in recipients if view.state == "alive"}
         rows = [ring.current(slot) for slot in store.slots()]
         if all(sum(owner in live for owner in row) >= sources_needed(len(row)) for row in rows):
             return None
@@ -104,7 +104,10 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
 
 
 def _obstacle(
-    kernel: Kernel, core: StoreCore, recipients: Sequence[View], down: Sequence[Owner]
+    kernel: Kernel,
+    core: StoreCore,
+    recipients: Sequence[RingMemberView],
+    down: Sequence[ReplicaOwner],
 ) -> str:
     if reason := kernel.readiness.reason():
         return reason

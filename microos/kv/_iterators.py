@@ -11,22 +11,22 @@ from microos._base.handle import in_caller, in_node
 from microos._base.iterator import ClosableIterator
 from microos.errors import RejectedError, UnavailableError
 from microos.ring.entry import (
-    HEAD,
+    HEADER_SIZE,
     NO_VERSION,
     is_newer,
     is_tombstone,
-    shown_version_of,
     tombstone,
+    visible_version_of,
 )
 
 K = TypeVar("K")
 S = TypeVar("S")
 T = TypeVar("T")
 
-WATCH_PAUSE = 0.5
+WATCH_RETRY_DELAY = 0.5
 """Pause of a watch while the owners of its key cannot be reached [s]."""
 
-REREAD_BACKOFF = Backoff(0.005, WATCH_PAUSE)
+REREAD_BACKOFF = Backoff(0.005, WATCH_RETRY_DELAY)
 """Delay before a watch rereads a key whose latest write has not reached a quorum yet."""
 
 
@@ -121,12 +121,12 @@ class KeyWatch(ClosableIterator[S]):
             except UnavailableError as error:
                 if error.reason == "stopped":
                     raise
-                await self._pause(WATCH_PAUSE)
+                await self._pause(WATCH_RETRY_DELAY)
                 continue
-            head = tombstone(NO_VERSION) if entry is None else entry[:HEAD]
+            head = tombstone(NO_VERSION) if entry is None else entry[:HEADER_SIZE]
             self._known = head
             has_value = entry is not None and not is_tombstone(entry)
-            version = shown_version_of(entry) if has_value else NO_VERSION
+            version = visible_version_of(entry) if has_value else NO_VERSION
             if version != self._shown:
                 self._shown = version
                 return entry

@@ -12,16 +12,16 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos.errors import RejectedError
 from microos.gossip.members import MemberState
-from microos.kv._bucket import Bucket, BucketOptions, Level
-from microos.kv._cache import Cache
+from microos.kv._bucket import Bucket, BucketOptions, ConsistencyLevel
+from microos.kv._cache import ResultCache
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore, DurableUsage
 from microos.kv._durable_bucket import DurableBucket
-from microos.kv._losses import DataLoss, LossMachine
+from microos.kv._losses import DataLoss, DataLossMachine
 from microos.kv._ring_bucket import RingBucket
 from microos.ring.core import StoreCore
-from microos.ring.epochs import Gone
-from microos.ring.find import Page
+from microos.ring.epochs import DecommissionOwners
+from microos.ring.find import KeyPage
 from microos.ring.ring import Ring
 from microos.ring.store import SEPARATOR
 
@@ -66,7 +66,7 @@ class Kv(Handle):
         kernel: Kernel,
         driver: StoreDriver,
         durable: DurableStore,
-        losses: LossMachine,
+        losses: DataLossMachine,
         timeout: float,
     ) -> None:
         self._kernel = kernel
@@ -82,7 +82,7 @@ class Kv(Handle):
         type: type[T],
         *,
         ttl: float | None = None,
-        consistency: Level = "quorum",
+        consistency: ConsistencyLevel = "quorum",
         evict: bool = False,
         durable: bool = False,
     ) -> Bucket[T]: ...
@@ -93,7 +93,7 @@ class Kv(Handle):
         type: Any = Any,
         *,
         ttl: float | None = None,
-        consistency: Level = "quorum",
+        consistency: ConsistencyLevel = "quorum",
         evict: bool = False,
         durable: bool = False,
     ) -> Bucket[Any]: ...
@@ -104,7 +104,7 @@ class Kv(Handle):
         type: Any = Any,
         *,
         ttl: float | None = None,
-        consistency: Level = "quorum",
+        consistency: ConsistencyLevel = "quorum",
         evict: bool = False,
         durable: bool = False,
     ) -> Bucket[Any]:
@@ -172,10 +172,10 @@ class Kv(Handle):
         """Return when in-memory data of applications was last lost, or None if never. No I/O."""
         return self._losses.last
 
-    def _cache(self, name: str, ttl: float, timeout: float) -> Cache:
+    def _cache(self, name: str, ttl: float, timeout: float) -> ResultCache:
         """Return the cache of a function (`microos.cached`). Thread-safe."""
         values, claims = self.bucket(name, bytes, evict=True), self.bucket(name, bytes)
-        return Cache(self._kernel, name, values, claims, ttl, timeout)
+        return ResultCache(self._kernel, name, values, claims, ttl, timeout)
 
     async def _wait_ready(self) -> None:
         """Wait until this node is in the ring and every slot of the store is fully replicated.
@@ -206,13 +206,13 @@ class Kv(Handle):
         """
         deadline = self._driver.deadline_after(self._wait(timeout))
         found: list[str] = []
-        after, page = b"", Page([], False)
+        after, page = b"", KeyPage([], False)
         while not page.is_last and len(found) < BUCKETS_MAX:
 
             def begin(core: StoreCore, now: float, after: bytes = after) -> int:
                 return core.find(b"", after, deadline=deadline, now=now)
 
-            page = cast(Page, await self._driver.run("find buckets", begin, deadline))
+            page = cast(KeyPage, await self._driver.run("find buckets", begin, deadline))
             names = sorted({name.partition(SEPARATOR)[0] for name in page.names})
             found += map(bytes.decode, names)
             # No name of the last bucket is after this.
@@ -225,7 +225,7 @@ class Kv(Handle):
         found = sorted({*found})[:BUCKETS_MAX]
         return [name for name in found if not access.guards_data or access.allows("kv.read", name)]
 
-    async def declare_gone(self, node: str, *, timeout: float | None = None) -> int:
+    async def force_remove(self, node: str, *, timeout: float | None = None) -> int:
         """Declare that a dead node never comes back. Data that only it had is lost.
 
         This is needed only if so many owners died together that a slot has no quorum left. Dead
@@ -263,7 +263,11 @@ class Kv(Handle):
                 f"node {node!r} owns no slots, so there is nothing to give up; "
                 "`microos ring show` lists the owners"
             )
-        return (await self._kernel.log.execute(OwnershipMachine, Gone(owners), timeout=wait)).count
+        return (
+            await self._kernel.log.execute(
+                OwnershipMachine, DecommissionOwners(owners), timeout=wait
+            )
+        ).count
 
     def statistics(self) -> KvStatistics:
         """Return the figures of this node's store. Cost: O(slots).
@@ -278,7 +282,7 @@ class Kv(Handle):
             ring_epoch=ring.number,
             under_replicated=self._driver.under_replicated,
             slots=len(own),
-            joint=sum(len(ring.chains[slot]) == 2 for slot in own),
+            joint=sum(len(ring.replica_sets[slot]) == 2 for slot in own),
             filling=core.anti_entropy.filling,
             handing_over=core.anti_entropy.foreign,
             entries=len(store),

@@ -21,8 +21,8 @@ from microos.errors import MicroosError
 from microos.kv._driver import StoreDriver
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
-from microos.ring.notes import CopiesLost
-from microos.ring.ring import SLOTS, Owner
+from microos.ring.notes import ReplicasLost
+from microos.ring.ring import SLOTS, ReplicaOwner
 
 NUMBER = 10
 
@@ -52,41 +52,41 @@ class DataLoss(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The ring revision at which the last of these slots got new owners."""
 
 
-class Holding(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class UpdateDataHolders(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Update the set of owners that hold application data."""
 
-    add: tuple[Owner, ...]
-    remove: tuple[Owner, ...]
+    add: tuple[ReplicaOwner, ...]
+    remove: tuple[ReplicaOwner, ...]
 
 
-class _State(msgspec.Struct, frozen=True, array_like=True):
-    holders: tuple[Owner, ...] = ()
+class _DataLossSnapshot(msgspec.Struct, frozen=True, array_like=True):
+    holders: tuple[ReplicaOwner, ...] = ()
     last: DataLoss | None = None
 
 
-Command = DataLoss | Holding
+Command = DataLoss | UpdateDataHolders
 
 
-class LossMachine(TypedMachine[Command, None, _State]):
+class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
     """The owners that hold application data, and the last loss of such data."""
 
     number = NUMBER
     name = "losses of in-memory data"
 
     def __init__(self) -> None:
-        self.load(_State())
+        self.load(_DataLossSnapshot())
 
-    def load(self, state: _State) -> None:
+    def load(self, state: _DataLossSnapshot) -> None:
         self.holders, self.last = state.holders, state.last
 
-    def dump(self) -> _State:
-        return _State(self.holders, self.last)
+    def dump(self) -> _DataLossSnapshot:
+        return _DataLossSnapshot(self.holders, self.last)
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> None:
         last = self.last
-        if isinstance(command, Holding):
+        if isinstance(command, UpdateDataHolders):
             updated = {*self.holders, *command.add} - {*command.remove}
             self.holders = tuple(sorted(updated))[:HOLDERS_MAX]
         elif last is None or command.revision > last.revision:
@@ -100,14 +100,14 @@ class LossMachine(TypedMachine[Command, None, _State]):
         assert len(self.holders) <= HOLDERS_MAX
 
 
-class LossReporter:
-    """Keeps the `LossMachine` up to date with what this node sees."""
+class DataLossReporter:
+    """Keeps the `DataLossMachine` up to date with what this node sees."""
 
     def __init__(self, kernel: Kernel, driver: StoreDriver) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._driver = driver
-        self.machine = LossMachine()
+        self.machine = DataLossMachine()
         self._previous = self._ring = kernel.ring.current()[0]
         self._unrecorded: list[DataLoss] = []
         """Every member collects them, because the leader may change before it has recorded them."""
@@ -116,19 +116,19 @@ class LossReporter:
         kernel.ring.has_application_data = self._has_application_data
         if not kernel.settings.client:
             kernel.ring.on_change(self._ring_changed)
-            kernel.telemetry.follow(CopiesLost, self._copies_lost)
+            kernel.telemetry.follow(ReplicasLost, self._replicas_lost)
             kernel.tasks.on_start(self._run)
             kernel.shutdown.on_leave(self._report_last)
 
     def _ring_changed(self) -> None:
         self._previous, self._ring = self._ring, self._kernel.ring.current()[0]
 
-    def _has_application_data(self, departed: tuple[Owner, ...]) -> bool:
+    def _has_application_data(self, departed: tuple[ReplicaOwner, ...]) -> bool:
         # Any holder counts, because it may have just handed its keys to an owner that is now gone.
         owners = self._kernel.ring.current()[0].holdings
         return any(owner in owners or owner in departed for owner in self.machine.holders)
 
-    def _copies_lost(self, lost: CopiesLost) -> None:
+    def _replicas_lost(self, lost: ReplicasLost) -> None:
         gone, holders = {*lost.owners}, {*self.machine.holders}
         rows = map(self._previous.current, lost.slots)
         slots = sum(gone.issuperset(row) and not holders.isdisjoint(row) for row in rows)
@@ -155,9 +155,9 @@ class LossReporter:
         if self._driver.core.replica.store.has_application_data:
             self._held_at = self._clock.now()
             if me not in holders:
-                await self._submit(Holding((me,), departed))
+                await self._submit(UpdateDataHolders((me,), departed))
         elif me in holders and self._clock.now() >= self._held_at + empty_after:
-            await self._submit(Holding((), (me, *departed)))
+            await self._submit(UpdateDataHolders((), (me, *departed)))
 
     async def _record_losses(self) -> None:
         last = self.machine.last
@@ -168,4 +168,4 @@ class LossReporter:
 
     async def _submit(self, command: Command) -> None:
         with suppress(MicroosError):  # The next round finds that the state still differs.
-            await self._kernel.log.execute(LossMachine, command, timeout=TIMEOUT)
+            await self._kernel.log.execute(DataLossMachine, command, timeout=TIMEOUT)

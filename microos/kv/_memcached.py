@@ -16,8 +16,8 @@ from urllib.parse import quote
 
 from microos._base.extras import missing_extra
 from microos.errors import RejectedError, UncertainError
-from microos.kv._server_bucket import Server, ServerBuckets, present_version
-from microos.ring.entry import ended
+from microos.kv._server_bucket import BucketBackend, ServerBuckets, current_version
+from microos.ring.entry import to_tombstone
 
 KEY_MAX = 250
 """Longest key of memcached [bytes]. Longer ones are replaced by a hash."""
@@ -26,7 +26,7 @@ RELATIVE_MAX = 30 * 24 * 3600
 """memcached takes a longer lifetime for a date [s]."""
 
 
-class _Memcached(Server):
+class _MemcachedBackend(BucketBackend):
     """The client of one memcached server."""
 
     def __init__(self, address: str, timeout: float) -> None:
@@ -50,7 +50,7 @@ class _Memcached(Server):
 
     def write(self, entries: Iterable[tuple[bytes, bytes]], left: int) -> None:
         failed = self._client.set_many(
-            {_name(key): entry for key, entry in entries}, expire=_seconds(left)
+            {_name(key): entry for key, entry in entries}, expire=_expiration_time(left)
         )
         if failed:
             raise UncertainError(f"memcached has not stored {len(failed)} values; write them again")
@@ -59,17 +59,17 @@ class _Memcached(Server):
         name = _name(key)
         while True:
             before, token = self._client.gets(name)
-            found = present_version(before)
+            found = current_version(before)
             if found != version:
                 return found
             if before is None:
-                if entry is None or self._client.add(name, entry, expire=_seconds(left)):
+                if entry is None or self._client.add(name, entry, expire=_expiration_time(left)):
                     return found
             elif entry is None:
                 # There is no conditional delete.
-                if self._client.cas(name, ended(before), token, expire=1):
+                if self._client.cas(name, to_tombstone(before), token, expire=1):
                     return found
-            elif self._client.cas(name, entry, token, expire=_seconds(left)):
+            elif self._client.cas(name, entry, token, expire=_expiration_time(left)):
                 return found
 
     def delete(self, key: bytes) -> None:
@@ -85,7 +85,7 @@ def _name(key: bytes) -> str:
     return name if len(name) <= KEY_MAX else "#" + sha256(key).hexdigest()
 
 
-def _seconds(left: int) -> int:
+def _expiration_time(left: int) -> int:
     """Return a lifetime [ms] for memcached, in whole seconds or as a date."""
     seconds = ceil(left / 1000.0)
     return seconds if seconds <= RELATIVE_MAX else int(time.time()) + seconds
@@ -100,4 +100,4 @@ class MemcachedBuckets(ServerBuckets):
     """
 
     def __init__(self, address: str = "localhost:11211", *, timeout: float = 5.0) -> None:
-        super().__init__(_Memcached(address, timeout))
+        super().__init__(_MemcachedBackend(address, timeout))

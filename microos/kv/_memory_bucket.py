@@ -8,10 +8,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Sequence
 
-from microos.kv._server_bucket import Server, ServerBuckets, present_version
+from microos.kv._server_bucket import BucketBackend, ServerBuckets, current_version
 
 
-class _Memory(Server):
+class _MemoryBucketBackend(BucketBackend):
     """A server that is a dictionary. Expired entries stay in it."""
 
     timeout = 5.0
@@ -30,7 +30,7 @@ class _Memory(Server):
 
     def write_if(self, key: bytes, entry: bytes | None, left: int, version: bytes) -> bytes:
         with self._lock:
-            found = present_version(self._entries.get(key))
+            found = current_version(self._entries.get(key))
             if found == version:
                 self._entries.pop(key, None)
                 if entry is not None:
@@ -50,4 +50,4 @@ class MemoryBuckets(ServerBuckets):
     """Buckets in the memory of this process."""
 
     def __init__(self) -> None:
-        super().__init__(_Memory())
+        super().__init__(_MemoryBucketBackend())

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from microos._base.extras import missing_extra
-from microos.kv._server_bucket import Server, ServerBuckets
+from microos.kv._server_bucket import BucketBackend, ServerBuckets
 
 WRITE_IF = """
 local found = redis.call('GETRANGE', KEYS[1], 0, 15)
@@ -25,7 +25,7 @@ return found
 """Writes an entry if the key has a version. An entry begins with its version."""
 
 
-class _Redis(Server):
+class _RedisBucketBackend(BucketBackend):
     """The client of one Redis server."""
 
     def __init__(self, url: str, timeout: float) -> None:
@@ -73,4 +73,4 @@ class RedisBuckets(ServerBuckets):
     """
 
     def __init__(self, url: str = "redis://localhost:6379", *, timeout: float = 5.0) -> None:
-        super().__init__(_Redis(url, timeout))
+        super().__init__(_RedisBucketBackend(url, timeout))

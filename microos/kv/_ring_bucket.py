@@ -14,10 +14,10 @@ from microos.errors import MicroosError, RejectedError
 from microos.kv._bucket import Bucket, BucketOptions, batches
 from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
-from microos.kv._update import UpdateTarget
+from microos.kv._update import RingUpdateTarget
 from microos.ring.core import StoreCore
 from microos.ring.entry import EVICTABLE
-from microos.ring.find import Page
+from microos.ring.find import KeyPage
 from microos.ring.get import UNDECIDED
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
@@ -196,10 +196,10 @@ class RingBucket(Bucket[T]):
         self._check("kv.write")
         slot, name = slot_of(self._seed, key), self._prefix + key
         run_operation = partial(self._driver.run, f"update {self.name}")
-        target = UpdateTarget(run_operation, slot, name, self._flags)
+        target = RingUpdateTarget(run_operation, slot, name, self._flags)
         await self._driver.updates.update(name, target, change, wait, run=run)
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
         self._check("kv.read")
         first, last = self._prefix + prefix, self._prefix + after if after else b""
         deadline = self._driver.deadline_after(wait)
@@ -208,9 +208,9 @@ class RingBucket(Bucket[T]):
             return core.find(first, last, deadline=deadline, now=now)
 
         page = await self._driver.run(f"scan {self.name}", begin, deadline)
-        assert isinstance(page, Page)
+        assert isinstance(page, KeyPage)
         cut = len(self._prefix)
-        return Page([name[cut:] for name in page.names], page.is_last)
+        return KeyPage([name[cut:] for name in page.names], page.is_last)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         self._check("kv.read")

@@ -37,17 +37,17 @@ from microos.errors import (
 from microos.kv._bucket import Bucket, BucketOptions
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import (
-    end_of,
-    incoming,
+    expiry_of,
+    from_wire,
     is_tombstone,
-    number_of,
-    outgoing,
-    pack,
+    pack_entry,
+    to_wire,
     value_of,
     version_bytes,
     version_of,
+    version_to_int,
 )
-from microos.ring.find import Page
+from microos.ring.find import KeyPage
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -56,7 +56,7 @@ WATCH_INTERVAL = 1.0
 """Time between two reads of a watched key [s]."""
 
 
-class Server(Protocol):
+class BucketBackend(Protocol):
     """The client of a server. Its methods block, and may be called in several threads."""
 
     timeout: float
@@ -89,9 +89,9 @@ def now_ms() -> int:
     return int(time.time() * 1000.0)
 
 
-def present_version(entry: bytes | None) -> bytes:
+def current_version(entry: bytes | None) -> bytes:
     """Return the version of an entry; `NO_VERSION` if there is none or it has expired."""
-    if entry is not None and is_tombstone(outgoing(entry, now_ms())):
+    if entry is not None and is_tombstone(to_wire(entry, now_ms())):
         entry = None
     return version_of(entry)
 
@@ -104,7 +104,7 @@ class ServerBucket(Bucket[T]):
     """
 
     def __init__(
-        self, server: Server, run: Executor, name: str, type: Any, ttl: float | None
+        self, server: BucketBackend, run: Executor, name: str, type: Any, ttl: float | None
     ) -> None:
         super().__init__(BucketOptions(name, type, ttl, "quorum", server.timeout))
         if ":" in name:
@@ -139,7 +139,7 @@ class ServerBucket(Bucket[T]):
         names = [self._prefix + key for key in keys]
         entries = await self._run(partial(self._server.read, names))
         now = now_ms()
-        return [None if entry is None else outgoing(entry, now) for entry in entries]
+        return [None if entry is None else to_wire(entry, now) for entry in entries]
 
     async def _write(
         self,
@@ -177,8 +177,8 @@ class ServerBucket(Bucket[T]):
                 expected = found
                 found = await self._run(partial(write_if, expected), writes=True)
             if found != expected:
-                raise conflict(condition, number_of(found))
-        return number_of(new)
+                raise conflict(condition, version_to_int(found))
+        return version_to_int(new)
 
     async def _write_all(
         self, values: Sequence[tuple[bytes, bytes]], left: int, one: bool, wait: float
@@ -192,7 +192,7 @@ class ServerBucket(Bucket[T]):
             await self._run(partial(self._server.write, entries, left), writes=True)
         except MicroosError as error:
             return [error] * len(values)
-        return [number_of(version) for version in versions]
+        return [version_to_int(version) for version in versions]
 
     async def _change(
         self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Executor
@@ -202,12 +202,12 @@ class ServerBucket(Bucket[T]):
             before = await self._read(key, False, wait)
             after = await run(partial(change, before))
             is_absent = before is None or is_tombstone(before)
-            condition = Version(0) if is_absent else number_of(version_of(before))
+            condition = Version(0) if is_absent else version_to_int(version_of(before))
             with suppress(ConflictError):
                 await self._write(
                     key,
                     value_of(after),
-                    end_of(after),
+                    expiry_of(after),
                     condition=condition,
                     version=None,
                     one=False,
@@ -222,10 +222,10 @@ class ServerBucket(Bucket[T]):
             await self._pause(CONFLICT_BACKOFF.jittered_delay(conflicts, random))
             conflicts += 1
 
-    async def _find(self, prefix: bytes, after: bytes, wait: float) -> Page:
+    async def _find(self, prefix: bytes, after: bytes, wait: float) -> KeyPage:
         names = await self._run(lambda: {*self._server.find(self._prefix + prefix)})
         keys = sorted(name[len(self._prefix) :] for name in names)
-        return Page([key for key in keys if key > after], True)
+        return KeyPage([key for key in keys if key > after], True)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         await self._pause(WATCH_INTERVAL)
@@ -242,7 +242,7 @@ class ServerBucket(Bucket[T]):
 
 def _entry(version: bytes, value: bytes, left: int) -> bytes:
     """Return an entry that expires after `left` [ms]."""
-    return incoming(pack(version, end=left, flags=0, value=value), now_ms())
+    return from_wire(pack_entry(version, end=left, flags=0, value=value), now_ms())
 
 
 def _next_version() -> bytes:
@@ -270,7 +270,7 @@ class _BlockingIterator(ThreadIteratorProxy):
         self.close()
 
 
-class _Blocking:
+class _InlineFrontEnd:
     """Runs the methods of a bucket in the thread that calls them (`_portal/proxy.py`)."""
 
     def check_process(self) -> None: ...
@@ -298,7 +298,7 @@ class _Blocking:
 class ServerBuckets:
     """The buckets on one server."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: BucketBackend) -> None:
         self._server = server
 
     @overload
@@ -311,4 +311,4 @@ class ServerBuckets:
 
     def blocking_bucket(self, name: str, type: Any = Any, *, ttl: float | None = None) -> Any:
         """Return a bucket for threads: the same methods, which block."""
-        return _Blocking().wrap(ServerBucket(self._server, run_inline, name, type, ttl))
+        return _InlineFrontEnd().wrap(ServerBucket(self._server, run_inline, name, type, ttl))

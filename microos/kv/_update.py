@@ -17,16 +17,16 @@ from microos._base.types import Version
 from microos.errors import MicroosError
 from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.core import StoreCore
-from microos.ring.entry import end_of, is_tombstone, number_of, shown_version_of, value_of
+from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int, visible_version_of
 
-Run = Callable[[Callable[[StoreCore, float], int], float, int], Awaitable[object]]
+RunOperation = Callable[[Callable[[StoreCore, float], int], float, int], Awaitable[object]]
 """Runs one operation of the core and returns its result (`StoreDriver.run`)."""
 
 
-class UpdateTarget(msgspec.Struct, frozen=True):
+class RingUpdateTarget(msgspec.Struct, frozen=True):
     """Adapts one key of the store to `_cluster/combiner.py`. Its state is the key's entry."""
 
-    run: Run
+    run: RunOperation
     slot: int
     name: bytes
     flags: int
@@ -41,10 +41,10 @@ class UpdateTarget(msgspec.Struct, frozen=True):
 
     async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
         assert after is not None
-        value, left = value_of(after), end_of(after)
+        value, left = value_of(after), expiry_of(after)
         is_absent = before is None or is_tombstone(before)
-        condition = Version(0) if is_absent else number_of(shown_version_of(before))
-        keeps_expiry = before is not None and not is_absent and left == end_of(before)
+        condition = Version(0) if is_absent else version_to_int(visible_version_of(before))
+        keeps_expiry = before is not None and not is_absent and left == expiry_of(before)
         await self.run(
             lambda core, now: core.write_if(
                 self.slot,

@@ -2,8 +2,8 @@
 
     KeyWatch ─▶ wait_for_newer ─▶ watched key ◀── heads ── stream ◀─▶ owner (`ring/watchers.py`)
 
-A stream has at most two calls in flight, however many keys it carries: a `Watch` that adds and
-removes keys, and a `Poll` that waits for changes. A report is only a hint to read the key again.
+A stream has at most two calls in flight, however many keys it carries: a `WatchKeysRequest` that adds and
+removes keys, and a `PollKeysRequest` that waits for changes. A report is only a hint to read the key again.
 
 A key is watched at all of its owners that are up. Every acknowledged write reaches one of them, so
 a watch doesn't depend on detecting that an owner has failed or has missed a write. After any error
@@ -28,8 +28,15 @@ from microos._cluster.calls.outgoing import Outcome
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.ring.core import StoreCore
 from microos.ring.entry import is_newer, is_tombstone
-from microos.ring.messages import Changes, Code, Poll, Request, Watch, decode_answer
-from microos.ring.ring import Owner
+from microos.ring.messages import (
+    KeyChangesResponse,
+    PollKeysRequest,
+    ReplicaCode,
+    RingRequest,
+    WatchKeysRequest,
+    decode_response,
+)
+from microos.ring.ring import ReplicaOwner
 from microos.ring.watchers import POLL_SECONDS
 
 REOPEN_BACKOFF = Backoff(0.1, 2.0)
@@ -41,7 +48,7 @@ REREAD_INTERVAL = 1.0
 LINGER = 5.0
 """A key stays watched for one to two times this many seconds after its last wait."""
 
-Post = Callable[[NodeId, Request, float, Callable[[Outcome], None]], None]
+Post = Callable[[NodeId, RingRequest, float, Callable[[Outcome], None]], None]
 
 
 class _WatchedKey:
@@ -49,9 +56,9 @@ class _WatchedKey:
 
     def __init__(self, slot: int) -> None:
         self.slot = slot
-        self.heads: dict[Owner, bytes | None] = {}
+        self.heads: dict[ReplicaOwner, bytes | None] = {}
         """The head that each owner reported last; None if it has no entry."""
-        self.unwatched_at: Owner | None = None
+        self.unwatched_at: ReplicaOwner | None = None
         """An owner that had no room to watch this key."""
         self.waiters = 0
         self.reported = trio.lowlevel.ParkingLot()
@@ -60,7 +67,7 @@ class _WatchedKey:
 class _OwnerStream:
     """The keys that this node watches at one owner."""
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: ReplicaOwner) -> None:
         self.owner = owner
         self.names: dict[bytes, None] = {}
         self.unsent: OrderedDict[bytes, None] = OrderedDict()
@@ -68,7 +75,7 @@ class _OwnerStream:
         self.number = 0
         """Identifies the stream at the owner; 0 until it is opened."""
         self.is_busy = False
-        """Whether a `Watch` is in flight, or the stream is backing off."""
+        """Whether a `WatchKeysRequest` is in flight, or the stream is backing off."""
         self.is_polling = False
         self.failures = 0
 
@@ -86,9 +93,9 @@ class KeyWatches:
         self._core = core
         self._post = post
         self._keys: dict[bytes, _WatchedKey] = {}
-        self._owners: dict[int, tuple[Owner, ...]] = {}
+        self._owners: dict[int, tuple[ReplicaOwner, ...]] = {}
         """By slot that has had a watched key: where its keys are watched."""
-        self._streams: dict[Owner, _OwnerStream] = {}
+        self._streams: dict[ReplicaOwner, _OwnerStream] = {}
         self._last_number = 0
         self._idle: dict[bytes, None] = {}
         """Keys whose last wait ended since the last sweep."""
@@ -122,8 +129,8 @@ class KeyWatches:
                     if head is not None and is_newer(head, known):
                         return head
                 # An owner without an entry either lags, or has already purged a tombstone.
-                may_be_gone = None in key.heads.values() and not is_tombstone(known)
-                is_unsure = may_be_gone or key.unwatched_at is not None
+                may_be_deleted = None in key.heads.values() and not is_tombstone(known)
+                is_unsure = may_be_deleted or key.unwatched_at is not None
                 until = self._clock.now() + REREAD_INTERVAL if is_unsure else inf
                 with self._clock.timeout_at(until) as scope:
                     await key.reported.park()
@@ -154,12 +161,16 @@ class KeyWatches:
                 self._move(name, key, before[key.slot], self._owners[key.slot])
             self._flush_all()
 
-    def _owners_up(self, slot: int) -> tuple[Owner, ...]:
+    def _owners_up(self, slot: int) -> tuple[ReplicaOwner, ...]:
         core = self._core()
         return tuple(filter(core.is_up, core.ring.current(slot)))
 
     def _move(
-        self, name: bytes, key: _WatchedKey, old: tuple[Owner, ...], new: tuple[Owner, ...]
+        self,
+        name: bytes,
+        key: _WatchedKey,
+        old: tuple[ReplicaOwner, ...],
+        new: tuple[ReplicaOwner, ...],
     ) -> None:
         for owner in old:
             if owner not in new:
@@ -213,11 +224,13 @@ class KeyWatches:
         is_new, stream.is_busy = not stream.number, True
         if is_new:
             stream.number = self._last_number = self._last_number + 1
-        request = Watch(*self._header(stream), stream.number, is_new, add, remove)
+        request = WatchKeysRequest(*self._header(stream), stream.number, is_new, add, remove)
         self._send(stream, request, partial(self._watched, stream, request))
 
-    def _watched(self, stream: _OwnerStream, request: Watch, response: Changes) -> None:
-        if response.code == Code.FULL:
+    def _watched(
+        self, stream: _OwnerStream, request: WatchKeysRequest, response: KeyChangesResponse
+    ) -> None:
+        if response.code == ReplicaCode.FULL:
             for _, name in request.add:
                 if name in stream.names:
                     self._keys[name].unwatched_at = stream.owner
@@ -229,10 +242,10 @@ class KeyWatches:
 
     def _poll(self, stream: _OwnerStream) -> None:
         stream.is_polling = True
-        request = Poll(*self._header(stream), stream.number)
+        request = PollKeysRequest(*self._header(stream), stream.number)
         self._send(stream, request, partial(self._polled, stream))
 
-    def _polled(self, stream: _OwnerStream, response: Changes) -> None:
+    def _polled(self, stream: _OwnerStream, response: KeyChangesResponse) -> None:
         stream.failures = 0
         for name, head in response.heads:
             if name in stream.names:
@@ -246,18 +259,24 @@ class KeyWatches:
         return stream.owner.boot, core.ring.revision, core.stamp()
 
     def _send(
-        self, stream: _OwnerStream, request: Watch | Poll, then: Callable[[Changes], None]
+        self,
+        stream: _OwnerStream,
+        request: WatchKeysRequest | PollKeysRequest,
+        then: Callable[[KeyChangesResponse], None],
     ) -> None:
         def done(outcome: Outcome) -> None:
             if self._streams.get(stream.owner) is not stream or stream.number != request.stream:
                 return
             try:
                 response = (
-                    None if isinstance(outcome, MicroosError) else decode_answer(outcome.body)
+                    None if isinstance(outcome, MicroosError) else decode_response(outcome.body)
                 )
             except RemoteProtocolError:
                 response = None
-            if isinstance(response, Changes) and response.code in (Code.OK, Code.FULL):
+            if isinstance(response, KeyChangesResponse) and response.code in (
+                ReplicaCode.OK,
+                ReplicaCode.FULL,
+            ):
                 then(response)
             else:
                 self._start_over(stream)

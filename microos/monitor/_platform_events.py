@@ -42,7 +42,7 @@ from microos.event._events import Events
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._monitor import services_of
 from microos.raft.notes import BecameLeader
-from microos.ring.notes import EpochProposed
+from microos.ring.notes import RingEpochProposed
 from microos.router._breaker import CircuitStateChanged
 from microos.sync._messages import LockLost
 
@@ -100,7 +100,7 @@ class PlatformEvents:
         kernel.telemetry.follow(BecameLeader, self._leads)
         kernel.telemetry.follow(CircuitStateChanged, self._breaker_moved)
         kernel.telemetry.follow(DocumentChanged, self._config_changed)
-        kernel.telemetry.follow(EpochProposed, self._ring_changed)
+        kernel.telemetry.follow(RingEpochProposed, self._ring_changed)
         kernel.telemetry.follow(LockLost, self._lock_lost)
         kernel.tasks.on_start(self._run)
 
@@ -232,7 +232,7 @@ class PlatformEvents:
         }
         self._add_from_log("config.changed", event.name, value, event.revision)
 
-    def _ring_changed(self, event: EpochProposed) -> None:
+    def _ring_changed(self, event: RingEpochProposed) -> None:
         nodes = sorted(
             self._name_of(member.node) for member in self._kernel.ring.current()[0].members
         )

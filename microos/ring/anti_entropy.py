@@ -37,13 +37,13 @@ from microos._base import limits
 from microos._base.backoff import jittered
 from microos._base.hlc import COUNTER_BITS
 from microos.ring.entry import version_bytes
-from microos.ring.messages import AnyAnswer, Compare, Compared
+from microos.ring.messages import AnyRingResponse, CompareDigestsRequest, CompareDigestsResponse
 from microos.ring.quorum import sources_needed
-from microos.ring.ring import Owner
+from microos.ring.ring import ReplicaOwner
 from microos.ring.slot_transfer import (
     AntiEntropyContext,
-    HandOver,
-    Pull,
+    SlotHandover,
+    SlotPull,
     SlotTransfer,
     TombstonePurge,
 )
@@ -70,7 +70,7 @@ acknowledged may be lost with that owner, but must not be lost because the slot 
 TRANSFER_BURST = 0.1
 """How far fetches may run ahead of the transfer rate [s]."""
 
-PURGE_PAUSE = 0.25
+PURGE_INTERVAL = 0.25
 """Time between two searches for tombstones to purge [s]."""
 
 PURGE_SLOTS, PURGE_SLOTS_MAX = 16, 64
@@ -81,7 +81,7 @@ LEAVING_GRACE = 0.2
 """How long a leaving node keeps a slot that it no longer owns [s]."""
 
 
-class Fill(msgspec.Struct):
+class ReplicaFill(msgspec.Struct):
     """The progress of one copy that is not whole."""
 
     position: int
@@ -89,9 +89,9 @@ class Fill(msgspec.Struct):
     unconfirmed: dict[bytes, None]
     """Names of entries here that are not above the floor and that no whole source has listed
     yet."""
-    counted: dict[Owner, None] = {}
+    counted: dict[ReplicaOwner, None] = {}
     """Whole sources whose entries are all here."""
-    merged: dict[Owner, None] = {}
+    merged: dict[ReplicaOwner, None] = {}
     """Sources whose entries are all here, whether or not they are whole."""
 
 
@@ -104,8 +104,8 @@ class AntiEntropy:
         self._settings = settings
         self._drop_grace = settings.drop_grace
         """How long this node keeps a slot that it no longer owns [s]."""
-        self._fills: dict[int, Fill] = {}
-        self._comparing: dict[Owner, None] = {}
+        self._fills: dict[int, ReplicaFill] = {}
+        self._comparing: dict[ReplicaOwner, None] = {}
         """Owners that have not answered a comparison yet."""
         self._transfers: deque[SlotTransfer] = deque()
         """Transfers that have not begun."""
@@ -123,16 +123,16 @@ class AntiEntropy:
         """The slot that was searched last for tombstones to purge."""
         self._fill_at = inf
         self._compare_at = now + self._compare_pause()
-        self._purge_at = now + PURGE_PAUSE
-        self._paid_until = now
+        self._purge_at = now + PURGE_INTERVAL
+        self._rate_limit_until = now
         """When everything fetched so far would have arrived at the transfer rate [s]."""
-        self._throttled: deque[Pull] = deque()
+        self._throttled: deque[SlotPull] = deque()
         """Transfers that wait until the transfer rate allows a fetch."""
         self._page_load = 1.0
         """The decaying peak of the work per request, in full pages."""
         self._full_at = -inf
         """When a fill last ran out of memory."""
-        self._lacking_room: dict[int, None] = {}
+        self._out_of_memory_slots: dict[int, None] = {}
         """Slots whose fill has run out of memory."""
         self.bytes_pulled = 0
         self.entries_filled = 0
@@ -140,7 +140,7 @@ class AntiEntropy:
 
     @property
     def deadline(self) -> float:
-        fetch_at = self._paid_until - TRANSFER_BURST if self._throttled else inf
+        fetch_at = self._rate_limit_until - TRANSFER_BURST if self._throttled else inf
         purge_at = self._purge_at if self.replica.store.tombstones else inf
         return min(self._fill_at, self._compare_at, purge_at, self._drop_at, fetch_at)
 
@@ -152,7 +152,7 @@ class AntiEntropy:
     @property
     def is_full(self) -> bool:
         """Whether a replica can't be filled for lack of memory."""
-        return bool(self._lacking_room)
+        return bool(self._out_of_memory_slots)
 
     @property
     def foreign(self) -> int:
@@ -173,7 +173,7 @@ class AntiEntropy:
         If this node is filling the slot, it must also have the entries of all other sources.
         """
         ring, fill = self.replica.ring, self._fills.get(slot)
-        if len(ring.chains[slot]) == 1:
+        if len(ring.replica_sets[slot]) == 1:
             return False
         members = [member.owner for member in ring.members]
         current = ring.current(slot)
@@ -197,9 +197,9 @@ class AntiEntropy:
         replica = self.replica
         for slot in changed:
             self._fills.pop(slot, None)
-            self._lacking_room.pop(slot, None)
-            if replica.ring.chains[slot] and self._needs_fill(slot):
-                self._fills[slot] = Fill(
+            self._out_of_memory_slots.pop(slot, None)
+            if replica.ring.replica_sets[slot] and self._needs_fill(slot):
+                self._fills[slot] = ReplicaFill(
                     replica.ring.positions[slot], now, self._unconfirmed_names(slot)
                 )
         self._update_foreign(now)
@@ -210,7 +210,7 @@ class AntiEntropy:
 
     def _needs_fill(self, slot: int) -> bool:
         """Return whether the copy is not whole and this node stays an owner."""
-        chain = self.replica.ring.chains[slot]
+        chain = self.replica.ring.replica_sets[slot]
         return self.replica.me in chain[-1] and not self.replica.is_whole(slot)
 
     def _unconfirmed_names(self, slot: int) -> dict[bytes, None]:
@@ -221,10 +221,10 @@ class AntiEntropy:
         entries = replica.store.entries(slot)
         return dict.fromkeys(name for name, entry in entries if replica.is_too_old(slot, entry))
 
-    def raise_floor(self, slot: int, floor: bytes) -> None:
+    def raise_gc_watermark(self, slot: int, floor: bytes) -> None:
         """Take over the floor of another copy."""
         fill = self._fills.get(slot)
-        if self.replica.store.raise_floor(slot, floor) and fill is not None:
+        if self.replica.store.raise_gc_watermark(slot, floor) and fill is not None:
             # Entries between the old and the new floor are in doubt now. The sources counted so far
             # have not confirmed them.
             fill.counted.clear()
@@ -249,7 +249,7 @@ class AntiEntropy:
 
     def wake(self, now: float) -> None:
         """Do what is due."""
-        while self._throttled and now >= self._paid_until - TRANSFER_BURST:
+        while self._throttled and now >= self._rate_limit_until - TRANSFER_BURST:
             self._throttled.popleft().fetch(now)
         if now >= self._fill_at:
             self._fill_at = inf
@@ -266,12 +266,12 @@ class AntiEntropy:
                     self._begin_hand_over(slot)
             self._drop_at = min(self._foreign.values(), default=inf)
         if now >= self._purge_at:
-            self._purge_at = now + PURGE_PAUSE
+            self._purge_at = now + PURGE_INTERVAL
             self._purge_some(now)
 
     # Filling.
 
-    def _sources(self, slot: int) -> list[Owner]:
+    def _sources(self, slot: int) -> list[ReplicaOwner]:
         """Return the other owners from which this copy is filled."""
         ring, me = self.replica.ring, self.replica.me
         return [o for o in ring.current(slot) if o != me and o not in ring.gone]
@@ -286,7 +286,7 @@ class AntiEntropy:
         living = [owner for owner in current if owner not in ring.gone]
         missing = [o for o in living if o != me and o not in fill.counted]
         own = me in living and slot in self.replica.synced
-        if not own and me in living and len(ring.chains[slot]) == 1:
+        if not own and me in living and len(ring.replica_sets[slot]) == 1:
             living.remove(me)  # This copy itself must be filled, so it is no source.
         needed = min(sources_needed(len(current)), len(living))
         # If all living sources are merged, there are no more entries, even if no source is whole.
@@ -297,12 +297,12 @@ class AntiEntropy:
         if not late and any(self.context.is_up(owner) for owner in missing):
             return
         del self._fills[slot]
-        self._lacking_room.pop(slot, None)
+        self._out_of_memory_slots.pop(slot, None)
         if enough:
             self._drop_unconfirmed(slot, fill)
-        self.replica.mark_whole(slot)
+        self.replica.mark_in_sync(slot)
 
-    def _drop_unconfirmed(self, slot: int, fill: Fill) -> None:
+    def _drop_unconfirmed(self, slot: int, fill: ReplicaFill) -> None:
         """Drop entries that no source has, unless they have been written again since."""
         store = self.replica.store
         for name in fill.unconfirmed:
@@ -312,10 +312,10 @@ class AntiEntropy:
 
     def _ask_sources(self, now: float) -> None:
         """Compare every copy that is not whole with the sources that it still lacks."""
-        digests_by_owner: dict[Owner, dict[int, int]] = {}
+        digests_by_owner: dict[ReplicaOwner, dict[int, int]] = {}
         is_backing_off = now < self._full_at + FULL_RETRY
         for slot, fill in self._fills.items():
-            if slot in self._busy_slots or (is_backing_off and slot in self._lacking_room):
+            if slot in self._busy_slots or (is_backing_off and slot in self._out_of_memory_slots):
                 continue
             digest = self.replica.store.digest(slot)
             for owner in self._sources(slot):
@@ -329,17 +329,17 @@ class AntiEntropy:
             for slot in list(self._fills):
                 self._check_fill(slot, now)
 
-    def _compare(self, owner: Owner, digests: dict[int, int]) -> None:
+    def _compare(self, owner: ReplicaOwner, digests: dict[int, int]) -> None:
         self._comparing[owner] = None
         revision, stamp = self.replica.ring.revision, self.context.stamp()
-        self.context.ask_for(
-            self, owner, Compare(owner.boot, revision, stamp, tuple(digests.items()))
+        self.context.send_background_request(
+            self, owner, CompareDigestsRequest(owner.boot, revision, stamp, tuple(digests.items()))
         )
 
-    def answered(self, owner: Owner, answer: AnyAnswer | None, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
         """Process the answer to a comparison."""
         self._comparing.pop(owner, None)
-        if not isinstance(answer, Compared):
+        if not isinstance(answer, CompareDigestsResponse):
             return
         unsynced = dict.fromkeys(answer.unsynced)
         for slot in answer.equal:
@@ -353,7 +353,7 @@ class AntiEntropy:
             self._fill_at = min(self._fill_at, now + FILL_RETRY)
 
     def count_source(
-        self, slot: int, owner: Owner, revision: int, synced: bool, now: float
+        self, slot: int, owner: ReplicaOwner, revision: int, synced: bool, now: float
     ) -> None:
         """Count an owner whose entries are all here, as of a ring revision.
 
@@ -385,7 +385,7 @@ class AntiEntropy:
         """Record how many entries of a page a fill has stored, and whether some didn't fit."""
         self.entries_filled += stored
         if is_full:
-            self._lacking_room[slot] = None
+            self._out_of_memory_slots[slot] = None
             self._full_at = now
 
     def _measure_page(self, entries: int, size: int) -> None:
@@ -406,23 +406,23 @@ class AntiEntropy:
         if self._fills and not self._transfers:
             self._fill_at = min(self._fill_at, now)
 
-    def may_fetch(self, transfer: Pull, now: float) -> bool:
+    def may_fetch(self, transfer: SlotPull, now: float) -> bool:
         """Return whether a page may be fetched now. If not, `transfer.fetch` is called later.
 
         A full page is charged at the request; `fetched` corrects the charge.
         """
-        if now < self._paid_until - TRANSFER_BURST:
+        if now < self._rate_limit_until - TRANSFER_BURST:
             self._throttled.append(transfer)
             return False
         pause = limits.KV_PAGE_BYTES / self._settings.transfer_rate
-        self._paid_until = max(self._paid_until, now) + pause
+        self._rate_limit_until = max(self._rate_limit_until, now) + pause
         return True
 
     def fetched(self, entries: int, size: int) -> None:
         """Record a page's number of entries and its size in bytes; both 0 if it didn't arrive."""
         if entries:
             self._measure_page(entries, size)
-        self._paid_until += (size - limits.KV_PAGE_BYTES) / self._settings.transfer_rate
+        self._rate_limit_until += (size - limits.KV_PAGE_BYTES) / self._settings.transfer_rate
         self.bytes_pulled += size
 
     # Comparing.
@@ -445,10 +445,10 @@ class AntiEntropy:
     def _compare_with_next(self) -> None:
         """Compare all settled slots shared with one other owner; each owner has its turn."""
         ring, me, replica = self.replica.ring, self.replica.me, self.replica
-        shared: dict[Owner, list[int]] = {}
+        shared: dict[ReplicaOwner, list[int]] = {}
         for slot in ring.slots_of(me):
-            if slot in replica.synced and len(ring.chains[slot]) == 1:
-                for owner in ring.chains[slot][0]:
+            if slot in replica.synced and len(ring.replica_sets[slot]) == 1:
+                for owner in ring.replica_sets[slot][0]:
                     shared.setdefault(owner, []).append(slot)
         owners = sorted(owner for owner in shared if owner != me and self.context.is_up(owner))
         if not owners:
@@ -458,22 +458,22 @@ class AntiEntropy:
         if owner not in self._comparing:
             self._compare(owner, {slot: replica.store.digest(slot) for slot in shared[owner]})
 
-    def pull_different(self, owner: Owner, slots: Iterable[int]) -> None:
+    def pull_different(self, owner: ReplicaOwner, slots: Iterable[int]) -> None:
         """Pull slots that another owner has found to be different: its copy may be newer."""
         ring = self.replica.ring
         for slot in slots:
             if (
                 slot in self.replica.synced
-                and len(ring.chains[slot]) == 1
-                and owner in ring.chains[slot][0]
+                and len(ring.replica_sets[slot]) == 1
+                and owner in ring.replica_sets[slot][0]
             ):
                 self._pull(slot, owner)
         self._begin_transfers()
 
-    def _pull(self, slot: int, owner: Owner) -> None:
+    def _pull(self, slot: int, owner: ReplicaOwner) -> None:
         if slot not in self._busy_slots and self.replica.me in self.replica.ring.all_owners[slot]:
             self._busy_slots[slot] = None
-            self._transfers.append(Pull(self, slot, owner))
+            self._transfers.append(SlotPull(self, slot, owner))
 
     # Handing over.
 
@@ -484,7 +484,7 @@ class AntiEntropy:
         owners = [o for o in self.replica.ring.current(slot) if self.context.is_up(o)]
         if owners:
             self._busy_slots[slot] = None
-            self._transfers.append(HandOver(self, slot, self.context.random.choice(owners)))
+            self._transfers.append(SlotHandover(self, slot, self.context.random.choice(owners)))
             self._begin_transfers()
 
     def drop_slot(self, slot: int) -> None:
@@ -510,7 +510,7 @@ class AntiEntropy:
 
     def _purge(self, slot: int, pressure: float, now: float) -> None:
         replica, store = self.replica, self.replica.store
-        chain = replica.ring.chains[slot]
+        chain = replica.ring.replica_sets[slot]
         if (
             len(chain) != 1
             or slot not in replica.synced
@@ -538,7 +538,7 @@ class AntiEntropy:
         """Assert the invariants."""
         assert 0 <= self._running <= TRANSFERS_MAX
         assert len(self._busy_slots) == self._running + len(self._transfers)
-        assert self._lacking_room.keys() <= self._fills.keys()
+        assert self._out_of_memory_slots.keys() <= self._fills.keys()
         assert len(self._throttled) <= self._running
         for slot in self._fills:
             assert not self.replica.is_whole(slot)

@@ -36,18 +36,30 @@ from microos.errors import (
 )
 from microos.ring.entry import (
     NO_VERSION,
+    assign_ballot,
     is_tombstone,
-    number_of,
-    renewed,
-    shown_version_of,
+    renew_entry,
     version_bytes,
     version_of,
-    written,
+    version_to_int,
+    visible_version_of,
 )
-from microos.ring.messages import Accept, Answer, Code, Prepare, Request
-from microos.ring.operation import NO_ROOM, NO_VOTES, Operation, newest_of, no_room
-from microos.ring.quorum import Votes
-from microos.ring.ring import Owner
+from microos.ring.messages import (
+    PaxosAccept,
+    PaxosPrepare,
+    ReplicaCode,
+    ReplicaResponse,
+    RingRequest,
+)
+from microos.ring.operation import (
+    NO_VOTES,
+    OWNERS_FULL,
+    RingOperation,
+    newest_of,
+    owners_full_error,
+)
+from microos.ring.quorum import QuorumTracker
+from microos.ring.ring import ReplicaOwner
 
 CONFLICT_BACKOFF = Backoff(0.005, 0.2)
 """Two conditional operations on one key can preempt each other's ballots. A random delay lets one
@@ -59,12 +71,12 @@ UPDATE_HOLD = 0.25
 cover a round trip and the caller's function. A write that comes later is still safe: its condition
 fails if another write came first."""
 
-REFUSED_WAIT = 0.25
+REJECTED_BALLOT_WAIT = 0.25
 """Seconds for which a ballot that one owner has rejected waits for the remaining owners. The link
 to one of them may be broken, and then only a higher ballot can win."""
 
 
-class ConditionalWrite(Operation, eq=False, kw_only=True):
+class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     """A conditional write. Without an entry to write, it brings the present entry to a quorum."""
 
     entry: bytes | None
@@ -77,7 +89,7 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
     """Whether the operation has ended and only keeps the head of the queue."""
     earlier_read: ConditionalWrite | None = None
     """The read of the same update, if its ballot may still be used."""
-    _found: dict[Owner, bytes] = field(default_factory=dict)
+    _found: dict[ReplicaOwner, bytes] = field(default_factory=dict)
     _ballot: bytes = NO_VERSION
     _accepting: bytes | None = None
     _acks: int = 0
@@ -89,7 +101,7 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
     _conflicts: int = 0
     _restart: tuple[int, float] = (-1, 0.0)
     """The last phase in which an owner rejected the ballot, and when to abandon that phase."""
-    _full: dict[Owner, None] = field(default_factory=dict)
+    _full: dict[ReplicaOwner, None] = field(default_factory=dict)
     """Owners that had no memory for the entry being accepted."""
 
     def __post_init__(self) -> None:
@@ -111,7 +123,7 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
             return
         self._found.clear()
         self._accepting = None
-        up = self._start_votes(self.context.ring.chains[self.slot])
+        up = self._start_votes(self.context.ring.replica_sets[self.slot])
         if not self.votes.possible:
             self._give_up(now)
             return
@@ -131,22 +143,22 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
             and self._conflict(newest_of(read._found.values())) is None
         )
 
-    def _request(self, owner: Owner, stamp: int) -> Request:
+    def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         boot, revision, entry = owner.boot, self.revision, self._accepting
         if entry is None:
-            return Prepare(boot, revision, stamp, self.slot, self.name, self._ballot)
-        return Accept(boot, revision, stamp, self.slot, self.name, self._to_send(entry))
+            return PaxosPrepare(boot, revision, stamp, self.slot, self.name, self._ballot)
+        return PaxosAccept(boot, revision, stamp, self.slot, self.name, self._to_send(entry))
 
     def _mark_sent(self) -> None:
         self._acks += self._accepting is not None
 
-    def _answered(self, owner: Owner, answer: Answer, now: float) -> None:
+    def _answered(self, owner: ReplicaOwner, answer: ReplicaResponse, now: float) -> None:
         code = answer.code
-        if code & Code.BEHIND:
+        if code & ReplicaCode.BEHIND:
             self._ask_again(owner, now)
-        elif code & (Code.REFUSED | Code.FULL):
-            if code & Code.REFUSED:
-                at = now + max(REFUSED_WAIT, 2 * self.context.hedge_delay)
+        elif code & (ReplicaCode.REFUSED | ReplicaCode.FULL):
+            if code & ReplicaCode.REFUSED:
+                at = now + max(REJECTED_BALLOT_WAIT, 2 * self.context.hedge_delay)
                 self._restart = self.generation, at
                 self._wake_by(at)
             else:
@@ -159,15 +171,15 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
                 self.context.finish(self, self._outcome)
         else:
             # Ignore entries of a copy that is not whole: they may have been deleted long ago.
-            if answer.entry is not None and not code & Code.UNSYNCED:
+            if answer.entry is not None and not code & ReplicaCode.UNSYNCED:
                 self._found[owner] = self._received(answer.entry)
-            self.votes.add(owner, synced=not code & Code.UNSYNCED)
+            self.votes.add(owner, synced=not code & ReplicaCode.UNSYNCED)
             if self.votes.done:
                 self._decide(now)
             else:
                 self._retry_if_lost(now)
 
-    def _owner_failed(self, owner: Owner, now: float) -> None:
+    def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         self.votes.failed(owner)
         self._retry_if_lost(now)
 
@@ -191,7 +203,7 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
 
     def _is_out_of_memory(self) -> bool:
         """Return whether the full owners alone prevent a quorum, so that no retry can succeed."""
-        votes = Votes(self.context.ring.chains[self.slot])
+        votes = QuorumTracker(self.context.ring.replica_sets[self.slot])
         for owner in self._full:
             votes.failed(owner)
         return bool(self._full) and not votes.possible
@@ -206,22 +218,24 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
     def _decide(self, now: float) -> None:
         """Choose the next step by the newest entry found, whether or not it is at a quorum."""
         newest = newest_of(self._found.values())
-        version = shown_version_of(newest)
+        version = visible_version_of(newest)
         if self.entry is None:
             self._finish_at_quorum(newest, newest, now)
         elif version in self._tried_ballots:
             # An earlier try has succeeded after all.
-            self._finish_at_quorum(newest, number_of(version), now)
+            self._finish_at_quorum(newest, version_to_int(version), now)
         elif conflict := self._conflict(newest):
-            self._finish_at_quorum(newest, uncertain() if self._tried_ballots else conflict, now)
+            self._finish_at_quorum(
+                newest, uncertain_error() if self._tried_ballots else conflict, now
+            )
         else:
             self._tried_ballots[self._ballot] = None
-            entry = written(self.entry, self._ballot, newest)
-            self._accept(entry, number_of(self._ballot), now)
+            entry = assign_ballot(self.entry, self._ballot, newest)
+            self._accept(entry, version_to_int(self._ballot), now)
 
     def _finish_at_quorum(self, newest: bytes | None, outcome: object, now: float) -> None:
         """Finish with `outcome` once the newest entry is at a quorum of each row."""
-        votes = Votes(self.context.ring.chains[self.slot])
+        votes = QuorumTracker(self.context.ring.replica_sets[self.slot])
         for owner, entry in self._found.items():
             if version_of(entry) == version_of(newest):
                 votes.add(owner)
@@ -229,28 +243,30 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
             self.context.finish(self, outcome)
             return
         # Under its old ballot, it could arrive after a write that was decided without it.
-        renewed_entry = renewed(newest, self._ballot)
+        renewed_entry = renew_entry(newest, self._ballot)
         self._accept(renewed_entry, renewed_entry if outcome is newest else outcome, now)
 
     def _accept(self, entry: bytes, outcome: object, now: float) -> None:
         self._begin_phase()
         self._accepting, self._outcome, self._acks = entry, outcome, 0
         self._full.clear()
-        up = self._start_votes(self.context.ring.chains[self.slot])
+        up = self._start_votes(self.context.ring.replica_sets[self.slot])
         self._ask_all(up)
 
     def _conflict(self, newest: bytes | None) -> MicroosError | None:
         """Return the error if the condition does not hold, else None."""
-        found = number_of(shown_version_of(newest)) if newest and not is_tombstone(newest) else 0
+        found = (
+            version_to_int(visible_version_of(newest)) if newest and not is_tombstone(newest) else 0
+        )
         if self.condition is None or found == self.condition:
             return None
         return conflict(self.condition, found)
 
     def _fail(self, now: float) -> None:
         if self._tried_ballots:
-            error: MicroosError = uncertain(f", because {NO_ROOM}" if self._full else "")
+            error: MicroosError = uncertain_error(f", because {OWNERS_FULL}" if self._full else "")
         elif self._full and self.entry is not None:
-            error = no_room(self.entry)
+            error = owners_full_error(self.entry)
         else:
             error = self._no_quorum()
         self.context.finish(self, error)
@@ -268,7 +284,7 @@ class ConditionalWrite(Operation, eq=False, kw_only=True):
             )
 
 
-def uncertain(cause: str = "") -> UncertainError:
+def uncertain_error(cause: str = "") -> UncertainError:
     """Return the error for a write that may or may not have taken effect."""
     return UncertainError(
         f"the conditional write was sent, and its outcome is unknown{cause}; read the key"

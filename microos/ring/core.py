@@ -28,44 +28,50 @@ from microos.ring.anti_entropy import AntiEntropy
 from microos.ring.conditional_write import ConditionalWrite
 from microos.ring.entry import (
     CONDITIONAL,
-    HEAD,
+    HEADER_SIZE,
     KEEPS_EXPIRY,
     NO_VERSION,
     TOMBSTONE,
-    number_of,
-    outgoing,
-    pack,
+    pack_entry,
     stamp_of,
+    to_wire,
+    version_to_int,
     writer_of,
 )
-from microos.ring.fast_path import Reads, Routes, Writes
-from microos.ring.find import FindNames
-from microos.ring.get import UNDECIDED, Get
-from microos.ring.get_many import GetMany
+from microos.ring.fast_path import ReadBatcher, SlotRouteCache, WriteBatcher
+from microos.ring.find import ScanOperation
+from microos.ring.get import UNDECIDED, GetOperation
+from microos.ring.get_many import GetManyOperation
 from microos.ring.messages import (
-    Answer,
-    AnyAnswer,
-    Changes,
-    Code,
-    Compared,
-    Did,
-    Do,
-    Forward,
-    Poll,
-    Request,
-    Watch,
+    AnyRingResponse,
+    CompareDigestsResponse,
+    CoordinateRequest,
+    CoordinateResponse,
+    ForwardToCoordinator,
+    KeyChangesResponse,
+    PollKeysRequest,
+    ReplicaCode,
+    ReplicaResponse,
+    RingRequest,
+    WatchKeysRequest,
 )
-from microos.ring.operation import Operation
-from microos.ring.planner import View
-from microos.ring.put import Put
-from microos.ring.relay import CoordinatorLinks, Deduplicator, Forwarding, Relay, too_many
+from microos.ring.operation import RingOperation
+from microos.ring.planner import RingMemberView
+from microos.ring.put import PutOperation
+from microos.ring.relay import (
+    CoordinatorDeduplicator,
+    CoordinatorLinks,
+    ForwardOperation,
+    RelayOperation,
+    coordinator_overloaded_error,
+)
 from microos.ring.replica import Replica
-from microos.ring.ring import Owner, Ring
-from microos.ring.slot_transfer import HandOver, Requester
-from microos.ring.store import Store
+from microos.ring.ring import ReplicaOwner, Ring
+from microos.ring.slot_transfer import RingResponseHandler, SlotHandover
+from microos.ring.store import EntryStore
 from microos.ring.transit import TransitClock
 from microos.ring.version_clock import VersionClock
-from microos.ring.watchers import Watchers
+from microos.ring.watchers import ChangeStreamTable
 from microos.settings import KvSettings
 
 INTERNAL_TIMEOUT = 5.0
@@ -75,15 +81,15 @@ INTERNAL_TIMEOUT = 5.0
 # Messages from the driver.
 
 
-class AnswerReceived(msgspec.Struct, frozen=True, gc=False):
-    """The answer to an `Ask`."""
+class RingResponseReceived(msgspec.Struct, frozen=True, gc=False):
+    """The answer to an `SendRingRequest`."""
 
     token: int
-    answer: AnyAnswer
+    answer: AnyRingResponse
 
 
-class AnswerMissing(msgspec.Struct, frozen=True, gc=False):
-    """An `Ask` will not be answered."""
+class RingRequestFailed(msgspec.Struct, frozen=True, gc=False):
+    """An `SendRingRequest` will not be answered."""
 
     token: int
     sent: bool
@@ -96,21 +102,25 @@ class RingChanged(msgspec.Struct, frozen=True):
     ring: Ring
 
 
-class MembersUp(msgspec.Struct, frozen=True):
+class LiveMembersChanged(msgspec.Struct, frozen=True):
     """The members that may answer, which are alive or suspect, with their boots."""
 
     boots: Mapping[NodeId, BootId]
-    whole_epochs: Mapping[Owner, int] = {}
+    in_sync_epochs: Mapping[ReplicaOwner, int] = {}
     """For each living process, the newest ring epoch in which all its copies were whole."""
     zones: Mapping[NodeId, str] = {}
 
     @staticmethod
-    def of(views: Iterable[View]) -> MembersUp:
+    def of(views: Iterable[RingMemberView]) -> LiveMembersChanged:
         """Create the message from a member table."""
         up = [view for view in views if view.state in ("alive", "suspect")]
-        return MembersUp(
+        return LiveMembersChanged(
             {view.node: view.boot for view in up},
-            {Owner(view.node, view.boot): view.whole_epoch for view in up if view.state == "alive"},
+            {
+                ReplicaOwner(view.node, view.boot): view.in_sync_epoch
+                for view in up
+                if view.state == "alive"
+            },
             {view.node: view.zone for view in up},
         )
 
@@ -118,23 +128,23 @@ class MembersUp(msgspec.Struct, frozen=True):
 # Effects for the driver.
 
 
-class Ask(msgspec.Struct, frozen=True, gc=False):
-    """Send a request to an owner. The driver replies once, with `AnswerReceived` or
-    `AnswerMissing`."""
+class SendRingRequest(msgspec.Struct, frozen=True, gc=False):
+    """Send a request to an owner. The driver replies once, with `RingResponseReceived` or
+    `RingRequestFailed`."""
 
     token: int
-    owner: Owner
-    request: Request
+    owner: ReplicaOwner
+    request: RingRequest
     deadline: float
 
 
-class Effects(msgspec.Struct, frozen=True, gc=False):
+class StoreEffects(msgspec.Struct, frozen=True, gc=False):
     """The work for the driver after a turn of the core."""
 
-    asks: tuple[Ask, ...]
+    asks: tuple[SendRingRequest, ...]
     done: tuple[tuple[int, object], ...]
     """(operation, result): a version, an entry or None, a page of names, or a MicroosError."""
-    answers: tuple[tuple[int, Did | Changes], ...]
+    answers: tuple[tuple[int, CoordinateResponse | KeyChangesResponse], ...]
     """(handle given to `serve`, answer)."""
 
 
@@ -150,7 +160,7 @@ class StoreCore:
 
     def __init__(
         self,
-        me: Owner,
+        me: ReplicaOwner,
         settings: KvSettings,
         *,
         random: RandomSource,
@@ -171,27 +181,31 @@ class StoreCore:
         self.name_of = name_of
         self.writer = writer_of(me.node)
         self.stamps = VersionClock(wall, now)
-        self.replica = Replica(me, Store(settings.memory), self.stamps)
+        self.replica = Replica(me, EntryStore(settings.memory), self.stamps)
         self._transit = TransitClock(self.stamps, now)
         self.anti_entropy = AntiEntropy(self, settings, now)
-        self._watchers = Watchers()
+        self._watchers = ChangeStreamTable()
         self.replica.store.watched = self._watchers
         self.now = now
         """Time of the present turn, on this node's clock [s]."""
-        self._routes = Routes(self)
-        self.reads = Reads(self, self._routes)
-        self.writes = Writes(self, self._routes)
+        self._routes = SlotRouteCache(self)
+        self.reads = ReadBatcher(self, self._routes)
+        self.writes = WriteBatcher(self, self._routes)
         self._up: Mapping[NodeId, BootId] = {}
-        self._whole_epochs: Mapping[Owner, int] = {}
+        self._in_sync_epochs: Mapping[ReplicaOwner, int] = {}
         self._zones: Mapping[NodeId, str] = {}
         self._under_replicated: int | None = None
         """None: it must be counted again."""
         self._number = last_operation
         self._token = 0
-        self._operations: dict[int, Operation] = {}
+        self._operations: dict[int, RingOperation] = {}
         self._timers: DeadlineQueue[int] = DeadlineQueue()
         self._armed: dict[int, float] = {}
-        self._asked: dict[int, tuple[Operation, Owner, int] | tuple[Requester, Owner, None]] = {}
+        self._asked: dict[
+            int,
+            tuple[RingOperation, ReplicaOwner, int]
+            | tuple[RingResponseHandler, ReplicaOwner, None],
+        ] = {}
         self._queues: dict[tuple[int, bytes], deque[ConditionalWrite]] = {}
         """Conditional operations by key, in order. The first of each queue is in progress."""
         self._queued: dict[int, tuple[int, bytes]] = {}
@@ -200,13 +214,13 @@ class StoreCore:
         """Keys whose next operation must begin."""
         self._handles: dict[int, int] = {}
         """Operations for other nodes, with the handle for the answer; 0: no answer is needed."""
-        self._deduplicator = Deduplicator()
+        self._deduplicator = CoordinatorDeduplicator()
         self._coordinator_links = CoordinatorLinks()
-        self._handovers: dict[int, HandOver] = {}
+        self._handovers: dict[int, SlotHandover] = {}
         """Writes that hand over entries of a slot."""
-        self._asks: list[Ask] = []
+        self._asks: list[SendRingRequest] = []
         self._done: list[tuple[int, object]] = []
-        self._answers: list[tuple[int, Did | Changes]] = []
+        self._answers: list[tuple[int, CoordinateResponse | KeyChangesResponse]] = []
 
     @property
     def ring(self) -> Ring:
@@ -245,28 +259,28 @@ class StoreCore:
         number = self._take_number(now)
         if version is None:
             entry = _entry(NO_VERSION, value, left, flags=flags)
-            if self.writes.begin(number, slot, name, entry, level_one=one, deadline=deadline):
+            if self.writes.begin(number, slot, name, entry, consistency_one=one, deadline=deadline):
                 return number
         else:
             entry = _entry(version.to_bytes(len(NO_VERSION), "big"), value, left, flags=flags)
             self.stamps.observe(stamp_of(entry), now)
-        self.start(Put(self, number, slot, name, deadline, one, entry=entry))
+        self.start(PutOperation(self, number, slot, name, deadline, one, entry=entry))
         return number
 
     def get(self, slot: int, name: bytes, *, one: bool, deadline: float, now: float) -> int:
         """Begin a read; return its number. Its result is an entry in wire format, or None."""
         number = self._take_number(now)
-        if not self.reads.begin(number, slot, name, level_one=one, deadline=deadline):
-            self.start(Get(self, number, slot, name, deadline, one))
+        if not self.reads.begin(number, slot, name, consistency_one=one, deadline=deadline):
+            self.start(GetOperation(self, number, slot, name, deadline, one))
         return number
 
     def get_many(
         self, names: list[tuple[int, bytes]], *, one: bool, deadline: float, now: float
     ) -> int:
-        """Begin to read some (slot, name); return its number. Its result is that of `GetMany`."""
+        """Begin to read some (slot, name); return its number. Its result is that of `GetManyOperation`."""
         number = self._take_number(now)
         self.start(
-            GetMany(
+            GetManyOperation(
                 self,
                 number,
                 0,
@@ -283,7 +297,7 @@ class StoreCore:
     def find(self, prefix: bytes, after: bytes, *, deadline: float, now: float) -> int:
         """Begin a search for names; return its number. Its result is a `find.Page`."""
         number = self._take_number(now)
-        self.start(FindNames(self, number, 0, prefix, deadline, after=after))
+        self.start(ScanOperation(self, number, 0, prefix, deadline, after=after))
         return number
 
     def write_if(
@@ -337,7 +351,7 @@ class StoreCore:
     ) -> int:
         number = self._take_number(now)
         self.start(
-            Relay(
+            RelayOperation(
                 self,
                 number,
                 slot,
@@ -454,8 +468,10 @@ class StoreCore:
 
     # Requests of other nodes.
 
-    def serve(self, request: Request, sender: NodeId, now: float, handle: int) -> AnyAnswer | None:
-        """Answer a request at once, or return None if the answer follows in `Effects.answers`.
+    def serve(
+        self, request: RingRequest, sender: NodeId, now: float, handle: int
+    ) -> AnyRingResponse | None:
+        """Answer a request at once, or return None if the answer follows in `StoreEffects.answers`.
 
         Args:
             handle: Identifies that later answer.
@@ -463,24 +479,30 @@ class StoreCore:
         self.now = now
         aged = self._transit.received(request, sender, now)
         if aged is None:
-            code = Code.LATE if request.boot == self.me.boot else Code.WRONG_BOOT
-            return Answer(code, self.ring.revision, self.stamp())
+            code = ReplicaCode.LATE if request.boot == self.me.boot else ReplicaCode.WRONG_BOOT
+            return ReplicaResponse(code, self.ring.revision, self.stamp())
         response = self._serve(aged, sender, now, handle)
         return None if response is None else self._transit.sending(response, now)
 
-    def _serve(self, request: Request, sender: NodeId, now: float, handle: int) -> AnyAnswer | None:
-        if isinstance(request, Watch | Poll):
+    def _serve(
+        self, request: RingRequest, sender: NodeId, now: float, handle: int
+    ) -> AnyRingResponse | None:
+        if isinstance(request, WatchKeysRequest | PollKeysRequest):
             return self._watch(request, sender, now, handle)
-        if not isinstance(request, Do | Forward):
+        if not isinstance(request, CoordinateRequest | ForwardToCoordinator):
             answer = self.replica.serve(request, now)  # type: ignore[arg-type]
-            if isinstance(answer, Compared) and answer.different and sender in self._up:
-                owner = Owner(sender, self._up[sender])
+            if (
+                isinstance(answer, CompareDigestsResponse)
+                and answer.different
+                and sender in self._up
+            ):
+                owner = ReplicaOwner(sender, self._up[sender])
                 self.anti_entropy.pull_different(owner, answer.different)
             return answer
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
-            return Did(Code.WRONG_BOOT, self.ring.revision, self.stamp())
-        if isinstance(request, Forward):
+            return CoordinateResponse(ReplicaCode.WRONG_BOOT, self.ring.revision, self.stamp())
+        if isinstance(request, ForwardToCoordinator):
             return self._forward(request, now, handle)
         if self._deduplicator.join(request, handle):
             return None
@@ -491,7 +513,7 @@ class StoreCore:
         self._deduplicator.begin(request, number)
         if len(self._handles) >= limits.KV_RELAYED_MAX:
             # A duplicate must not take effect after this rejection.
-            self._deduplicator.end(number, error := too_many())
+            self._deduplicator.end(number, error := coordinator_overloaded_error())
             return self._answer_of(error)
         self._handles[number] = handle
         deadline = now + request.budget_ms / 1000.0
@@ -500,46 +522,48 @@ class StoreCore:
             request.slot,
             request.name,
             request.entry,
-            number_of(request.condition),
+            version_to_int(request.condition),
             deadline,
             asker=sender if request.id is None else request.id[0],
             is_update=request.is_update,
         )
         return None
 
-    def _forward(self, forward: Forward, now: float, handle: int) -> Did | None:
+    def _forward(
+        self, forward: ForwardToCoordinator, now: float, handle: int
+    ) -> CoordinateResponse | None:
         """Pass a request on to its coordinator, which the sender can't reach."""
         if len(self._handles) >= limits.KV_RELAYED_MAX:
-            return Did(Code.REFUSED, self.ring.revision, self.stamp())
+            return CoordinateResponse(ReplicaCode.REFUSED, self.ring.revision, self.stamp())
         request, number = forward.request, self._next_number()
         self._handles[number] = handle
         self.start(
-            Forwarding(
+            ForwardOperation(
                 self,
                 number,
                 request.slot,
                 request.name,
                 now + request.budget_ms / 1000.0,
-                coordinator=Owner(forward.coordinator, BootId(request.boot)),
+                coordinator=ReplicaOwner(forward.coordinator, BootId(request.boot)),
                 request=request,
             )
         )
         return None
 
     def _watch(
-        self, request: Watch | Poll, sender: NodeId, now: float, handle: int
-    ) -> Changes | None:
+        self, request: WatchKeysRequest | PollKeysRequest, sender: NodeId, now: float, handle: int
+    ) -> KeyChangesResponse | None:
         """Update the sender's change stream, or let a poll wait for its next changes."""
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
-            code = Code.WRONG_BOOT
-        elif isinstance(request, Watch):
+            code = ReplicaCode.WRONG_BOOT
+        elif isinstance(request, WatchKeysRequest):
             code = self._watchers.update(sender, request, now)
         elif self._watchers.poll(sender, request.stream, handle, now):
             return None
         else:
-            code = Code.REFUSED
-        return Changes(code, self.ring.revision, self.stamp())
+            code = ReplicaCode.REFUSED
+        return KeyChangesResponse(code, self.ring.revision, self.stamp())
 
     def _answer_watchers(self) -> None:
         """Respond to the polls whose streams have changes, or that have waited long enough."""
@@ -551,28 +575,32 @@ class StoreCore:
             for slot, name in keys:
                 entry = store.get(slot, name, now_ms)
                 if entry is not None:
-                    heads.append((name, entry[:HEAD]))
+                    heads.append((name, entry[:HEADER_SIZE]))
                 elif slot in self.replica.synced:  # Otherwise the entry may be yet to arrive.
                     heads.append((name, None))
-            response = Changes(Code.OK, self.ring.revision, self.stamp(), tuple(heads))
+            response = KeyChangesResponse(
+                ReplicaCode.OK, self.ring.revision, self.stamp(), tuple(heads)
+            )
             self._answers.append((handle, response))
 
     # The interface of every core: receive, wake, deadline, take.
 
     def receive(
-        self, message: AnswerReceived | AnswerMissing | RingChanged | MembersUp, now: float
+        self,
+        message: RingResponseReceived | RingRequestFailed | RingChanged | LiveMembersChanged,
+        now: float,
     ) -> None:
         """Process a message from the driver."""
         self.now = now
         match message:
-            case AnswerReceived():
+            case RingResponseReceived():
                 self._ask_ended(message.token, message.answer, True, now)
-            case AnswerMissing():
+            case RingRequestFailed():
                 self._ask_ended(message.token, None, message.sent, now)
             case RingChanged():
                 self._change_ring(message, now)
-            case MembersUp():
-                self._up, self._whole_epochs = message.boots, message.whole_epochs
+            case LiveMembersChanged():
+                self._up, self._in_sync_epochs = message.boots, message.in_sync_epochs
                 self._zones = message.zones
                 self._coordinator_links.retain(self._up)
                 self._under_replicated = None
@@ -607,13 +635,13 @@ class StoreCore:
             self._watchers.deadline,
         )
 
-    def take(self) -> Effects:
+    def take(self) -> StoreEffects:
         """Return the effects that have accumulated, and forget them."""
         self.reads.send()
         self.writes.send()
         if self.replica.store.changed or self._watchers.ready:
             self._answer_watchers()
-        effects = Effects(tuple(self._asks), tuple(self._done), tuple(self._answers))
+        effects = StoreEffects(tuple(self._asks), tuple(self._done), tuple(self._answers))
         self._asks.clear()
         self._done.clear()
         self._answers.clear()
@@ -638,7 +666,9 @@ class StoreCore:
 
     # Answers.
 
-    def _ask_ended(self, token: int, answer: AnyAnswer | None, sent: bool, now: float) -> None:
+    def _ask_ended(
+        self, token: int, answer: AnyRingResponse | None, sent: bool, now: float
+    ) -> None:
         asked = self._asked.pop(token, None)
         if asked is None:
             return
@@ -649,13 +679,13 @@ class StoreCore:
             except RemoteProtocolError:
                 answer, sent = None, True
             else:
-                is_rejected = answer.code & Code.LATE
+                is_rejected = answer.code & ReplicaCode.LATE
                 answer = None if is_rejected else self._transit.received(answer, owner.node, now)
-        if not isinstance(target, Operation):
+        if not isinstance(target, RingOperation):
             target.answered(owner, answer, now)
             return
         if target.number in self._operations and target.generation == generation:
-            if isinstance(answer, target.answer_type):
+            if isinstance(answer, target.response_type):
                 target.answered(owner, answer, now)
             else:
                 target.unanswered(owner, sent, now)
@@ -677,16 +707,16 @@ class StoreCore:
 
     # Methods for operations, the fast path and anti-entropy.
 
-    def start(self, operation: Operation) -> None:
+    def start(self, operation: RingOperation) -> None:
         if operation.number not in self._operations:
             self._operations[operation.number] = operation
             operation.begin(self.now)
             self._arm(operation)
 
-    def is_up(self, owner: Owner) -> bool:
+    def is_up(self, owner: ReplicaOwner) -> bool:
         return owner == self.me or self._up.get(owner.node) == owner.boot
 
-    def has_restarted(self, owner: Owner) -> bool:
+    def has_restarted(self, owner: ReplicaOwner) -> bool:
         boot = self.me.boot if owner.node == self.me.node else self._up.get(owner.node, owner.boot)
         return boot != owner.boot
 
@@ -696,7 +726,7 @@ class StoreCore:
     def stamp(self) -> int:
         return self.stamps.peek(self.now)
 
-    def ask(self, operation: Operation, owner: Owner, request: Request) -> None:
+    def ask(self, operation: RingOperation, owner: ReplicaOwner, request: RingRequest) -> None:
         if owner == self.me:
             answer = self.replica.serve(request, self.now)  # type: ignore[arg-type]
             operation.answered(owner, answer, self.now)
@@ -704,23 +734,25 @@ class StoreCore:
         self._token += 1
         self._asked[self._token] = (operation, owner, operation.generation)
         self._transit.sending(request, self.now)
-        self._asks.append(Ask(self._token, owner, request, operation.deadline))
+        self._asks.append(SendRingRequest(self._token, owner, request, operation.deadline))
 
-    def ask_for(self, requester: Requester, owner: Owner, request: Request) -> None:
+    def send_background_request(
+        self, requester: RingResponseHandler, owner: ReplicaOwner, request: RingRequest
+    ) -> None:
         assert owner != self.me
         self._token += 1
         self._asked[self._token] = (requester, owner, None)
         self._transit.sending(request, self.now)
-        self._asks.append(Ask(self._token, owner, request, self.now + INTERNAL_TIMEOUT))
+        self._asks.append(SendRingRequest(self._token, owner, request, self.now + INTERNAL_TIMEOUT))
 
-    def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: HandOver) -> None:
+    def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: SlotHandover) -> None:
         number = self._next_number()
         self._handovers[number] = transfer
         deadline = self.now + INTERNAL_TIMEOUT
-        self.start(Put(self, number, slot, name, deadline, entry=entry))
+        self.start(PutOperation(self, number, slot, name, deadline, entry=entry))
 
     def coordinate(
-        self, relay: Operation, entry: bytes | None, condition: Version, *, is_update: bool
+        self, relay: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
     ) -> None:
         self._forget(relay)
         self._coordinate(
@@ -741,7 +773,7 @@ class StoreCore:
         else:
             self._done.append((number, self._for_caller(result)))
 
-    def finish(self, operation: Operation, result: object) -> None:
+    def finish(self, operation: RingOperation, result: object) -> None:
         if operation.number not in self._operations:
             return
         number = operation.number
@@ -777,25 +809,29 @@ class StoreCore:
 
     def _for_caller(self, result: object) -> object:
         """Return a result for the caller. An entry gets the time to live that remains."""
-        return outgoing(result, int(self.now * 1000.0)) if isinstance(result, bytes) else result
+        return to_wire(result, int(self.now * 1000.0)) if isinstance(result, bytes) else result
 
-    def _answer_of(self, result: object) -> Did:
+    def _answer_of(self, result: object) -> CoordinateResponse:
         """Return the answer to the node that has requested an operation with this result."""
         revision, stamp = self.ring.revision, self.stamp()
-        if isinstance(result, Did):
+        if isinstance(result, CoordinateResponse):
             return msgspec.structs.replace(result, revision=revision, stamp=stamp)
         if isinstance(result, MicroosError):
             known = result.facts.get("version", 0)
             assert isinstance(known, int)
             version, name = known.to_bytes(len(NO_VERSION), "big"), type(result).__name__
-            return Did(Code.OK, revision, stamp, version, name, result.reason, str(result))
+            return CoordinateResponse(
+                ReplicaCode.OK, revision, stamp, version, name, result.reason, str(result)
+            )
         if isinstance(result, int):
-            return Did(Code.OK, revision, stamp, result.to_bytes(len(NO_VERSION), "big"))
+            return CoordinateResponse(
+                ReplicaCode.OK, revision, stamp, result.to_bytes(len(NO_VERSION), "big")
+            )
         entry = self._for_caller(result)
         assert entry is None or isinstance(entry, bytes)
-        return Did(Code.OK, revision, stamp, entry=entry)
+        return CoordinateResponse(ReplicaCode.OK, revision, stamp, entry=entry)
 
-    def _forget(self, operation: Operation) -> None:
+    def _forget(self, operation: RingOperation) -> None:
         number = operation.number
         operation.generation += 1
         del self._operations[number]
@@ -804,7 +840,7 @@ class StoreCore:
         if armed_at is not None:
             self._timers.remove(number, armed_at)
 
-    def _arm(self, operation: Operation) -> None:
+    def _arm(self, operation: RingOperation) -> None:
         """Set the timer of an operation."""
         number = operation.number
         if self._operations.get(number) is not operation:
@@ -821,11 +857,11 @@ class StoreCore:
 
     @property
     def in_flight(self) -> int:
-        """How many operations are in progress. A late read counts twice: fast path and `Get`."""
+        """How many operations are in progress. A late read counts twice: fast path and `GetOperation`."""
         return len(self._operations) + len(self.reads) + len(self.writes)
 
     @property
-    def whole_epoch(self) -> int:
+    def in_sync_epoch(self) -> int:
         """The present ring epoch if all copies of this node are whole in it, else 0."""
         return 0 if self.anti_entropy.filling else self.ring.number
 
@@ -833,7 +869,7 @@ class StoreCore:
     def under_replicated(self) -> int:
         """How many slots of the whole ring may lack a copy. At 0, any single node may fail."""
         if self._under_replicated is None:
-            self._under_replicated = self.ring.under_replicated(self._whole_epochs)
+            self._under_replicated = self.ring.under_replicated(self._in_sync_epochs)
         return self._under_replicated
 
     def report(self) -> tuple[Revision, dict[int, None]]:
@@ -848,7 +884,7 @@ class StoreCore:
         self.writes.check()
         self.anti_entropy.check()
         self._watchers.check()
-        assert self._under_replicated in (None, self.ring.under_replicated(self._whole_epochs))
+        assert self._under_replicated in (None, self.ring.under_replicated(self._in_sync_epochs))
         assert self._armed.keys() == self._operations.keys()
         assert len(self._timers) == len(self._armed)
         assert not self._ready_keys
@@ -862,5 +898,5 @@ class StoreCore:
 
 def _entry(version: bytes, value: bytes | None, left: int, *, flags: int = 0) -> bytes:
     if value is None:
-        return pack(version, end=0, flags=flags | TOMBSTONE, value=b"")
-    return pack(version, end=left, flags=flags, value=value)
+        return pack_entry(version, end=0, flags=flags | TOMBSTONE, value=b"")
+    return pack_entry(version, end=left, flags=flags, value=value)

@@ -32,9 +32,9 @@ from math import ceil, inf
 
 from microos._base.types import NodeId, Version
 
-HEAD = 24
-VERSION = 16
-FLAGS = 22
+HEADER_SIZE = 24
+VERSION_SIZE = 16
+FLAGS_OFFSET = 22
 """Offset of the flags."""
 
 TOMBSTONE = 1
@@ -50,27 +50,27 @@ NO_EXPIRY = bytes(6)
 """The expiry field of an entry that never expires. Most entries are such, so the hot path compares
 it first."""
 
-NO_VERSION = bytes(VERSION)
+NO_VERSION = bytes(VERSION_SIZE)
 """The version of a key that was never written. It is older than any other version."""
 
 NO_HEAD = NO_VERSION + b"\0"
 
 
-def pack(version: bytes, *, end: int, flags: int, value: bytes) -> bytes:
+def pack_entry(version: bytes, *, end: int, flags: int, value: bytes) -> bytes:
     """Return an entry.
 
     Args:
         version: 16 bytes.
         end: The expiry, or the time that remains [ms]; 0: never.
     """
-    assert len(version) == VERSION
+    assert len(version) == VERSION_SIZE
     assert 0 <= end <= EXPIRY_MAX
     return version + end.to_bytes(6, "big") + bytes((flags, MESSAGEPACK)) + value
 
 
 def tombstone(version: bytes, *, flags: int = 0) -> bytes:
     """Return the tombstone of a deleted or expired value."""
-    return pack(version, end=0, flags=flags | TOMBSTONE, value=b"")
+    return pack_entry(version, end=0, flags=flags | TOMBSTONE, value=b"")
 
 
 def version_bytes(stamp: int, writer: int) -> bytes:
@@ -85,37 +85,49 @@ def writer_of(node: NodeId) -> int:
 
 def version_of(entry: bytes | None) -> bytes:
     """Return the version of an entry, or `NO_VERSION` if there is no entry."""
-    return NO_VERSION if entry is None else entry[:VERSION]
+    return NO_VERSION if entry is None else entry[:VERSION_SIZE]
 
 
 def head_of(entry: bytes | None) -> bytes:
     """Return version and flags, equal on all copies of an entry; `NO_HEAD` if there is none."""
-    return NO_HEAD if entry is None else entry[:VERSION] + entry[FLAGS : FLAGS + 1]
+    return (
+        NO_HEAD if entry is None else entry[:VERSION_SIZE] + entry[FLAGS_OFFSET : FLAGS_OFFSET + 1]
+    )
 
 
-def shown_version_of(entry: bytes | None) -> bytes:
+def visible_version_of(entry: bytes | None) -> bytes:
     """Return the version that users see: the one that the entry was written with."""
-    if entry is not None and entry[FLAGS] & RENEWED:
-        return entry[HEAD : HEAD + VERSION]
+    if entry is not None and entry[FLAGS_OFFSET] & RENEWED:
+        return entry[HEADER_SIZE : HEADER_SIZE + VERSION_SIZE]
     return version_of(entry)
 
 
-def renewed(entry: bytes, ballot: bytes) -> bytes:
+def renew_entry(entry: bytes, ballot: bytes) -> bytes:
     """Return the entry under a new ballot, with its original version in front of the value."""
-    flags = bytes((entry[FLAGS] | CONDITIONAL | RENEWED,))
-    value = entry[HEAD:] if entry[FLAGS] & RENEWED else entry[:VERSION] + entry[HEAD:]
-    return ballot + entry[VERSION:FLAGS] + flags + entry[FLAGS + 1 : HEAD] + value
+    flags = bytes((entry[FLAGS_OFFSET] | CONDITIONAL | RENEWED,))
+    value = (
+        entry[HEADER_SIZE:]
+        if entry[FLAGS_OFFSET] & RENEWED
+        else entry[:VERSION_SIZE] + entry[HEADER_SIZE:]
+    )
+    return (
+        ballot
+        + entry[VERSION_SIZE:FLAGS_OFFSET]
+        + flags
+        + entry[FLAGS_OFFSET + 1 : HEADER_SIZE]
+        + value
+    )
 
 
-def written(entry: bytes, ballot: bytes, before: bytes | None) -> bytes:
+def assign_ballot(entry: bytes, ballot: bytes, before: bytes | None) -> bytes:
     """Return `entry` as the coordinator writes it under a ballot, in place of `before`."""
-    end, flags = entry[VERSION:FLAGS], entry[FLAGS]
+    end, flags = entry[VERSION_SIZE:FLAGS_OFFSET], entry[FLAGS_OFFSET]
     if flags & KEEPS_EXPIRY and before is not None:
-        end = before[VERSION:FLAGS]
-    return ballot + end + bytes((flags & ~KEEPS_EXPIRY,)) + entry[FLAGS + 1 :]
+        end = before[VERSION_SIZE:FLAGS_OFFSET]
+    return ballot + end + bytes((flags & ~KEEPS_EXPIRY,)) + entry[FLAGS_OFFSET + 1 :]
 
 
-def number_of(version: bytes) -> Version:
+def version_to_int(version: bytes) -> Version:
     """Return a version as the integer that users see; 0 means no version."""
     return Version(int.from_bytes(version, "big"))
 
@@ -125,31 +137,35 @@ def stamp_of(version: bytes) -> int:
 
 
 def is_tombstone(entry: bytes) -> bool:
-    return bool(entry[FLAGS] & TOMBSTONE)
+    return bool(entry[FLAGS_OFFSET] & TOMBSTONE)
 
 
 def is_evictable(entry: bytes) -> bool:
     """Return whether an owner may remove the value when its memory is full."""
-    return entry[FLAGS] & (EVICTABLE | TOMBSTONE) == EVICTABLE
+    return entry[FLAGS_OFFSET] & (EVICTABLE | TOMBSTONE) == EVICTABLE
 
 
 def is_conditional(entry: bytes) -> bool:
-    return bool(entry[FLAGS] & CONDITIONAL)
+    return bool(entry[FLAGS_OFFSET] & CONDITIONAL)
 
 
-def end_of(entry: bytes) -> int:
+def expiry_of(entry: bytes) -> int:
     return int.from_bytes(entry[16:22], "big")
 
 
 def value_of(entry: bytes) -> bytes:
-    return entry[HEAD + VERSION :] if entry[FLAGS] & RENEWED else entry[HEAD:]
+    return (
+        entry[HEADER_SIZE + VERSION_SIZE :]
+        if entry[FLAGS_OFFSET] & RENEWED
+        else entry[HEADER_SIZE:]
+    )
 
 
 def is_newer(entry: bytes, than: bytes | None) -> bool:
     """Return whether `entry` replaces `than`. At equal versions, a tombstone replaces a value."""
     if than is None:
         return True
-    mine, other = entry[:VERSION], than[:VERSION]
+    mine, other = entry[:VERSION_SIZE], than[:VERSION_SIZE]
     return mine > other or (mine == other and is_tombstone(entry) and not is_tombstone(than))
 
 
@@ -157,43 +173,43 @@ def expire_if_due(entry: bytes, now: int) -> bytes:
     """Return the entry, or its tombstone if it has expired at `now` [ms]."""
     if entry[16:22] == NO_EXPIRY:
         return entry
-    if end_of(entry) <= now:
-        return ended(entry)
+    if expiry_of(entry) <= now:
+        return to_tombstone(entry)
     return entry
 
 
-def ended(entry: bytes) -> bytes:
+def to_tombstone(entry: bytes) -> bytes:
     """Return the tombstone of a value that has expired or was evicted.
 
     It keeps the version of the value. So any later write replaces it, and an older value that
     arrives late does not.
     """
-    return tombstone(entry[:VERSION], flags=entry[FLAGS] & CONDITIONAL)
+    return tombstone(entry[:VERSION_SIZE], flags=entry[FLAGS_OFFSET] & CONDITIONAL)
 
 
-def outgoing(entry: bytes, now: int) -> bytes:
+def to_wire(entry: bytes, now: int) -> bytes:
     """Return an entry for the wire: its expiry becomes the time that remains.
 
     An entry that has expired becomes its tombstone.
     """
     if entry[16:22] == NO_EXPIRY:
         return entry
-    left = end_of(entry) - now
+    left = expiry_of(entry) - now
     if left <= 0:
         return expire_if_due(entry, now)
     return entry[:16] + left.to_bytes(6, "big") + entry[22:]
 
 
-def incoming(entry: bytes, now: int) -> bytes:
+def from_wire(entry: bytes, now: int) -> bytes:
     """Return a received entry: the time that remains becomes the expiry on this node's clock."""
     if entry[16:22] == NO_EXPIRY:
         return entry
     if is_tombstone(entry):
-        return ended(entry)  # Tombstones never expire, whatever the sender says.
-    return entry[:16] + min(now + end_of(entry), EXPIRY_MAX).to_bytes(6, "big") + entry[22:]
+        return to_tombstone(entry)  # Tombstones never expire, whatever the sender says.
+    return entry[:16] + min(now + expiry_of(entry), EXPIRY_MAX).to_bytes(6, "big") + entry[22:]
 
 
-def milliseconds(ttl: float | None) -> int:
+def ttl_to_ms(ttl: float | None) -> int:
     """Return a time to live in ms, rounded up; 0 (no expiry) for None or if it is too long."""
     left = inf if ttl is None else ttl * 1000.0
     return ceil(left) if left < EXPIRY_MAX else 0

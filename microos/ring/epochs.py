@@ -43,24 +43,34 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, Incarnation, NodeId, Revision, region_of
 from microos.errors import RemoteProtocolError
 from microos.ring.notes import (
-    CopiesLost,
-    EpochProposed,
-    Note,
-    OwnersGone,
+    OwnersDecommissioned,
+    ReplicasLost,
+    RingDiagnostic,
+    RingEpochProposed,
     RingPaused,
     RingResumed,
     SlotsSettled,
 )
-from microos.ring.placement import Scores, digest, table
-from microos.ring.ring import SET_BYTES, SLOTS, Chain, Member, Owner, Ring, Row, slots_in, union
+from microos.ring.placement import PlacementCache, digest, placement_table
+from microos.ring.ring import (
+    SLOT_SET_BYTES,
+    SLOTS,
+    ReplicaOwner,
+    ReplicaSet,
+    ReplicaSets,
+    Ring,
+    RingMember,
+    distinct_owners,
+    slots_in,
+)
 
 REPLICAS = limits.RING_REPLICAS
 
-_NO_ROWS: tuple[Row, ...] = ((),) * SLOTS
+_NO_REPLICA_SETS: tuple[ReplicaSet, ...] = ((),) * SLOTS
 _NO_POSITIONS = (Revision(0),) * SLOTS
 
 
-class Proof(IntEnum):
+class DecommissionReason(IntEnum):
     """Why an owner is known to be dead for good."""
 
     BOOT = 0
@@ -78,15 +88,15 @@ class RingState(msgspec.Struct, frozen=True):
     """Revision of the last command that changed something; 0: none has."""
     number: int = 0
     """The newest ring epoch; 0 before the first."""
-    members: tuple[Member, ...] = ()
+    members: tuple[RingMember, ...] = ()
     """The members of the newest ring epoch, sorted by node."""
-    current: tuple[Row, ...] = _NO_ROWS
+    current: tuple[ReplicaSet, ...] = _NO_REPLICA_SETS
     """The current owners of each slot; empty rows before the first epoch."""
-    next: tuple[Row, ...] = _NO_ROWS
+    next: tuple[ReplicaSet, ...] = _NO_REPLICA_SETS
     """The next owners of each slot; an empty row means that the slot is settled."""
     positions: tuple[Revision, ...] = _NO_POSITIONS
     """For each slot, the revision of the command that last changed it."""
-    gone: Mapping[Owner, Proof] = msgspec.field(default_factory=dict)
+    gone: Mapping[ReplicaOwner, DecommissionReason] = msgspec.field(default_factory=dict)
     """Owners in some chain that are proven dead, sorted."""
     newest: Mapping[NodeId, tuple[Incarnation, BootId]] = msgspec.field(default_factory=dict)
     """The newest known boot of each node that is a member or an owner, sorted by node. A proposer
@@ -98,7 +108,7 @@ class RingState(msgspec.Struct, frozen=True):
         """Return the joint slots, ascending."""
         return tuple(slot for slot, row in enumerate(self.next) if row)
 
-    def owners(self) -> tuple[Owner, ...]:
+    def owners(self) -> tuple[ReplicaOwner, ...]:
         """Return all owners of any slot, sorted."""
         return _owners(self.current, self.next)
 
@@ -108,12 +118,12 @@ class RingState(msgspec.Struct, frozen=True):
         Cost:
             About 1 ms.
         """
-        chains = [_chain(*rows) for rows in zip(self.current, self.next, strict=True)]
+        replica_sets = [_active_sets(*rows) for rows in zip(self.current, self.next, strict=True)]
         if before is not None:
-            both = zip(before.chains, chains, strict=True)
-            chains = [old if old == new else new for old, new in both]
-        all_owners = tuple(union(chain) if chain else () for chain in chains)
-        holdings: dict[Owner, list[int]] = {}
+            both = zip(before.replica_sets, replica_sets, strict=True)
+            replica_sets = [old if old == new else new for old, new in both]
+        all_owners = tuple(distinct_owners(chain) if chain else () for chain in replica_sets)
+        holdings: dict[ReplicaOwner, list[int]] = {}
         for slot, owners in enumerate(all_owners):
             for owner in owners:
                 holdings.setdefault(owner, []).append(slot)
@@ -121,7 +131,7 @@ class RingState(msgspec.Struct, frozen=True):
             self.revision,
             self.number,
             self.members,
-            tuple(chains),
+            tuple(replica_sets),
             all_owners,
             self.positions,
             self.gone,
@@ -135,7 +145,7 @@ class RingState(msgspec.Struct, frozen=True):
         assert nodes == sorted({*nodes})
         assert len(self.current) == len(self.next) == len(self.positions) == SLOTS
         assert bool(self.number) == bool(self.members)
-        newest = _rows(self.members, Scores())
+        newest = _place_replicas(self.members, PlacementCache())
         for slot, row in enumerate(newest):
             assert row == (self.next[slot] or self.current[slot])
             assert self.next[slot] != self.current[slot] or not row
@@ -145,7 +155,8 @@ class RingState(msgspec.Struct, frozen=True):
         assert list(self.gone) == [owner for owner in owners if owner in self.gone]
         # Only an operator can declare a present member dead.
         assert all(
-            self.gone.get(member.owner, Proof.OPERATOR) is Proof.OPERATOR for member in self.members
+            self.gone.get(member.owner, DecommissionReason.OPERATOR) is DecommissionReason.OPERATOR
+            for member in self.members
         )
         assert list(self.newest) == sorted({*nodes, *(owner.node for owner in owners)})
 
@@ -153,20 +164,20 @@ class RingState(msgspec.Struct, frozen=True):
 # Commands: MessagePack arrays that begin with their tag.
 
 
-class Propose(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class ProposeRingEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Begin the next ring epoch."""
 
     number: int
     """The number after the newest epoch. So one of two concurrent proposals is refused."""
-    members: tuple[Member, ...]
+    members: tuple[RingMember, ...]
     """Sorted by node, each once; at least one."""
-    gone: tuple[Owner, ...] = ()
+    gone: tuple[ReplicaOwner, ...] = ()
     """Owners that will not answer again: they have left, or restarted without taking part."""
     digest: int = 0
     """Digest of the table that the proposer has computed (`placement.digest`)."""
 
 
-class Settle(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class SettleSlots(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Make the next row current in these slots, unless they have changed since `seen`."""
 
     slots: bytes
@@ -177,31 +188,31 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Bit set of the slots whose copies are lost in part; empty: none."""
 
 
-class Gone(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class DecommissionOwners(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """An operator declares these owners dead for good. If one is alive, data may be lost."""
 
-    owners: tuple[Owner, ...]
+    owners: tuple[ReplicaOwner, ...]
 
 
-class Pause(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class PauseRing(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Stop proposals until the ring is resumed."""
 
     reason: str
     """Not empty, at most `limits.LABEL_TEXT` characters."""
 
 
-class Resume(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class ResumeRing(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Allow proposals again."""
 
 
-Command = Propose | Settle | Gone | Pause | Resume
-decode_command: Decoder[Command] = Decoder(Command)
+RingCommand = ProposeRingEpoch | SettleSlots | DecommissionOwners | PauseRing | ResumeRing
+decode_command: Decoder[RingCommand] = Decoder(RingCommand)
 
 
 # Results of commands.
 
 
-class Denied(msgspec.Struct, frozen=True):
+class RingCommandRejected(msgspec.Struct, frozen=True):
     """The command is refused: class name of the error, reason, message."""
 
     error: str
@@ -209,7 +220,7 @@ class Denied(msgspec.Struct, frozen=True):
     message: str
 
 
-class Done(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class RingCommandResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The state is as the command requires."""
 
     revision: Revision
@@ -220,18 +231,18 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """How many slots or owners the command changed."""
 
 
-class Applied(msgspec.Struct, frozen=True):
+class RingTransition(msgspec.Struct, frozen=True):
     """State, answer and notes after a command."""
 
     state: RingState
     """The same object as before if the command changed nothing."""
-    result: Done | Denied
-    notes: tuple[Note, ...] = ()
+    result: RingCommandResult | RingCommandRejected
+    notes: tuple[RingDiagnostic, ...] = ()
 
 
 def apply(
-    state: RingState, command: Command, revision: Revision, kept: Scores | None = None
-) -> Applied:
+    state: RingState, command: RingCommand, revision: Revision, kept: PlacementCache | None = None
+) -> RingTransition:
     """Apply one command to the state.
 
     Args:
@@ -241,34 +252,38 @@ def apply(
         kept: Cached scores of earlier tables. They change the cost, never the result.
 
     Cost:
-        `Propose`: a table. Others: O(slots).
+        `ProposeRingEpoch`: a table. Others: O(slots).
     """
     assert revision > state.revision
     match command:
-        case Propose():
-            refusal = _refusal(state, command)
-            return Applied(state, refusal) if refusal else _propose(state, command, revision, kept)
-        case Settle():
+        case ProposeRingEpoch():
+            refusal = _validate_proposal(state, command)
+            return (
+                RingTransition(state, refusal)
+                if refusal
+                else _propose(state, command, revision, kept)
+            )
+        case SettleSlots():
             return _settle(state, command, revision)
-        case Gone():
-            return _gone(state, command, revision)
-        case Pause():
+        case DecommissionOwners():
+            return _decommission(state, command, revision)
+        case PauseRing():
             return _pause(state, command, revision)
-        case Resume():
+        case ResumeRing():
             if not state.paused:
-                return Applied(state, _done(state))
+                return RingTransition(state, _result(state))
             after = msgspec.structs.replace(state, revision=revision, paused="")
-            return Applied(after, _done(after), (RingResumed(),))
+            return RingTransition(after, _result(after), (RingResumed(),))
 
 
 # Propose.
 
 
-def _refusal(state: RingState, command: Propose) -> Denied | None:
+def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingCommandRejected | None:
     """Return why a proposal is refused, or None if it is not."""
     members = command.members
     if command.number != state.number + 1:
-        return Denied(
+        return RingCommandRejected(
             "ConflictError",
             "version",
             f"the next ring epoch is {state.number + 1}, not {command.number}; read the ring again",
@@ -276,7 +291,7 @@ def _refusal(state: RingState, command: Propose) -> Denied | None:
     if state.paused:
         return _stale(f"the ring is paused ({state.paused})")
     if not 0 < len(members) <= limits.RING_MEMBERS_MAX:
-        return Denied(
+        return RingCommandRejected(
             "LimitError",
             "count",
             f"a ring has 1..{limits.RING_MEMBERS_MAX} members, not {len(members)}",
@@ -285,7 +300,7 @@ def _refusal(state: RingState, command: Propose) -> Denied | None:
     if nodes != sorted({*nodes}):
         return _bad_request("members sorted by node, each once")
     proposed = {member.owner for member in members}
-    if not all(is_sound(member) for member in members):
+    if not all(is_valid_member(member) for member in members):
         return _bad_request(
             f"members with a node, a boot, a weight of 1..{limits.RING_WEIGHT_MAX} "
             f"and a zone of at most {limits.LABEL_LENGTH} bytes, with its region or none"
@@ -303,7 +318,7 @@ def _refusal(state: RingState, command: Propose) -> Denied | None:
     return None
 
 
-def is_sound(member: Member) -> bool:
+def is_valid_member(member: RingMember) -> bool:
     """Return whether every field of a member is within its range."""
     return (
         0 < len(member.node.encode()) <= limits.NAME_LENGTH
@@ -315,18 +330,18 @@ def is_sound(member: Member) -> bool:
     )
 
 
-def _bad_request(needed: str) -> Denied:
-    return Denied("RejectedError", "bad_request", f"the command needs {needed}")
+def _bad_request(needed: str) -> RingCommandRejected:
+    return RingCommandRejected("RejectedError", "bad_request", f"the command needs {needed}")
 
 
-def _stale(found: str) -> Denied:
-    return Denied("ConflictError", "version", f"{found}; read the ring again")
+def _stale(found: str) -> RingCommandRejected:
+    return RingCommandRejected("ConflictError", "version", f"{found}; read the ring again")
 
 
 def _propose(
-    state: RingState, command: Propose, revision: Revision, kept: Scores | None
-) -> Applied:
-    newest = _rows(command.members, kept)
+    state: RingState, command: ProposeRingEpoch, revision: Revision, kept: PlacementCache | None
+) -> RingTransition:
+    newest = _place_replicas(command.members, kept)
     current, next = list(state.current), list(state.next)
     changed: dict[int, None] = {}
     for slot, row in enumerate(newest):
@@ -337,35 +352,37 @@ def _propose(
             current[slot] = row  # The first epoch: there are no owners to pull from.
         else:
             next[slot] = () if row == current[slot] else row
-    gone = {**state.gone, **_proven(state, command)}
+    gone = {**state.gone, **_decommissioned_by(state, command)}
     proposed = msgspec.structs.replace(state, number=command.number, members=command.members)
-    after = _with_chains(proposed, revision, current, next, changed, gone)
+    after = _with_replica_sets(proposed, revision, current, next, changed, gone)
     joint = sum(map(bool, next))
-    notes: list[Note] = [
-        EpochProposed(command.number, revision, len(command.members), len(changed), joint)
+    notes: list[RingDiagnostic] = [
+        RingEpochProposed(command.number, revision, len(command.members), len(changed), joint)
     ]
-    newly_gone = tuple(owner for owner in after.gone if owner not in state.gone)
-    if newly_gone:
-        notes.append(OwnersGone(revision, newly_gone))
-    return Applied(after, _done(after, len(changed)), tuple(notes))
+    newly_decommissioned = tuple(owner for owner in after.gone if owner not in state.gone)
+    if newly_decommissioned:
+        notes.append(OwnersDecommissioned(revision, newly_decommissioned))
+    return RingTransition(after, _result(after, len(changed)), tuple(notes))
 
 
-def _proven(state: RingState, command: Propose) -> dict[Owner, Proof]:
+def _decommissioned_by(
+    state: RingState, command: ProposeRingEpoch
+) -> dict[ReplicaOwner, DecommissionReason]:
     """Return the owners that a proposal proves dead."""
     boots = {member.node: member.boot for member in command.members}
     replaced = [o for o in state.owners() if boots.get(o.node, o.boot) != o.boot]
     return {
-        **dict.fromkeys(command.gone, Proof.LEFT),
-        **dict.fromkeys(replaced, Proof.BOOT),
+        **dict.fromkeys(command.gone, DecommissionReason.LEFT),
+        **dict.fromkeys(replaced, DecommissionReason.BOOT),
     }
 
 
 # Settle.
 
 
-def _settle(state: RingState, command: Settle, revision: Revision) -> Applied:
-    if len(command.slots) != SET_BYTES or len(command.lossy) not in (0, SET_BYTES):
-        return Applied(state, _bad_request(f"slot sets of {SET_BYTES} bytes"))
+def _settle(state: RingState, command: SettleSlots, revision: Revision) -> RingTransition:
+    if len(command.slots) != SLOT_SET_BYTES or len(command.lossy) not in (0, SLOT_SET_BYTES):
+        return RingTransition(state, _bad_request(f"slot sets of {SLOT_SET_BYTES} bytes"))
     current, next = list(state.current), list(state.next)
     lossy = {*slots_in(command.lossy)}
     changed: dict[int, None] = {}
@@ -374,50 +391,58 @@ def _settle(state: RingState, command: Settle, revision: Revision) -> Applied:
             current[slot], next[slot] = next[slot], ()
             changed[slot] = None
     if not changed:
-        return Applied(state, _done(state))
-    after = _with_chains(state, revision, current, next, changed, state.gone)
-    notes: list[Note] = [SlotsSettled(revision, len(changed), sum(map(bool, next)))]
+        return RingTransition(state, _result(state))
+    after = _with_replica_sets(state, revision, current, next, changed, state.gone)
+    notes: list[RingDiagnostic] = [SlotsSettled(revision, len(changed), sum(map(bool, next)))]
     lost = tuple(slot for slot in changed if slot in lossy)
     if lost:
         former = [o for slot in lost for o in state.current[slot] if o in state.gone]
-        notes.append(CopiesLost(revision, lost, tuple(sorted({*former}))))
-    return Applied(after, _done(after, len(changed)), tuple(notes))
+        notes.append(ReplicasLost(revision, lost, tuple(sorted({*former}))))
+    return RingTransition(after, _result(after, len(changed)), tuple(notes))
 
 
 # Gone, Pause.
 
 
-def _gone(state: RingState, command: Gone, revision: Revision) -> Applied:
+def _decommission(
+    state: RingState, command: DecommissionOwners, revision: Revision
+) -> RingTransition:
     named = {*command.owners}
-    newly_gone = tuple(o for o in state.owners() if o in named and o not in state.gone)
-    if not newly_gone:
-        return Applied(state, _done(state))
-    gone = {**state.gone, **dict.fromkeys(newly_gone, Proof.OPERATOR)}
+    newly_decommissioned = tuple(o for o in state.owners() if o in named and o not in state.gone)
+    if not newly_decommissioned:
+        return RingTransition(state, _result(state))
+    gone = {**state.gone, **dict.fromkeys(newly_decommissioned, DecommissionReason.OPERATOR)}
     after = msgspec.structs.replace(
         state, revision=revision, gone={owner: gone[owner] for owner in sorted(gone)}
     )
-    return Applied(after, _done(after, len(newly_gone)), (OwnersGone(revision, newly_gone),))
+    return RingTransition(
+        after,
+        _result(after, len(newly_decommissioned)),
+        (OwnersDecommissioned(revision, newly_decommissioned),),
+    )
 
 
-def _pause(state: RingState, command: Pause, revision: Revision) -> Applied:
+def _pause(state: RingState, command: PauseRing, revision: Revision) -> RingTransition:
     if not 0 < len(command.reason) <= limits.LABEL_LENGTH:
-        return Applied(state, _bad_request(f"a reason of 1..{limits.LABEL_LENGTH} characters"))
+        return RingTransition(
+            state, _bad_request(f"a reason of 1..{limits.LABEL_LENGTH} characters")
+        )
     if state.paused == command.reason:
-        return Applied(state, _done(state))
+        return RingTransition(state, _result(state))
     after = msgspec.structs.replace(state, revision=revision, paused=command.reason)
-    return Applied(after, _done(after), (RingPaused(command.reason),))
+    return RingTransition(after, _result(after), (RingPaused(command.reason),))
 
 
 # Common parts.
 
 
-def _with_chains(
+def _with_replica_sets(
     state: RingState,
     revision: Revision,
-    current: list[Row],
-    next: list[Row],
+    current: list[ReplicaSet],
+    next: list[ReplicaSet],
     changed: Mapping[int, None],
-    gone: Mapping[Owner, Proof],
+    gone: Mapping[ReplicaOwner, DecommissionReason],
 ) -> RingState:
     """Return the state with new chains, without records of former owners and nodes."""
     owners = _owners(current, next)
@@ -438,47 +463,49 @@ def _with_chains(
     )
 
 
-def _rows(members: Iterable[Member], kept: Scores | None) -> tuple[Row, ...]:
+def _place_replicas(
+    members: Iterable[RingMember], kept: PlacementCache | None
+) -> tuple[ReplicaSet, ...]:
     """Return the owners of each slot; equal rows are the same object."""
     owners = [member.owner for member in members]
-    found = table(members, REPLICAS, kept)
+    found = placement_table(members, REPLICAS, kept)
     rows = {indexes: tuple(owners[index] for index in indexes) for indexes in found}
     return tuple(rows[indexes] for indexes in found)
 
 
-def _chain(current: Row, next: Row) -> Chain:
+def _active_sets(current: ReplicaSet, next: ReplicaSet) -> ReplicaSets:
     if not current:
         return ()
     return (current, next) if next else (current,)
 
 
-def _owners(current: Iterable[Row], next: Iterable[Row]) -> tuple[Owner, ...]:
+def _owners(current: Iterable[ReplicaSet], next: Iterable[ReplicaSet]) -> tuple[ReplicaOwner, ...]:
     rows = {**dict.fromkeys(current), **dict.fromkeys(next)}
     return tuple(sorted({owner for row in rows for owner in row}))
 
 
-def _done(state: RingState, count: int = 0) -> Done:
-    return Done(state.revision, state.number, count)
+def _result(state: RingState, count: int = 0) -> RingCommandResult:
+    return RingCommandResult(state.revision, state.number, count)
 
 
 # Encoding.
 
 
-class _Frozen(msgspec.Struct, frozen=True, array_like=True):
+class _RingSnapshot(msgspec.Struct, frozen=True, array_like=True):
     revision: Revision
     number: int
-    members: tuple[Member, ...]
-    owners: tuple[Owner, ...]
+    members: tuple[RingMember, ...]
+    owners: tuple[ReplicaOwner, ...]
     current: bytes
     next: bytes
     positions: bytes
-    gone: tuple[tuple[Owner, Proof], ...]
+    gone: tuple[tuple[ReplicaOwner, DecommissionReason], ...]
     newest: tuple[tuple[NodeId, Incarnation, BootId], ...]
     paused: str
 
 
-_decode_frozen: Decoder[_Frozen] = Decoder(_Frozen)
-_ROW = Layout(f"<{REPLICAS}H")
+_decode_snapshot: Decoder[_RingSnapshot] = Decoder(_RingSnapshot)
+_REPLICA_SET = Layout(f"<{REPLICAS}H")
 _POSITIONS = Layout(f"<{SLOTS}Q")
 _NO_OWNER = 0xFFFF
 
@@ -488,15 +515,15 @@ def encode_state(state: RingState) -> bytes:
     owners = state.owners()
     index = {owner: number for number, owner in enumerate(owners)}
 
-    def packed(rows: tuple[Row, ...]) -> bytes:
+    def packed(rows: tuple[ReplicaSet, ...]) -> bytes:
         encoded = {
-            row: _ROW.pack(*(index[o] for o in row), *[_NO_OWNER] * (REPLICAS - len(row)))
+            row: _REPLICA_SET.pack(*(index[o] for o in row), *[_NO_OWNER] * (REPLICAS - len(row)))
             for row in dict.fromkeys(rows)
         }
         return b"".join([encoded[row] for row in rows])
 
     return encode(
-        _Frozen(
+        _RingSnapshot(
             state.revision,
             state.number,
             state.members,
@@ -517,14 +544,14 @@ def decode_state(data: bytes) -> RingState:
     Raises:
         RemoteProtocolError: The bytes are not a valid state.
     """
-    found = _decode_frozen(data)
+    found = _decode_snapshot(data)
     try:
         state = RingState(
             found.revision,
             found.number,
             found.members,
-            _unpacked(found.current, found.owners),
-            _unpacked(found.next, found.owners),
+            _unpack_replica_sets(found.current, found.owners),
+            _unpack_replica_sets(found.next, found.owners),
             _POSITIONS.unpack(found.positions),
             dict(found.gone),
             {node: (incarnation, boot) for node, incarnation, boot in found.newest},
@@ -535,11 +562,11 @@ def decode_state(data: bytes) -> RingState:
     return state
 
 
-def _unpacked(data: bytes, owners: tuple[Owner, ...]) -> tuple[Row, ...]:
-    if len(data) != SLOTS * _ROW.size:
+def _unpack_replica_sets(data: bytes, owners: tuple[ReplicaOwner, ...]) -> tuple[ReplicaSet, ...]:
+    if len(data) != SLOTS * _REPLICA_SET.size:
         raise IndexError(f"{len(data)} bytes of rows")
-    rows: dict[tuple[int, ...], Row] = {}
-    for indexes in _ROW.iter_unpack(data):
+    rows: dict[tuple[int, ...], ReplicaSet] = {}
+    for indexes in _REPLICA_SET.iter_unpack(data):
         if indexes not in rows:
             rows[indexes] = tuple(owners[index] for index in indexes if index != _NO_OWNER)
-    return tuple(rows[indexes] for indexes in _ROW.iter_unpack(data))
+    return tuple(rows[indexes] for indexes in _REPLICA_SET.iter_unpack(data))

@@ -1,7 +1,7 @@
 """The fast path of reads and plain writes: one round trip to owners of a settled slot.
 
     operations of one turn ─▶ one request to each owner ─┬─▶ enough agree ─▶ done
-                                                         └─▶ any doubt ─▶ `Get` or `Put`
+                                                         └─▶ any doubt ─▶ `GetOperation` or `PutOperation`
 
 | coordinator | a read | a write |
 |---|---|---|
@@ -12,9 +12,9 @@ A write first needs the owners' clocks; `put.py` explains why. The answer to a r
 also contains the clock of the receiver, for the writes that begin in the same turn. A request
 without writes is sent only if there is none with writes.
 
-Nearly all reads and writes end here. They need no `Operation`, no timer and no message of their
+Nearly all reads and writes end here. They need no `RingOperation`, no timer and no message of their
 own, so under load a round trip costs a tenth of what it would. All other cases begin again as a
-`Get` or a `Put`, which can handle them: a slot that changes, copies that differ or are not whole,
+`GetOperation` or a `PutOperation`, which can handle them: a slot that changes, copies that differ or are not whole,
 missing answers.
 
 Source: digest reads of Lakshman and Malik, "Cassandra: a decentralized structured storage system"
@@ -33,27 +33,35 @@ import msgspec
 from microos._base import limits
 from microos.ring.entry import (
     NO_VERSION,
-    VERSION,
+    VERSION_SIZE,
+    from_wire,
     head_of,
-    incoming,
-    number_of,
-    outgoing,
+    to_wire,
     version_bytes,
     version_of,
+    version_to_int,
 )
-from microos.ring.get import HEDGE, Get
-from microos.ring.messages import AnyAnswer, Code, Found, Kept, ReadMany, Request, WriteMany
-from microos.ring.operation import Operation, OperationContext
-from microos.ring.put import Put
-from microos.ring.quorum import wanted
+from microos.ring.get import HEDGE_DELAY, GetOperation
+from microos.ring.messages import (
+    AnyRingResponse,
+    MultiReadRequest,
+    MultiReadResponse,
+    MultiWriteRequest,
+    MultiWriteResponse,
+    ReplicaCode,
+    RingRequest,
+)
+from microos.ring.operation import RingOperation, RingOperationContext
+from microos.ring.put import PutOperation
+from microos.ring.quorum import quorum_size
 from microos.ring.replica import Replica
-from microos.ring.ring import Owner
-from microos.ring.slot_transfer import Requester
+from microos.ring.ring import ReplicaOwner
+from microos.ring.slot_transfer import RingResponseHandler
 
 W = TypeVar("W")
 
-RESEND = 0.25
-"""A write without enough acknowledgements after this time falls back to a `Put`. If answers usually
+WRITE_FALLBACK_DELAY = 0.25
+"""A write without enough acknowledgements after this time falls back to a `PutOperation`. If answers usually
 take long, it waits longer [s]."""
 
 LATE_FACTOR = 3.0
@@ -63,46 +71,48 @@ LATENCY_MAX = 0.3
 """Upper bound of the average latency, however long answers take [s]."""
 
 
-class FastPathContext(OperationContext, Protocol):
+class FastPathContext(RingOperationContext, Protocol):
     """The part of `StoreCore` that the fast path uses."""
 
     replica: Replica
 
-    def ask_for(self, requester: Requester, owner: Owner, request: Request) -> None:
+    def send_background_request(
+        self, requester: RingResponseHandler, owner: ReplicaOwner, request: RingRequest
+    ) -> None:
         """Send a request; its answer goes to `requester.answered`, once."""
 
     def complete(self, number: int, result: object) -> None:
         """End the operation with this number, whether or not it has fallen back."""
 
-    def start(self, operation: Operation) -> None:
+    def start(self, operation: RingOperation) -> None:
         """Begin an operation, unless one with its number has begun already."""
 
 
-class Route(msgspec.Struct, frozen=True, gc=False):
+class SlotRoute(msgspec.Struct, frozen=True, gc=False):
     """The owners of a settled slot, as seen from this node."""
 
     is_owner: bool
     """Whether this node is an owner."""
-    others: tuple[Owner, ...]
+    others: tuple[ReplicaOwner, ...]
     """The other owners that are up."""
-    near: tuple[Owner, ...]
+    near: tuple[ReplicaOwner, ...]
     """Of these, the ones in the region of this node."""
     needed: int
     """How many of the others complete a quorum, given this node's copy if it has one."""
 
-    def readable(self, count: int) -> tuple[Owner, ...]:
+    def readable(self, count: int) -> tuple[ReplicaOwner, ...]:
         """Return the others from which `count` are to be read: the near ones if they are enough."""
         return self.near if count <= len(self.near) else self.others
 
 
-class Routes:
+class SlotRouteCache:
     """The routes to all slots, valid until the ring changes or a member comes or goes."""
 
     def __init__(self, context: FastPathContext) -> None:
         self._context = context
-        self._known: dict[int, Route | None] = {}
+        self._known: dict[int, SlotRoute | None] = {}
 
-    def of(self, slot: int) -> Route | None:
+    def of(self, slot: int) -> SlotRoute | None:
         """Return the route, or None if the slot is not settled."""
         try:
             return self._known[slot]
@@ -110,15 +120,15 @@ class Routes:
             route = self._known[slot] = self._find(slot)
             return route
 
-    def _find(self, slot: int) -> Route | None:
+    def _find(self, slot: int) -> SlotRoute | None:
         context = self._context
-        chain = context.replica.ring.chains[slot]
+        chain = context.replica.ring.replica_sets[slot]
         if len(chain) != 1:
             return None
         row, me = chain[0], context.me
         others = tuple([owner for owner in row if owner != me and context.is_up(owner)])
         near = tuple([owner for owner in others if context.is_near(owner.node)])
-        return Route(me in row, others, near, wanted(len(row)) - (me in row))
+        return SlotRoute(me in row, others, near, quorum_size(len(row)) - (me in row))
 
     def invalidate(self) -> None:
         """Drop all routes: the ring has changed, or a member has come or gone."""
@@ -129,10 +139,10 @@ class Routes:
         assert all(self._find(slot) == route for slot, route in self._known.items())
 
 
-class Batch(msgspec.Struct, eq=False):
+class InFlightBatch(msgspec.Struct, eq=False):
     """One request to one owner, for several operations."""
 
-    batcher: Batcher[Any]
+    batcher: FastPathBatcher[Any]
     numbers: list[int]
     """The operations that it asks for, in order. Empty once it is answered."""
     clocks: list[int]
@@ -147,7 +157,7 @@ class Batch(msgspec.Struct, eq=False):
     def is_answered(self) -> bool:
         return not (self.numbers or self.clocks)
 
-    def answered(self, owner: Owner, answer: AnyAnswer | None, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
         numbers, self.numbers = self.numbers, []
         clocks, self.clocks = self.clocks, []
         if answer is not None:
@@ -158,7 +168,7 @@ class Batch(msgspec.Struct, eq=False):
             self.batcher.answered(numbers, answer, self.revision, now)
 
 
-class NextBatch(msgspec.Struct, gc=False):
+class UnsentBatch(msgspec.Struct, gc=False):
     """The items for the next request to one owner, sent at the end of the turn."""
 
     numbers: list[int]
@@ -168,14 +178,14 @@ class NextBatch(msgspec.Struct, gc=False):
     """The writes that wait for the owner's clock."""
 
 
-class Batcher(Generic[W]):
+class FastPathBatcher(Generic[W]):
     """The common part of reads and writes: collects the requests of one turn to each owner.
 
     Args:
         timeout: How long to wait for an answer; longer if answers usually take long [s].
     """
 
-    def __init__(self, context: FastPathContext, routes: Routes, timeout: float) -> None:
+    def __init__(self, context: FastPathContext, routes: SlotRouteCache, timeout: float) -> None:
         self._context = context
         self._routes = routes
         self._timeout_min = self.answer_timeout = timeout
@@ -184,12 +194,12 @@ class Batcher(Generic[W]):
         """Average time until an answer, smoothed [s]."""
         self._waiting: dict[int, W] = {}
         """Unfinished operations on the fast path, by number."""
-        self._next_batches: dict[tuple[Owner, bool], NextBatch] = {}
+        self._next_batches: dict[tuple[ReplicaOwner, bool], UnsentBatch] = {}
         """By owner, and whether entries are requested."""
         self._revision = 0
         """The ring revision when the first of them was added. Answers for slots that have changed
         since do not count."""
-        self._batches: deque[Batch] = deque()
+        self._batches: deque[InFlightBatch] = deque()
         """Requests that are not late yet, earliest first."""
 
     def observe_latency(self, seconds: float) -> None:
@@ -197,13 +207,13 @@ class Batcher(Generic[W]):
         self._latency += (min(seconds, LATENCY_MAX) - self._latency) / 8.0
         self.answer_timeout = max(self._timeout_min, LATE_FACTOR * self._latency)
 
-    def _next_batch(self, owner: Owner, with_entries: bool) -> NextBatch:
+    def _next_batch(self, owner: ReplicaOwner, with_entries: bool) -> UnsentBatch:
         """Return the next request to this owner, so that the caller can add to it."""
         batch = self._next_batches.get((owner, with_entries))
         if batch is None:
             if not self._next_batches:
                 self._revision = self._context.replica.ring.revision
-            batch = self._next_batches[owner, with_entries] = NextBatch([], [], [])
+            batch = self._next_batches[owner, with_entries] = UnsentBatch([], [], [])
         return batch
 
     def send(self) -> None:
@@ -216,13 +226,13 @@ class Batcher(Generic[W]):
         revision, stamp = self._revision, context.stamp()
         for (owner, with_entries), gathered in batches.items():
             clocks = gathered.clocks
-            for start, end in pages([self._size(item) for item in gathered.items]):
+            for start, end in page_ranges([self._size(item) for item in gathered.items]):
                 numbers = gathered.numbers[start:end]
-                batch = Batch(self, numbers, clocks, revision, context.now, late_at)
+                batch = InFlightBatch(self, numbers, clocks, revision, context.now, late_at)
                 clocks = []
                 self._batches.append(batch)
                 items = tuple(gathered.items[start:end])
-                context.ask_for(
+                context.send_background_request(
                     batch, owner, self._request(owner, revision, stamp, items, with_entries)
                 )
 
@@ -230,21 +240,28 @@ class Batcher(Generic[W]):
         raise NotImplementedError
 
     def _request(
-        self, owner: Owner, revision: int, stamp: int, items: tuple[Any, ...], with_entries: bool
-    ) -> Request:
+        self,
+        owner: ReplicaOwner,
+        revision: int,
+        stamp: int,
+        items: tuple[Any, ...],
+        with_entries: bool,
+    ) -> RingRequest:
         raise NotImplementedError
 
     def answered(
-        self, numbers: list[int], answer: AnyAnswer | None, revision: int, now: float
+        self, numbers: list[int], answer: AnyRingResponse | None, revision: int, now: float
     ) -> None:
         """Process an owner's answer, based on a ring revision; None: there will be no answer."""
         raise NotImplementedError
 
-    def clock_received(self, numbers: list[int], answer: AnyAnswer | None, revision: int) -> None:
+    def clock_received(
+        self, numbers: list[int], answer: AnyRingResponse | None, revision: int
+    ) -> None:
         """Count the owner's clock for these writes; None: the owner has failed."""
         raise NotImplementedError
 
-    def _overdue(self, now: float) -> Iterator[Batch]:
+    def _overdue(self, now: float) -> Iterator[InFlightBatch]:
         """Yield the requests whose answer is late."""
         while self._batches and self._batches[0].late_at <= now:
             yield self._batches.popleft()
@@ -273,13 +290,13 @@ class Batcher(Generic[W]):
         assert times == sorted(times)
 
 
-class PendingRead(msgspec.Struct, gc=False):
+class FastPathRead(msgspec.Struct, gc=False):
     """A read on the fast path."""
 
     slot: int
     name: bytes
     deadline: float
-    level_one: bool
+    consistency_one: bool
     is_owner: bool
     pending: int
     """How many answers are missing. All of them are needed."""
@@ -289,32 +306,34 @@ class PendingRead(msgspec.Struct, gc=False):
     """The entry from the owner that was asked for it."""
 
 
-class Reads(Batcher[PendingRead]):
+class ReadBatcher(FastPathBatcher[FastPathRead]):
     """All reads on the fast path."""
 
-    def __init__(self, context: FastPathContext, routes: Routes) -> None:
-        super().__init__(context, routes, HEDGE)
+    def __init__(self, context: FastPathContext, routes: SlotRouteCache) -> None:
+        super().__init__(context, routes, HEDGE_DELAY)
 
     def begin(
-        self, number: int, slot: int, name: bytes, *, level_one: bool, deadline: float
+        self, number: int, slot: int, name: bytes, *, consistency_one: bool, deadline: float
     ) -> bool:
-        """Begin a read; return False if it needs a `Get`. Cost: 1 µs."""
+        """Begin a read; return False if it needs a `GetOperation`. Cost: 1 µs."""
         context, route = self._context, self._routes.of(slot)
         if route is None or deadline < context.now + self.answer_timeout:
             return False
         is_owner = route.is_owner
         if is_owner and slot not in context.replica.synced:
             return False
-        if is_owner and (level_one or not route.needed):
+        if is_owner and (consistency_one or not route.needed):
             context.complete(
                 number, context.replica.store.use(slot, name, int(context.now * 1000.0))
             )
             return True
-        pending = 1 if level_one else route.needed
+        pending = 1 if consistency_one else route.needed
         others = route.readable(pending)
         if pending > len(others):
             return False
-        self._waiting[number] = PendingRead(slot, name, deadline, level_one, is_owner, pending)
+        self._waiting[number] = FastPathRead(
+            slot, name, deadline, consistency_one, is_owner, pending
+        )
         # Rotate, so that no owner serves all reads.
         for rotation in range(number, number + pending):
             batch = self._next_batch(
@@ -328,12 +347,19 @@ class Reads(Batcher[PendingRead]):
         return len(item[1])
 
     def _request(
-        self, owner: Owner, revision: int, stamp: int, items: tuple[Any, ...], with_entries: bool
-    ) -> Request:
-        return ReadMany(owner.boot, revision, stamp, items, len(items) if with_entries else 0)
+        self,
+        owner: ReplicaOwner,
+        revision: int,
+        stamp: int,
+        items: tuple[Any, ...],
+        with_entries: bool,
+    ) -> RingRequest:
+        return MultiReadRequest(
+            owner.boot, revision, stamp, items, len(items) if with_entries else 0
+        )
 
     def answered(
-        self, numbers: list[int], answer: AnyAnswer | None, revision: int, now: float
+        self, numbers: list[int], answer: AnyRingResponse | None, revision: int, now: float
     ) -> None:
         """Process the answer of one owner. End the reads on which all owners that were asked agree.
 
@@ -344,7 +370,7 @@ class Reads(Batcher[PendingRead]):
         store, positions = context.replica.store, context.replica.ring.positions
         heads: tuple[bytes, ...] = ()
         entries: tuple[bytes | None, ...] = ()
-        if isinstance(answer, Found) and len(answer.heads) == len(numbers):
+        if isinstance(answer, MultiReadResponse) and len(answer.heads) == len(numbers):
             heads, entries = answer.heads, answer.entries
         for index, number in enumerate(numbers):
             read = waiting.get(number)
@@ -359,7 +385,7 @@ class Reads(Batcher[PendingRead]):
             entry = read.entry
             if index < len(entries):
                 entry = entries[index]
-                read.entry = entry = None if entry is None else incoming(entry, now_ms)
+                read.entry = entry = None if entry is None else from_wire(entry, now_ms)
             if read.pending:
                 continue
             if read.is_owner:
@@ -370,23 +396,25 @@ class Reads(Batcher[PendingRead]):
             else:
                 self._give_up(number, read)
 
-    def _give_up(self, number: int, read: PendingRead) -> None:
+    def _give_up(self, number: int, read: FastPathRead) -> None:
         del self._waiting[number]
         self._begin_get(number, read)
 
-    def _begin_get(self, number: int, read: PendingRead) -> None:
+    def _begin_get(self, number: int, read: FastPathRead) -> None:
         context = self._context
-        context.start(Get(context, number, read.slot, read.name, read.deadline, read.level_one))
+        context.start(
+            GetOperation(context, number, read.slot, read.name, read.deadline, read.consistency_one)
+        )
 
     def wake(self, now: float) -> None:
-        """Begin a `Get` for each late read. Its fast path continues; the first result counts."""
+        """Begin a `GetOperation` for each late read. Its fast path continues; the first result counts."""
         for batch in self._overdue(now):
             for number in batch.numbers:
                 if number in self._waiting:
                     self._begin_get(number, self._waiting[number])
 
 
-class PendingWrite(msgspec.Struct, gc=False):
+class FastPathWrite(msgspec.Struct, gc=False):
     """A write on the fast path."""
 
     slot: int
@@ -396,7 +424,7 @@ class PendingWrite(msgspec.Struct, gc=False):
     since: int
     """When the time to live in `entry` was measured [ms]."""
     deadline: float
-    level_one: bool
+    consistency_one: bool
     needed: int
     """How many clocks are still needed; after that, how many acknowledgements."""
     pending: int
@@ -407,16 +435,23 @@ class PendingWrite(msgspec.Struct, gc=False):
         return version_of(self.entry) != NO_VERSION
 
 
-class Writes(Batcher[PendingWrite]):
+class WriteBatcher(FastPathBatcher[FastPathWrite]):
     """All writes on the fast path."""
 
-    def __init__(self, context: FastPathContext, routes: Routes) -> None:
-        super().__init__(context, routes, RESEND)
+    def __init__(self, context: FastPathContext, routes: SlotRouteCache) -> None:
+        super().__init__(context, routes, WRITE_FALLBACK_DELAY)
 
     def begin(
-        self, number: int, slot: int, name: bytes, entry: bytes, *, level_one: bool, deadline: float
+        self,
+        number: int,
+        slot: int,
+        name: bytes,
+        entry: bytes,
+        *,
+        consistency_one: bool,
+        deadline: float,
     ) -> bool:
-        """Begin a write; return False if it needs a `Put`.
+        """Begin a write; return False if it needs a `PutOperation`.
 
         Args:
             entry: In wire format, without a version; its time to live begins now.
@@ -426,12 +461,12 @@ class Writes(Batcher[PendingWrite]):
             return False
         if route.is_owner and slot not in context.replica.synced:
             return False  # This node's clock may be below acknowledged versions.
-        needed = _needed(route, level_one)
+        needed = _acks_needed(route, consistency_one)
         if needed > len(route.others):
             return False
         since = int(context.now * 1000.0)
-        write = PendingWrite(
-            slot, name, entry, since, deadline, level_one, needed, len(route.others)
+        write = FastPathWrite(
+            slot, name, entry, since, deadline, consistency_one, needed, len(route.others)
         )
         self._waiting[number] = write
         if needed:
@@ -441,11 +476,17 @@ class Writes(Batcher[PendingWrite]):
             self._write(number, write, route)
         return True
 
-    def clock_received(self, numbers: list[int], answer: AnyAnswer | None, revision: int) -> None:
+    def clock_received(
+        self, numbers: list[int], answer: AnyRingResponse | None, revision: int
+    ) -> None:
         waiting, positions = self._waiting, self._context.replica.ring.positions
         # The clock of an owner with another ring, or with a copy that is not whole, may be below
         # acknowledged versions.
-        counts = isinstance(answer, Kept) and answer.code == Code.OK and answer.revision == revision
+        counts = (
+            isinstance(answer, MultiWriteResponse)
+            and answer.code == ReplicaCode.OK
+            and answer.revision == revision
+        )
         for number in numbers:
             write = waiting.get(number)
             if write is None or write.has_version:
@@ -461,21 +502,22 @@ class Writes(Batcher[PendingWrite]):
             elif write.pending < write.needed:
                 self._give_up(number, write)
 
-    def _write(self, number: int, write: PendingWrite, route: Route) -> None:
+    def _write(self, number: int, write: FastPathWrite, route: SlotRoute) -> None:
         """Choose the version and send the entry to all owners."""
         context, slot, name = self._context, write.slot, write.name
-        needed = _needed(route, write.level_one)
+        needed = _acks_needed(route, write.consistency_one)
         if needed > len(route.others):
             self._give_up(number, write)
             return
         entry = (
-            version_bytes(context.stamps.next(context.now), context.writer) + write.entry[VERSION:]
+            version_bytes(context.stamps.next(context.now), context.writer)
+            + write.entry[VERSION_SIZE:]
         )
         if route.is_owner:
             refused = context.replica.write_entry(
                 slot, name, entry, context.now, honors_promise=False
             )
-            if refused is not None and refused[0] != Code.NEWER_VERSION:
+            if refused is not None and refused[0] != ReplicaCode.NEWER_VERSION:
                 self._give_up(number, write)
                 return
         write.entry, write.since = entry, int(context.now * 1000.0)
@@ -487,20 +529,25 @@ class Writes(Batcher[PendingWrite]):
         if not needed:
             self._done(number, write)
 
-    def _done(self, number: int, write: PendingWrite) -> None:
+    def _done(self, number: int, write: FastPathWrite) -> None:
         del self._waiting[number]
-        self._context.complete(number, number_of(version_of(write.entry)))
+        self._context.complete(number, version_to_int(version_of(write.entry)))
 
     def _size(self, item: tuple[int, bytes, bytes]) -> int:
         return len(item[1]) + len(item[2])
 
     def _request(
-        self, owner: Owner, revision: int, stamp: int, items: tuple[Any, ...], with_entries: bool
-    ) -> Request:
-        return WriteMany(owner.boot, revision, stamp, items)
+        self,
+        owner: ReplicaOwner,
+        revision: int,
+        stamp: int,
+        items: tuple[Any, ...],
+        with_entries: bool,
+    ) -> RingRequest:
+        return MultiWriteRequest(owner.boot, revision, stamp, items)
 
     def answered(
-        self, numbers: list[int], answer: AnyAnswer | None, revision: int, now: float
+        self, numbers: list[int], answer: AnyRingResponse | None, revision: int, now: float
     ) -> None:
         """Count the acknowledgements of one owner. End the writes that have enough.
 
@@ -508,7 +555,7 @@ class Writes(Batcher[PendingWrite]):
         """
         waiting, positions = self._waiting, self._context.replica.ring.positions
         codes = b""
-        if isinstance(answer, Kept) and len(answer.codes) == len(numbers):
+        if isinstance(answer, MultiWriteResponse) and len(answer.codes) == len(numbers):
             codes = answer.codes
         for index, number in enumerate(numbers):
             write = waiting.get(number)
@@ -516,7 +563,7 @@ class Writes(Batcher[PendingWrite]):
                 continue
             write.pending -= 1
             if codes:
-                if codes[index] & ~Code.NEWER_VERSION or positions[write.slot] > revision:
+                if codes[index] & ~ReplicaCode.NEWER_VERSION or positions[write.slot] > revision:
                     self._give_up(number, write)
                     continue
                 write.needed -= 1
@@ -526,18 +573,18 @@ class Writes(Batcher[PendingWrite]):
             if write.pending < write.needed:
                 self._give_up(number, write)
 
-    def _give_up(self, number: int, write: PendingWrite) -> None:
-        """Fall back to a `Put`. Answers to requests of the fast path no longer count."""
+    def _give_up(self, number: int, write: FastPathWrite) -> None:
+        """Fall back to a `PutOperation`. Answers to requests of the fast path no longer count."""
         del self._waiting[number]
         now_ms = int(self._context.now * 1000.0)
-        entry = outgoing(incoming(write.entry, write.since), now_ms)
-        put = Put(
+        entry = to_wire(from_wire(write.entry, write.since), now_ms)
+        put = PutOperation(
             self._context,
             number,
             write.slot,
             write.name,
             write.deadline,
-            write.level_one,
+            write.consistency_one,
             entry=entry,
             was_sent=write.has_version,
         )
@@ -554,12 +601,12 @@ class Writes(Batcher[PendingWrite]):
                     self._give_up(number, self._waiting[number])
 
 
-def _needed(route: Route, level_one: bool) -> int:
+def _acks_needed(route: SlotRoute, consistency_one: bool) -> int:
     """Return how many of the other owners must acknowledge a write."""
-    return (0 if route.is_owner else 1) if level_one else route.needed
+    return (0 if route.is_owner else 1) if consistency_one else route.needed
 
 
-def pages(sizes: list[int]) -> Iterator[tuple[int, int]]:
+def page_ranges(sizes: list[int]) -> Iterator[tuple[int, int]]:
     """Yield start and end of each page, limited by the number and the total size of its items."""
     start = size = 0
     for index, item_size in enumerate(sizes):

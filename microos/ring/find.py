@@ -16,27 +16,27 @@ from typing import NamedTuple
 
 from msgspec import field
 
-from microos.ring.messages import Code, Find, Names, Request
-from microos.ring.operation import RETRY_BACKOFF, Operation
-from microos.ring.quorum import Votes
-from microos.ring.ring import SLOTS, Owner, slots_in
+from microos.ring.messages import ReplicaCode, RingRequest, ScanKeysRequest, ScanKeysResponse
+from microos.ring.operation import RETRY_BACKOFF, RingOperation
+from microos.ring.quorum import QuorumTracker
+from microos.ring.ring import SLOTS, ReplicaOwner, slots_in
 
 
-class Page(NamedTuple):
+class KeyPage(NamedTuple):
     """Some names in ascending order."""
 
     names: list[bytes]
     is_last: bool
 
 
-class FindNames(Operation, eq=False):
-    """A search for names that begin with `name`. Its result is a `Page`."""
+class ScanOperation(RingOperation, eq=False):
+    """A search for names that begin with `name`. Its result is a `KeyPage`."""
 
     after: bytes = b""
     """The last name of the previous page."""
-    _found: dict[Owner, Names] = field(default_factory=dict)
+    _found: dict[ReplicaOwner, ScanKeysResponse] = field(default_factory=dict)
 
-    answer_type = Names
+    response_type = ScanKeysResponse
 
     def _begin(self, now: float) -> None:
         self._found.clear()
@@ -48,15 +48,15 @@ class FindNames(Operation, eq=False):
             owners.append(context.me)
         self._ask_all(owners)
 
-    def _request(self, owner: Owner, stamp: int) -> Request:
-        return Find(owner.boot, self.revision, stamp, self.name, self.after)
+    def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
+        return ScanKeysRequest(owner.boot, self.revision, stamp, self.name, self.after)
 
-    def _answered(self, owner: Owner, answer: Names, now: float) -> None:
+    def _answered(self, owner: ReplicaOwner, answer: ScanKeysResponse, now: float) -> None:
         self._found[owner] = answer
         if not self._asked:
             self._conclude(now)
 
-    def _owner_failed(self, owner: Owner, now: float) -> None:
+    def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         if not self._asked:
             self._conclude(now)
 
@@ -85,14 +85,14 @@ class FindNames(Operation, eq=False):
         ring, found = self.context.ring, self._found
         partial = {
             owner: dict.fromkeys(
-                range(SLOTS) if answer.code & Code.BEHIND else slots_in(answer.partial)
+                range(SLOTS) if answer.code & ReplicaCode.BEHIND else slots_in(answer.partial)
             )
             for owner, answer in found.items()
         }
         if len(found) == len(ring.holdings) and not any(partial.values()):
             return True
-        for slot, chain in enumerate(ring.chains):
-            votes = Votes(chain)
+        for slot, chain in enumerate(ring.replica_sets):
+            votes = QuorumTracker(chain)
             for owner in votes.owners:
                 if owner in found:
                     votes.add(owner, synced=slot not in partial[owner])
@@ -101,10 +101,10 @@ class FindNames(Operation, eq=False):
                 return False
         return True
 
-    def _page(self) -> Page:
+    def _page(self) -> KeyPage:
         answers = self._found.values()
         names = sorted({name for answer in answers for name in answer.names})
         ends = [answer.names[-1] for answer in answers if not answer.is_last]
         if ends:
             names = [name for name in names if name <= min(ends)]
-        return Page(names, not ends)
+        return KeyPage(names, not ends)

@@ -16,46 +16,52 @@ from msgspec import field
 from microos._base.backoff import Backoff
 from microos.errors import NoQuorumError
 from microos.ring.entry import is_conditional, is_newer
-from microos.ring.messages import Answer, Code, Read, Request, Write
-from microos.ring.operation import NO_ROOM, NO_VOTES, Operation, newest_of
-from microos.ring.quorum import Votes, wanted
-from microos.ring.ring import Chain, Owner
+from microos.ring.messages import (
+    KeyReadRequest,
+    KeyWriteRequest,
+    ReplicaCode,
+    ReplicaResponse,
+    RingRequest,
+)
+from microos.ring.operation import NO_VOTES, OWNERS_FULL, RingOperation, newest_of
+from microos.ring.quorum import QuorumTracker, quorum_size
+from microos.ring.ring import ReplicaOwner, ReplicaSets
 
 UNDECIDED = object()
 """The result of a read that only a conditional operation can decide."""
 
 
-HEDGE = 0.05
+HEDGE_DELAY = 0.05
 """A read without a quorum after this time asks the other owners as well. If answers usually take
 long, it waits longer [s]."""
 
-YIELDS = 4
+YIELDS_MAX = 4
 """How often a read waits for a conditional write in progress before it bids a higher ballot."""
 YIELD_BACKOFF = Backoff(0.005, 0.04, jitter=(1.0, 2.0))
 
 
-class Get(Operation, eq=False):
+class GetOperation(RingOperation, eq=False):
     """A read. Its result is the entry, which may be a tombstone, or None."""
 
-    _chain: Chain = ()
-    _found: dict[Owner, bytes | None] = field(default_factory=dict)
-    _partial: dict[Owner, None] = field(default_factory=dict)
+    _chain: ReplicaSets = ()
+    _found: dict[ReplicaOwner, bytes | None] = field(default_factory=dict)
+    _partial: dict[ReplicaOwner, None] = field(default_factory=dict)
     """Owners that answered from a copy that is not whole."""
-    _rest: list[Owner] = field(default_factory=list)
+    _rest: list[ReplicaOwner] = field(default_factory=list)
     """Owners not asked yet."""
     _repairing: bytes | None = None
     """The entry that the read repair writes to a quorum."""
     _yields: int = 0
-    _full: dict[Owner, None] = field(default_factory=dict)
+    _full: dict[ReplicaOwner, None] = field(default_factory=dict)
     """Owners that had no memory for the repair."""
 
     def _begin(self, now: float) -> None:
         self._found.clear()
         self._partial.clear()
         self._repairing = None
-        chain = self._chain = self.context.ring.chains[self.slot]
+        chain = self._chain = self.context.ring.replica_sets[self.slot]
         up = self._start_votes(chain)
-        if not up or not (self.level_one or self.votes.possible):
+        if not up or not (self.consistency_one or self.votes.possible):
             self._give_up(now)
             return
         first = [owner for owner in up if owner in self._full] or self._first(up, chain)
@@ -63,7 +69,7 @@ class Get(Operation, eq=False):
         self._wake_by(now + self.context.hedge_delay)
         self._ask_all(first)
 
-    def _first(self, up: Sequence[Owner], chain: Chain) -> list[Owner]:
+    def _first(self, up: Sequence[ReplicaOwner], chain: ReplicaSets) -> list[ReplicaOwner]:
         """Return the owners to ask first: as few as can be enough, this node last."""
         me = self.context.me
         others = [owner for owner in up if owner != me]
@@ -73,53 +79,55 @@ class Get(Operation, eq=False):
         order = (
             [me, *others[start:], *others[:start]] if me in up else others[start:] + others[:start]
         )
-        if self.level_one:
+        if self.consistency_one:
             return order[:1]
         if len(chain) == 1:
-            first = order[: wanted(len(chain[0]))]
+            first = order[: quorum_size(len(chain[0]))]
         else:
-            first = _joint(order, chain)
+            first = _joint_quorum(order, chain)
         if first[0] == me:
             del first[0]
             first.append(me)
         return first
 
-    def _request(self, owner: Owner, stamp: int) -> Request:
+    def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         repairing = self._repairing
         if repairing is None:
-            return Read(owner.boot, self.revision, stamp, self.slot, self.name)
+            return KeyReadRequest(owner.boot, self.revision, stamp, self.slot, self.name)
         entry = self._to_send(repairing)
-        return Write(owner.boot, self.revision, stamp, self.slot, self.name, entry, True)
+        return KeyWriteRequest(owner.boot, self.revision, stamp, self.slot, self.name, entry, True)
 
-    def unanswered(self, owner: Owner, sent: bool, now: float) -> None:
+    def unanswered(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
         super().unanswered(owner, sent, now)
         if self._repairing is None and self._rest:
             self._ask_rest(now)
 
-    def _answered(self, owner: Owner, answer: Answer, now: float) -> None:
+    def _answered(self, owner: ReplicaOwner, answer: ReplicaResponse, now: float) -> None:
         if self._repairing is not None:
             self._repaired(self._repairing, owner, answer, now)
             return
         self._found[owner] = None if answer.entry is None else self._received(answer.entry)
-        whole = not answer.code & (Code.UNSYNCED | Code.BEHIND)
+        whole = not answer.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND)
         self.votes.add(owner, synced=whole)
         if whole:
             self._partial.pop(owner, None)
         else:
             self._partial[owner] = None
-        if self.votes.done or (self.level_one and whole):
+        if self.votes.done or (self.consistency_one and whole):
             self._decide(now)
         elif not self._asked:
             self._ask_rest(now)
 
     def _ask_rest(self, now: float) -> None:
         """Ask the remaining owners; if there are none, repeat requests to copies not whole yet."""
-        rest, self._rest = (self._rest[:1], self._rest[1:]) if self.level_one else (self._rest, [])
+        rest, self._rest = (
+            (self._rest[:1], self._rest[1:]) if self.consistency_one else (self._rest, [])
+        )
         if rest:
             self._ask_all(rest)
         elif self._asked or self._to_retry:
             pass  # They may still answer.
-        elif self.level_one and self._found:
+        elif self.consistency_one and self._found:
             self._decide(now)
         elif self._partial:
             for owner in self._partial:
@@ -127,11 +135,11 @@ class Get(Operation, eq=False):
         else:
             self._give_up(now)
 
-    def _owner_failed(self, owner: Owner, now: float) -> None:
+    def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         self.votes.failed(owner)
-        if not self.level_one and self._partial.pop(owner, self) is None:
+        if not self.consistency_one and self._partial.pop(owner, self) is None:
             del self._found[owner]
-        if not (self.level_one or self._is_possible()):
+        if not (self.consistency_one or self._is_possible()):
             self._give_up(now)
         elif self._repairing is None:
             self._ask_rest(now)
@@ -140,7 +148,7 @@ class Get(Operation, eq=False):
         """Return whether a quorum is possible, provided that unfinished copies become whole."""
         if self._repairing is not None:
             return self.votes.possible
-        votes = Votes(self._chain)
+        votes = QuorumTracker(self._chain)
         known = {**self._found, **self._asked, **self._to_retry, **dict.fromkeys(self._rest)}
         for owner in votes.owners:
             if owner not in known:
@@ -154,7 +162,7 @@ class Get(Operation, eq=False):
             self._ask_rest(now)
 
     def _on_deadline(self, now: float) -> None:
-        if self.level_one and self._found:
+        if self.consistency_one and self._found:
             self._decide(now)
         else:
             self._fail(now)
@@ -166,8 +174,8 @@ class Get(Operation, eq=False):
         long ago.
         """
         answers = self._found.items()
-        newest = newest_of(e for o, e in answers if self.level_one or o not in self._partial)
-        if newest is None or self.level_one:
+        newest = newest_of(e for o, e in answers if self.consistency_one or o not in self._partial)
+        if newest is None or self.consistency_one:
             self.context.finish(self, newest)
             return
         # An owner whose clock is ahead may have replaced an expired value by its tombstone already.
@@ -179,7 +187,7 @@ class Get(Operation, eq=False):
         self._begin_phase()
         self._repairing = newest
         found = self._found
-        up = self._start_votes(self.context.ring.chains[self.slot])
+        up = self._start_votes(self.context.ring.replica_sets[self.slot])
         for owner in up:
             if owner in found and owner not in behind:
                 self.votes.add(owner)
@@ -188,30 +196,32 @@ class Get(Operation, eq=False):
         else:
             self._ask_all([o for o in up if o not in found or o in behind])
 
-    def _repaired(self, entry: bytes, owner: Owner, answer: Answer, now: float) -> None:
-        if answer.code & Code.REFUSED:
+    def _repaired(
+        self, entry: bytes, owner: ReplicaOwner, answer: ReplicaResponse, now: float
+    ) -> None:
+        if answer.code & ReplicaCode.REFUSED:
             self._yield(now)
-        elif answer.code & Code.NEWER_VERSION and is_conditional(entry):
+        elif answer.code & ReplicaCode.NEWER_VERSION and is_conditional(entry):
             # The newer write may have been decided without this entry, which then never took
             # effect.
             self._yield(now)
-        elif answer.code & Code.TOO_OLD:
+        elif answer.code & ReplicaCode.TOO_OLD:
             # Only a ballot can decide whether the value has been deleted since it was read.
             self.context.finish(self, UNDECIDED)
-        elif answer.code & Code.FULL:
+        elif answer.code & ReplicaCode.FULL:
             self._no_room_at(owner, now)
         else:
             self.votes.add(owner)
             if self.votes.done:
                 self.context.finish(self, entry)
 
-    def _no_room_at(self, owner: Owner, now: float) -> None:
+    def _no_room_at(self, owner: ReplicaOwner, now: float) -> None:
         """Read again from the full owners once they are a quorum; else continue without this one.
 
         A write that only a minority had room for must not make the previous value unreadable.
         """
         is_new, self._full[owner] = owner not in self._full, None
-        votes = Votes(self._chain)
+        votes = QuorumTracker(self._chain)
         for full in self._full:
             votes.add(full)
         if is_new and votes.done:
@@ -221,7 +231,7 @@ class Get(Operation, eq=False):
 
     def _fail(self, now: float) -> None:
         if self._full:
-            message = f"the key's replicas differ and can't be repaired, because {NO_ROOM}"
+            message = f"the key's replicas differ and can't be repaired, because {OWNERS_FULL}"
             self.context.finish(self, NoQuorumError(message, reason="replicas"))
         else:
             super()._fail(now)
@@ -233,7 +243,7 @@ class Get(Operation, eq=False):
         ballot can decide the value. If all readers bid at once, they and the writer would refuse
         each other's ballots.
         """
-        if self._yields == YIELDS:
+        if self._yields == YIELDS_MAX:
             self.context.finish(self, UNDECIDED)
             return
         self._begin_phase()
@@ -242,11 +252,11 @@ class Get(Operation, eq=False):
         self._yields += 1
 
 
-def _joint(order: list[Owner], chain: Chain) -> list[Owner]:
+def _joint_quorum(order: list[ReplicaOwner], chain: ReplicaSets) -> list[ReplicaOwner]:
     """Return a quorum of each row: first owners in both rows, then by `order`."""
     ordered = sorted(order, key=lambda owner: -sum(owner in row for row in chain))
-    trial = Votes(chain)
-    first: list[Owner] = []
+    trial = QuorumTracker(chain)
+    first: list[ReplicaOwner] = []
     for owner in ordered:
         if trial.done:
             break

@@ -13,29 +13,29 @@ from typing import Any
 
 from msgspec import field
 
-from microos.ring.entry import head_of, incoming, outgoing
-from microos.ring.fast_path import Routes
+from microos.ring.entry import from_wire, head_of, to_wire
+from microos.ring.fast_path import SlotRouteCache
 from microos.ring.get import UNDECIDED
-from microos.ring.messages import Found, ReadMany, Request
-from microos.ring.operation import Operation
+from microos.ring.messages import MultiReadRequest, MultiReadResponse, RingRequest
+from microos.ring.operation import RingOperation
 from microos.ring.replica import Replica
-from microos.ring.ring import Owner
+from microos.ring.ring import ReplicaOwner
 
-ANY = b""
+ANY_VERSION = b""
 """In place of a version that another owner must have: one answer is enough."""
 
 
-class GetMany(Operation, eq=False, kw_only=True):
+class GetManyOperation(RingOperation, eq=False, kw_only=True):
     """A read of up to `limits.KV_BATCH_MAX` keys.
 
     Its result is a list: an entry, None or `UNDECIDED` for each key.
     """
 
     replica: Replica
-    routes: Routes
+    routes: SlotRouteCache
     names: list[tuple[int, bytes]]
     _results: list[Any] = field(default_factory=list)
-    _wanted: dict[Owner, tuple[list[int], list[int]]] = field(default_factory=dict)
+    _wanted: dict[ReplicaOwner, tuple[list[int], list[int]]] = field(default_factory=dict)
     """By owner: the places of the keys whose entries it is to send, and of those that it is to
     confirm."""
     _heads: dict[int, bytes] = field(default_factory=dict)
@@ -43,7 +43,7 @@ class GetMany(Operation, eq=False, kw_only=True):
     _entries: dict[int, bytes | None] = field(default_factory=dict)
     """Without a copy here, by place: the received entry."""
 
-    answer_type = Found
+    response_type = MultiReadResponse
 
     def _begin(self, now: float) -> None:
         self._results = [UNDECIDED] * len(self.names)
@@ -53,19 +53,19 @@ class GetMany(Operation, eq=False, kw_only=True):
             route = self.routes.of(slot)
             if route is None:
                 continue
-            needed = 1 if self.level_one else route.needed
+            needed = 1 if self.consistency_one else route.needed
             others = route.readable(needed)
             if route.is_owner:
                 if slot not in synced:
                     continue
-                if self.level_one or not needed:
+                if self.consistency_one or not needed:
                     entry = store.use(slot, name, now_ms)
-                    self._results[place] = None if entry is None else outgoing(entry, now_ms)
+                    self._results[place] = None if entry is None else to_wire(entry, now_ms)
                 elif needed == 1 and others:
                     self._wanted[self._choose(others)][1].append(place)
                 continue
             if needed == 1:
-                self._heads[place] = ANY
+                self._heads[place] = ANY_VERSION
             if needed <= min(len(others), 2):
                 first = self._choose(others)
                 self._wanted[first][0].append(place)
@@ -75,7 +75,9 @@ class GetMany(Operation, eq=False, kw_only=True):
         self._ask_all(tuple(self._wanted))
         self._end_if_complete()
 
-    def _choose(self, owners: tuple[Owner, ...], but: Owner | None = None) -> Owner:
+    def _choose(
+        self, owners: tuple[ReplicaOwner, ...], but: ReplicaOwner | None = None
+    ) -> ReplicaOwner:
         """Return one of these owners, except `but`. Few owners get few requests."""
         wanted = self._wanted
         for owner in owners:
@@ -87,16 +89,16 @@ class GetMany(Operation, eq=False, kw_only=True):
         wanted[owner] = [], []
         return owner
 
-    def _request(self, owner: Owner, stamp: int) -> Request:
+    def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         sent, confirmed = self._wanted[owner]
         names = tuple([self.names[place] for place in sent + confirmed])
-        return ReadMany(owner.boot, self.revision, stamp, names, len(sent))
+        return MultiReadRequest(owner.boot, self.revision, stamp, names, len(sent))
 
-    def _answered(self, owner: Owner, answer: Found, now: float) -> None:
+    def _answered(self, owner: ReplicaOwner, answer: MultiReadResponse, now: float) -> None:
         sent, confirmed = self._wanted[owner]
         now_ms = int(now * 1000.0)
         for place, entry in zip(sent, answer.entries, strict=False):
-            self._entries[place] = None if entry is None else incoming(entry, now_ms)
+            self._entries[place] = None if entry is None else from_wire(entry, now_ms)
         if len(answer.heads) == len(sent) + len(confirmed):
             self._compare(sent + confirmed, answer.heads, now_ms)
         self._end_if_complete()
@@ -119,18 +121,18 @@ class GetMany(Operation, eq=False, kw_only=True):
             elif place not in heads:
                 heads[place] = head
                 continue
-            elif heads[place] in (ANY, head) and place in entries:
+            elif heads[place] in (ANY_VERSION, head) and place in entries:
                 entry = entries[place]
             else:  # The owners differ, or the entry did not fit in the page.
                 continue
             if head == head_of(entry):
-                results[place] = None if entry is None else outgoing(entry, now_ms)
+                results[place] = None if entry is None else to_wire(entry, now_ms)
 
-    def unanswered(self, owner: Owner, sent: bool, now: float) -> None:
+    def unanswered(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
         self._asked.pop(owner, None)
         self._end_if_complete()
 
-    def _owner_failed(self, owner: Owner, now: float) -> None:
+    def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         self._end_if_complete()
 
     def _on_wake(self, now: float) -> None:

@@ -26,7 +26,7 @@ A message is a MessagePack array `[kind, …]`. Every request begins with these 
 | 15 | Find | return a page of the names of values that begin with a prefix, over all slots | yes |
 | 16 | Watch | add keys to the sender's change stream, and remove others | in a new stream |
 | 17 | Poll | wait for the next changes of that stream | in a new stream |
-| 18 | Forward | pass a `Do` on to a coordinator that the sender can't reach | yes |
+| 18 | Forward | pass a `CoordinateRequest` on to a coordinator that the sender can't reach | yes |
 
 An answer contains what the sender needs to decide whether the answer counts.
 """
@@ -40,16 +40,19 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.types import NodeId
 from microos.errors import RemoteProtocolError
-from microos.ring.entry import HEAD, NO_HEAD, VERSION
+from microos.ring.entry import HEADER_SIZE, NO_HEAD, VERSION_SIZE
 
 T = TypeVar("T")
 
 _Name = Annotated[bytes, msgspec.Meta(min_length=2, max_length=limits.KV_NAME_MAX)]
 _Version = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 _Entry = Annotated[
-    bytes, msgspec.Meta(min_length=HEAD, max_length=HEAD + VERSION + limits.KV_VALUE_MAX)
+    bytes,
+    msgspec.Meta(
+        min_length=HEADER_SIZE, max_length=HEADER_SIZE + VERSION_SIZE + limits.KV_VALUE_MAX
+    ),
 ]
-_Head = Annotated[bytes, msgspec.Meta(min_length=HEAD, max_length=HEAD)]
+_Head = Annotated[bytes, msgspec.Meta(min_length=HEADER_SIZE, max_length=HEADER_SIZE)]
 HEAD_SIZE = len(NO_HEAD)
 _Slot = Annotated[int, msgspec.Meta(ge=0, lt=limits.RING_SLOTS)]
 _Node = Annotated[NodeId, msgspec.Meta(max_length=32)]
@@ -60,7 +63,7 @@ RequestId = tuple[_Node, _U64, _U64]
 """The node id, boot id and operation number at the origin of a request."""
 
 
-class Code:
+class ReplicaCode:
     """Why an answer counts or does not: bits of a plain int, because every answer is tested."""
 
     OK = 0
@@ -73,7 +76,7 @@ class Code:
     NEWER_VERSION = 8
     """The receiver has a newer entry. The answer contains its head."""
     REFUSED = 16
-    """A newer ballot was promised, the change stream is unknown, or a `Do` wasn't forwarded."""
+    """A newer ballot was promised, the change stream is unknown, or a `CoordinateRequest` wasn't forwarded."""
     WRONG_BOOT = 32
     """The process that the request is for no longer runs."""
     FULL = 64
@@ -82,17 +85,17 @@ class Code:
     """The key has no entry, and the value is not above the floor: it may have been deleted."""
     LATE = 256
     """The request was too late for its TTLs to be trusted, and had no effect (`transit.py`).
-    In a `Did`: the outcome isn't known yet. Either way, the sender treats the request as lost."""
+    In a `CoordinateResponse`: the outcome isn't known yet. Either way, the sender treats the request as lost."""
 
 
-class Timed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
+class TimestampedMessage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
     """The field that every request and response ends with."""
 
     sent: _U64 = 0
     """The sender's uptime in ms when it sent the message; 0 if not recorded (`transit.py`)."""
 
 
-class Request(Timed, frozen=True, array_like=True, gc=False):
+class RingRequest(TimestampedMessage, frozen=True, array_like=True, gc=False):
     """The fields that every request begins with."""
 
     boot: _U64
@@ -100,14 +103,14 @@ class Request(Timed, frozen=True, array_like=True, gc=False):
     stamp: _Stamp
 
 
-class Read(Request, frozen=True, array_like=True, tag=1, gc=False):
+class KeyReadRequest(RingRequest, frozen=True, array_like=True, tag=1, gc=False):
     slot: _Slot
     name: _Name
     head_only: bool = False
     """Whether the value is not needed."""
 
 
-class Write(Request, frozen=True, array_like=True, tag=2, gc=False):
+class KeyWriteRequest(RingRequest, frozen=True, array_like=True, tag=2, gc=False):
     slot: _Slot
     name: _Name
     entry: _Entry
@@ -115,49 +118,49 @@ class Write(Request, frozen=True, array_like=True, tag=2, gc=False):
     """Whether this is a read repair. A repair honors a newer promise."""
 
 
-class Prepare(Request, frozen=True, array_like=True, tag=3, gc=False):
+class PaxosPrepare(RingRequest, frozen=True, array_like=True, tag=3, gc=False):
     slot: _Slot
     name: _Name
     ballot: _Version
 
 
-class Accept(Request, frozen=True, array_like=True, tag=4, gc=False):
+class PaxosAccept(RingRequest, frozen=True, array_like=True, tag=4, gc=False):
     slot: _Slot
     name: _Name
     entry: _Entry
     """Its version is the ballot."""
 
 
-class Compare(Request, frozen=True, array_like=True, tag=5):
+class CompareDigestsRequest(RingRequest, frozen=True, array_like=True, tag=5):
     digests: Annotated[tuple[tuple[_Slot, _U64], ...], msgspec.Meta(max_length=limits.RING_SLOTS)]
 
 
-class List(Request, frozen=True, array_like=True, tag=6, gc=False):
+class ListSlotRequest(RingRequest, frozen=True, array_like=True, tag=6, gc=False):
     slot: _Slot
     digest: _U64
     after: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)] = b""
 
 
-class Fetch(Request, frozen=True, array_like=True, tag=7):
+class FetchKeysRequest(RingRequest, frozen=True, array_like=True, tag=7):
     slot: _Slot
     names: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_PAGE_NAMES)]
 
 
-class Keep(Request, frozen=True, array_like=True, tag=8):
+class StoreTombstonesRequest(RingRequest, frozen=True, array_like=True, tag=8):
     slot: _Slot
     entries: Annotated[
         tuple[tuple[_Name, _Entry], ...], msgspec.Meta(max_length=limits.KV_PAGE_NAMES)
     ]
 
 
-class Purge(Request, frozen=True, array_like=True, tag=9):
+class PurgeTombstonesRequest(RingRequest, frozen=True, array_like=True, tag=9):
     slot: _Slot
     names: Annotated[
         tuple[tuple[_Name, _Version], ...], msgspec.Meta(max_length=limits.KV_PAGE_NAMES)
     ]
 
 
-class Do(Request, frozen=True, array_like=True, tag=11, gc=False):
+class CoordinateRequest(RingRequest, frozen=True, array_like=True, tag=11, gc=False):
     slot: _Slot
     name: _Name
     entry: _Entry | None
@@ -173,12 +176,12 @@ class Do(Request, frozen=True, array_like=True, tag=11, gc=False):
     """Lets the coordinator recognize duplicates (`relay.py`)."""
 
 
-class Forward(Request, frozen=True, array_like=True, tag=18, gc=False):
+class ForwardToCoordinator(RingRequest, frozen=True, array_like=True, tag=18, gc=False):
     coordinator: _Node
-    request: Do
+    request: CoordinateRequest
 
 
-class ReadMany(Request, frozen=True, array_like=True, tag=13):
+class MultiReadRequest(RingRequest, frozen=True, array_like=True, tag=13):
     names: Annotated[
         tuple[tuple[_Slot, _Name], ...],
         msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX),
@@ -187,20 +190,20 @@ class ReadMany(Request, frozen=True, array_like=True, tag=13):
     """Number of names, from the first one, whose entries are to be returned as well."""
 
 
-class WriteMany(Request, frozen=True, array_like=True, tag=14):
+class MultiWriteRequest(RingRequest, frozen=True, array_like=True, tag=14):
     entries: Annotated[
         tuple[tuple[_Slot, _Name, _Entry], ...], msgspec.Meta(max_length=limits.KV_BATCH_MAX)
     ]
     """If empty, the request only asks for the owner's clock."""
 
 
-class Find(Request, frozen=True, array_like=True, tag=15, gc=False):
+class ScanKeysRequest(RingRequest, frozen=True, array_like=True, tag=15, gc=False):
     prefix: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
     """Empty: names of all buckets."""
     after: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
 
 
-class Watch(Request, frozen=True, array_like=True, tag=16):
+class WatchKeysRequest(RingRequest, frozen=True, array_like=True, tag=16):
     stream: _U64
     is_new: bool
     """Whether it opens the stream, which replaces the sender's earlier one."""
@@ -208,39 +211,39 @@ class Watch(Request, frozen=True, array_like=True, tag=16):
     remove: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)]
 
 
-class Poll(Request, frozen=True, array_like=True, tag=17, gc=False):
+class PollKeysRequest(RingRequest, frozen=True, array_like=True, tag=17, gc=False):
     stream: _U64
 
 
-Single = Read | Write | Prepare | Accept
-"""The requests of user operations: one name each, answered by one `Answer`."""
+SingleKeyRequest = KeyReadRequest | KeyWriteRequest | PaxosPrepare | PaxosAccept
+"""The requests of user operations: one name each, answered by one `ReplicaResponse`."""
 
-AnyRequest = (
-    Single
-    | Compare
-    | List
-    | Fetch
-    | Keep
-    | Purge
-    | Do
-    | ReadMany
-    | WriteMany
-    | Find
-    | Watch
-    | Poll
-    | Forward
+AnyRingRequest = (
+    SingleKeyRequest
+    | CompareDigestsRequest
+    | ListSlotRequest
+    | FetchKeysRequest
+    | StoreTombstonesRequest
+    | PurgeTombstonesRequest
+    | CoordinateRequest
+    | MultiReadRequest
+    | MultiWriteRequest
+    | ScanKeysRequest
+    | WatchKeysRequest
+    | PollKeysRequest
+    | ForwardToCoordinator
 )
 
 
-class Many(msgspec.Struct, frozen=True, array_like=True, tag=12):
+class RingRequestBatch(msgspec.Struct, frozen=True, array_like=True, tag=12):
     """The requests of one node to another in one turn of its loop."""
 
     requests: Annotated[
-        tuple[Single, ...], msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX)
+        tuple[SingleKeyRequest, ...], msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX)
     ]
 
 
-class AnswerHead(Timed, frozen=True, array_like=True, gc=False):
+class RingResponse(TimestampedMessage, frozen=True, array_like=True, gc=False):
     """The fields that every answer begins with."""
 
     code: int
@@ -248,7 +251,7 @@ class AnswerHead(Timed, frozen=True, array_like=True, gc=False):
     stamp: _Stamp
 
 
-class Answer(AnswerHead, frozen=True, array_like=True, tag=1, gc=False):
+class ReplicaResponse(RingResponse, frozen=True, array_like=True, tag=1, gc=False):
     """The answer to Read, Write, Prepare, Accept, Keep and Purge."""
 
     entry: _Entry | None = None
@@ -257,7 +260,7 @@ class Answer(AnswerHead, frozen=True, array_like=True, tag=1, gc=False):
     """The newer ballot, if the request was refused because of it."""
 
 
-class Compared(AnswerHead, frozen=True, array_like=True, tag=2):
+class CompareDigestsResponse(RingResponse, frozen=True, array_like=True, tag=2):
     """The answer to Compare. It covers the slots whose position is the same on both nodes."""
 
     equal: tuple[_Slot, ...] = ()
@@ -266,24 +269,24 @@ class Compared(AnswerHead, frozen=True, array_like=True, tag=2):
     """The slots in either list whose copy at the receiver is not whole."""
 
 
-class Listing(AnswerHead, frozen=True, array_like=True, tag=3):
+class ListSlotResponse(RingResponse, frozen=True, array_like=True, tag=3):
     """The answer to List: the names after `after`, with versions. The copy need not be whole."""
 
     equal: bool = False
     """Whether the digests are equal, so that there is nothing to list."""
     names: tuple[tuple[_Name, _Version], ...] = ()
     last: bool = True
-    floor: Annotated[bytes, msgspec.Meta(max_length=VERSION)] = b""
+    floor: Annotated[bytes, msgspec.Meta(max_length=VERSION_SIZE)] = b""
     """The highest version of any tombstone purged from the slot."""
 
 
-class Entries(AnswerHead, frozen=True, array_like=True, tag=4):
+class FetchKeysResponse(RingResponse, frozen=True, array_like=True, tag=4):
     """The answer to Fetch: as many entries as fit in a page, in the order of the request."""
 
     entries: tuple[tuple[_Name, _Entry], ...] = ()
 
 
-class Did(AnswerHead, frozen=True, array_like=True, tag=6, gc=False):
+class CoordinateResponse(RingResponse, frozen=True, array_like=True, tag=6, gc=False):
     """The response to Do and Forward."""
 
     version: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
@@ -296,7 +299,7 @@ class Did(AnswerHead, frozen=True, array_like=True, tag=6, gc=False):
     """The entry that a read found."""
 
 
-class Found(AnswerHead, frozen=True, array_like=True, tag=8):
+class MultiReadResponse(RingResponse, frozen=True, array_like=True, tag=8):
     """The answer to ReadMany: one head for each name, in order."""
 
     heads: Annotated[
@@ -308,7 +311,7 @@ class Found(AnswerHead, frozen=True, array_like=True, tag=8):
     """As many of the requested entries as fit in a page."""
 
 
-class Kept(AnswerHead, frozen=True, array_like=True, tag=9, gc=False):
+class MultiWriteResponse(RingResponse, frozen=True, array_like=True, tag=9, gc=False):
     """The answer to WriteMany: one code for each entry, in order; 0 if it was stored.
 
     `code` is OK if `stamp` counts: all copies of this owner are whole, and it knows the sender's
@@ -318,7 +321,7 @@ class Kept(AnswerHead, frozen=True, array_like=True, tag=9, gc=False):
     codes: Annotated[bytes, msgspec.Meta(max_length=limits.KV_BATCH_MAX)]
 
 
-class Names(AnswerHead, frozen=True, array_like=True, tag=10):
+class ScanKeysResponse(RingResponse, frozen=True, array_like=True, tag=10):
     """The answer to Find."""
 
     names: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_PAGE_NAMES)]
@@ -330,7 +333,7 @@ class Names(AnswerHead, frozen=True, array_like=True, tag=10):
         return len(self.names) < limits.KV_PAGE_NAMES
 
 
-class Changes(AnswerHead, frozen=True, array_like=True, tag=11):
+class KeyChangesResponse(RingResponse, frozen=True, array_like=True, tag=11):
     """The response to Poll and, without heads, to Watch."""
 
     heads: Annotated[
@@ -339,18 +342,28 @@ class Changes(AnswerHead, frozen=True, array_like=True, tag=11):
     """The head of each entry that has changed; None if the owner has no entry."""
 
 
-AnyAnswer = Answer | Compared | Listing | Entries | Did | Found | Kept | Names | Changes
+AnyRingResponse = (
+    ReplicaResponse
+    | CompareDigestsResponse
+    | ListSlotResponse
+    | FetchKeysResponse
+    | CoordinateResponse
+    | MultiReadResponse
+    | MultiWriteResponse
+    | ScanKeysResponse
+    | KeyChangesResponse
+)
 
 
-class Answers(msgspec.Struct, frozen=True, array_like=True, tag=7):
+class RingResponseBatch(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """The answer to Many: answers to the first requests, in order, as many as fit in a page."""
 
     answers: Annotated[
-        tuple[Answer, ...], msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX)
+        tuple[ReplicaResponse, ...], msgspec.Meta(min_length=1, max_length=limits.KV_BATCH_MAX)
     ]
 
 
-def _check(stamp: int, versions: Iterable[bytes]) -> None:
+def _check_versions(stamp: int, versions: Iterable[bytes]) -> None:
     """Reject versions, or entries that begin with them, above the sender's clock.
 
     No correct node has such a version. If a receiver stored it, no later write would be newer.
@@ -360,39 +373,39 @@ def _check(stamp: int, versions: Iterable[bytes]) -> None:
         if version >= too_high:
             raise RemoteProtocolError(
                 f"expected versions up to the sender's clock {stamp}, "
-                f"found {version[:VERSION].hex()}"
+                f"found {version[:VERSION_SIZE].hex()}"
             )
 
 
 def _check_all(messages: Iterable[Any]) -> None:
     for message in messages:
-        check = CHECKS.get(type(message))
+        check = VERSION_CHECKS.get(type(message))
         if check is not None:
             check(message)
 
 
-CHECKS: dict[type, Callable[[Any], None]] = {
-    Write: lambda m: _check(m.stamp, (m.entry,)),
-    Prepare: lambda m: _check(m.stamp, (m.ballot,)),
-    Accept: lambda m: _check(m.stamp, (m.entry,)),
-    Keep: lambda m: _check(m.stamp, [entry for _, entry in m.entries]),
-    Purge: lambda m: _check(m.stamp, [version for _, version in m.names]),
-    WriteMany: lambda m: _check(m.stamp, [entry for _, _, entry in m.entries]),
-    Many: lambda m: _check_all(m.requests),
-    Answer: lambda m: _check(m.stamp, (m.entry or b"", m.promised)),
-    Listing: lambda m: _check(m.stamp, (m.floor,)),
-    Entries: lambda m: _check(m.stamp, [entry for _, entry in m.entries]),
-    Answers: lambda m: _check_all(m.answers),
+VERSION_CHECKS: dict[type, Callable[[Any], None]] = {
+    KeyWriteRequest: lambda m: _check_versions(m.stamp, (m.entry,)),
+    PaxosPrepare: lambda m: _check_versions(m.stamp, (m.ballot,)),
+    PaxosAccept: lambda m: _check_versions(m.stamp, (m.entry,)),
+    StoreTombstonesRequest: lambda m: _check_versions(m.stamp, [entry for _, entry in m.entries]),
+    PurgeTombstonesRequest: lambda m: _check_versions(m.stamp, [version for _, version in m.names]),
+    MultiWriteRequest: lambda m: _check_versions(m.stamp, [entry for _, _, entry in m.entries]),
+    RingRequestBatch: lambda m: _check_all(m.requests),
+    ReplicaResponse: lambda m: _check_versions(m.stamp, (m.entry or b"", m.promised)),
+    ListSlotResponse: lambda m: _check_versions(m.stamp, (m.floor,)),
+    FetchKeysResponse: lambda m: _check_versions(m.stamp, [entry for _, entry in m.entries]),
+    RingResponseBatch: lambda m: _check_all(m.answers),
 }
 """By kind: how to check the versions that the receiver may store. Other kinds have none."""
 
 
-def _checked(decode: Decoder[T]) -> Callable[[bytes | memoryview], T]:
+def _with_version_check(decode: Decoder[T]) -> Callable[[bytes | memoryview], T]:
     """Return a decoder that also rejects impossible versions with a `RemoteProtocolError`."""
 
     def decode_and_check(data: bytes | memoryview) -> T:
         message = decode(data)
-        check = CHECKS.get(type(message))
+        check = VERSION_CHECKS.get(type(message))
         if check is not None:
             check(message)
         return message
@@ -400,6 +413,8 @@ def _checked(decode: Decoder[T]) -> Callable[[bytes | memoryview], T]:
     return decode_and_check
 
 
-decode_requests = _checked(Decoder[AnyRequest | Many](AnyRequest | Many))
-decode_answers = _checked(Decoder[Answers](Answers))
-decode_answer = _checked(Decoder[AnyAnswer](AnyAnswer))
+decode_request = _with_version_check(
+    Decoder[AnyRingRequest | RingRequestBatch](AnyRingRequest | RingRequestBatch)
+)
+decode_response_batch = _with_version_check(Decoder[RingResponseBatch](RingResponseBatch))
+decode_response = _with_version_check(Decoder[AnyRingResponse](AnyRingResponse))

@@ -3,10 +3,10 @@
 import msgspec
 
 from microos._base.types import NodeId, Revision
-from microos.ring.ring import Owner
+from microos.ring.ring import ReplicaOwner
 
 
-class EpochProposed(msgspec.Struct, frozen=True):
+class RingEpochProposed(msgspec.Struct, frozen=True):
     """A ring epoch was agreed on."""
 
     _logged_as = ("info", "epoch_proposed")
@@ -30,26 +30,26 @@ class SlotsSettled(msgspec.Struct, frozen=True):
     """Slots that are still joint."""
 
 
-class CopiesLost(msgspec.Struct, frozen=True):
+class ReplicasLost(msgspec.Struct, frozen=True):
     """Too many owners of these slots are gone: writes that only they had are lost."""
 
     _logged_as = ("error", "copies_lost")
 
     revision: Revision
     slots: tuple[int, ...]
-    owners: tuple[Owner, ...]
+    owners: tuple[ReplicaOwner, ...]
     """The former owners that are gone."""
     application_data: bool = True
     """False if no owner has reported application data. The observing node fills this in."""
 
 
-class OwnersGone(msgspec.Struct, frozen=True):
+class OwnersDecommissioned(msgspec.Struct, frozen=True):
     """These owners are dead for good, by proof or by an operator's command."""
 
     _logged_as = ("warning", "owners_gone")
 
     revision: Revision
-    owners: tuple[Owner, ...]
+    owners: tuple[ReplicaOwner, ...]
     application_data: bool = True
     """False if no owner has reported application data. The observing node fills this in."""
 
@@ -68,7 +68,7 @@ class RingResumed(msgspec.Struct, frozen=True):
     _logged_as = ("info", "ring_resumed")
 
 
-class RemovalsHeld(msgspec.Struct, frozen=True):
+class RingRemovalsHeld(msgspec.Struct, frozen=True):
     """Too many members are dead at once, so none is removed without an operator's command."""
 
     _logged_as = ("warning", "removals_held")
@@ -78,8 +78,15 @@ class RemovalsHeld(msgspec.Struct, frozen=True):
     """How many may be removed within a minute."""
 
 
-Note = EpochProposed | SlotsSettled | CopiesLost | OwnersGone | RingPaused | RingResumed
+RingDiagnostic = (
+    RingEpochProposed
+    | SlotsSettled
+    | ReplicasLost
+    | OwnersDecommissioned
+    | RingPaused
+    | RingResumed
+)
 """Events of the replicated state, reported on every node."""
 
-PlannerNote = RemovalsHeld
+PlannerDiagnostic = RingRemovalsHeld
 """Events of the planner, reported by the leader alone."""

@@ -21,25 +21,25 @@ import msgspec
 from microos._base.backoff import Backoff
 from microos._base.types import NodeId, RandomSource, Version
 from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
-from microos.ring.entry import incoming, is_newer, is_tombstone, outgoing
-from microos.ring.messages import Answer, AnyAnswer, Code, Request
-from microos.ring.quorum import Votes
-from microos.ring.ring import Chain, Owner, Ring
+from microos.ring.entry import from_wire, is_newer, is_tombstone, to_wire
+from microos.ring.messages import AnyRingResponse, ReplicaCode, ReplicaResponse, RingRequest
+from microos.ring.quorum import QuorumTracker
+from microos.ring.ring import ReplicaOwner, ReplicaSets, Ring
 from microos.ring.version_clock import VersionClock
 
 RETRY_BACKOFF = Backoff(0.02, 0.5)
 """Delay before a request to an owner is repeated."""
 
-NO_ROOM = "some owners of the key have no memory left (delete other keys, or raise kv.memory)"
+OWNERS_FULL = "some owners of the key have no memory left (delete other keys, or raise kv.memory)"
 
-NO_VOTES = Votes(())
+NO_VOTES = QuorumTracker(())
 """The votes of an operation that waits for its next try: no owner counts."""
 
 
-class OperationContext(Protocol):
+class RingOperationContext(Protocol):
     """The part of `StoreCore` that operations use."""
 
-    me: Owner
+    me: ReplicaOwner
     stamps: VersionClock
     random: RandomSource
     writer: int
@@ -53,16 +53,16 @@ class OperationContext(Protocol):
     @property
     def ring(self) -> Ring: ...
 
-    def ask(self, operation: Operation, owner: Owner, request: Request) -> None:
+    def ask(self, operation: RingOperation, owner: ReplicaOwner, request: RingRequest) -> None:
         """Send a request. The answer goes to `operation.answered` or `operation.unanswered`."""
 
-    def finish(self, operation: Operation, result: object) -> None:
+    def finish(self, operation: RingOperation, result: object) -> None:
         """End the operation with its result, or with an error."""
 
-    def is_up(self, owner: Owner) -> bool:
+    def is_up(self, owner: ReplicaOwner) -> bool:
         """Return whether the process may answer, according to membership."""
 
-    def has_restarted(self, owner: Owner) -> bool:
+    def has_restarted(self, owner: ReplicaOwner) -> bool:
         """Return whether a newer process runs the owner's node. The next ring will have that."""
 
     def name_of(self, node: NodeId) -> str:
@@ -75,21 +75,21 @@ class OperationContext(Protocol):
         """Return the stamp to send in messages."""
 
     def coordinate(
-        self, relay: Operation, entry: bytes | None, condition: Version, *, is_update: bool
+        self, relay: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
     ) -> None:
         """Coordinate the write or read that `relay` would forward: this node is the first owner."""
 
 
-class Operation(msgspec.Struct, eq=False):
+class RingOperation(msgspec.Struct, eq=False):
     """Base class of operations. `begin` starts one. The core calls `wake` at `wake_at`."""
 
-    context: OperationContext
+    context: RingOperationContext
     number: int
     slot: int
     name: bytes
     deadline: float
     """On the core's clock [s]."""
-    level_one: bool = False
+    consistency_one: bool = False
     """Whether the answer of a single owner is enough."""
     wake_at: float = 0.0
     generation: int = 0
@@ -98,14 +98,14 @@ class Operation(msgspec.Struct, eq=False):
     """The ring revision that the present try is based on."""
     awaited_revision: int = 0
     """The ring revision to wait for before the next try; 0: none."""
-    votes: Votes = NO_VOTES
-    _asked: dict[Owner, None] = {}
+    votes: QuorumTracker = NO_VOTES
+    _asked: dict[ReplicaOwner, None] = {}
     """Owners that have not answered yet."""
-    _to_retry: dict[Owner, None] = {}
+    _to_retry: dict[ReplicaOwner, None] = {}
     """Owners to ask again after the pause."""
     _retries: int = 0
 
-    answer_type: ClassVar[type[AnyAnswer]] = Answer
+    response_type: ClassVar[type[AnyRingResponse]] = ReplicaResponse
     """Class of the answers to its requests."""
 
     def __post_init__(self) -> None:
@@ -125,20 +125,20 @@ class Operation(msgspec.Struct, eq=False):
         else:
             self._begin(now)
 
-    def answered(self, owner: Owner, answer: AnyAnswer, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse, now: float) -> None:
         """Process an answer to the present phase."""
         self._asked.pop(owner, None)
         code = answer.code
-        if code & Code.WRONG_BOOT:
+        if code & ReplicaCode.WRONG_BOOT:
             self._owner_failed(owner, now)
-        elif code & Code.NEWER_SLOT:
+        elif code & ReplicaCode.NEWER_SLOT:
             self.awaited_revision = answer.revision
             if self.context.ring.revision >= answer.revision:
                 self.begin(now)
         elif not self.awaited_revision:
             self._answered(owner, answer, now)
 
-    def unanswered(self, owner: Owner, sent: bool, now: float) -> None:
+    def unanswered(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
         """Handle a request without an answer. If it was `sent`, the owner may have executed it."""
         self._asked.pop(owner, None)
         if sent:
@@ -173,13 +173,13 @@ class Operation(msgspec.Struct, eq=False):
     def _begin(self, now: float) -> None:
         raise NotImplementedError
 
-    def _request(self, owner: Owner, stamp: int) -> Request:
+    def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         raise NotImplementedError
 
-    def _answered(self, owner: Owner, answer: Any, now: float) -> None:
+    def _answered(self, owner: ReplicaOwner, answer: Any, now: float) -> None:
         raise NotImplementedError
 
-    def _owner_failed(self, owner: Owner, now: float) -> None:
+    def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         """Continue without an owner that is gone."""
         self.votes.failed(owner)
         if not self._is_possible():
@@ -217,36 +217,36 @@ class Operation(msgspec.Struct, eq=False):
         self._asked.clear()
         self._to_retry.clear()
 
-    def _ask_all(self, owners: Sequence[Owner]) -> None:
+    def _ask_all(self, owners: Sequence[ReplicaOwner]) -> None:
         """Ask owners in order. Stop if an immediate answer ends the phase."""
         generation = self.generation
         for owner in owners:
             if self.generation == generation:
                 self._ask(owner)
 
-    def _ask(self, owner: Owner) -> None:
+    def _ask(self, owner: ReplicaOwner) -> None:
         self._asked[owner] = None
         self.context.ask(self, owner, self._request(owner, self.context.stamp()))
 
-    def _ask_again(self, owner: Owner, now: float) -> None:
+    def _ask_again(self, owner: ReplicaOwner, now: float) -> None:
         self._to_retry[owner] = None
         self._wake_by(now + RETRY_BACKOFF.delay(self._retries))
         self._retries += 1
 
     def _received(self, entry: bytes) -> bytes:
         """Return a received entry with its expiry on this node's clock."""
-        return incoming(entry, int(self.context.now * 1000.0))
+        return from_wire(entry, int(self.context.now * 1000.0))
 
     def _to_send(self, entry: bytes) -> bytes:
         """Return an entry for the wire, as of now."""
-        return outgoing(entry, int(self.context.now * 1000.0))
+        return to_wire(entry, int(self.context.now * 1000.0))
 
     def _wake_by(self, time: float) -> None:
         self.wake_at = min(self.wake_at, time)
 
-    def _start_votes(self, chain: Chain) -> tuple[Owner, ...]:
+    def _start_votes(self, chain: ReplicaSets) -> tuple[ReplicaOwner, ...]:
         """Begin to count votes; return the owners that are up, this node last."""
-        votes = self.votes = Votes(chain)
+        votes = self.votes = QuorumTracker(chain)
         context, up = self.context, []
         for owner in votes.owners:
             if context.is_up(owner):
@@ -261,7 +261,7 @@ class Operation(msgspec.Struct, eq=False):
 
     def _no_quorum(self) -> MicroosError:
         ring, context = self.context.ring, self.context
-        if not ring.chains[self.slot]:
+        if not ring.replica_sets[self.slot]:
             return NoQuorumError(
                 "the key has no owners: expected a ring, found none yet; wait until the node "
                 "is ready",
@@ -293,7 +293,7 @@ class Operation(msgspec.Struct, eq=False):
         )
 
 
-def no_room(entry: bytes) -> MicroosError:
+def owners_full_error(entry: bytes) -> MicroosError:
     """Return the error for an entry that no owner has stored, because they are full."""
     if is_tombstone(entry):
         return OverloadedError(

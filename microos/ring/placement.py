@@ -37,7 +37,7 @@ from typing import TypeVar
 from microos._base import limits
 from microos._base.hashing import xxh3
 from microos._base.types import NodeId
-from microos.ring.ring import SLOTS, Member
+from microos.ring.ring import SLOTS, RingMember
 
 SEED = 0x6D6F7331
 """The version of this function: another seed gives another placement."""
@@ -47,10 +47,10 @@ _CAP = Fraction(CAP_PERCENT, 100)
 
 K = TypeVar("K")
 
-Path = tuple[str, ...]
+TopologyPath = tuple[str, ...]
 """`(region,)`, `(region, zone)` or `(region, zone, node)`."""
 
-Table = tuple[tuple[int, ...], ...]
+PlacementTable = tuple[tuple[int, ...], ...]
 """For each slot, the indexes of its owners among the members sorted by node id, best first."""
 
 _NAMES = tuple(slot.to_bytes(4, "little") for slot in range(SLOTS))
@@ -58,7 +58,7 @@ _ORDER = tuple(sorted(range(SLOTS), key=lambda slot: (xxh3(_NAMES[slot], SEED), 
 """The order in which slots are filled."""
 
 
-class Scores:
+class PlacementCache:
     """Caches the scores of members, which never change, from one table to the next.
 
     It also keeps the last table, because the restart of a member does not change it.
@@ -66,10 +66,10 @@ class Scores:
 
     def __init__(self) -> None:
         self._kept: dict[tuple[NodeId, int], tuple[int, ...]] = {}
-        self.last: tuple[object, Table] = None, ()
+        self.last: tuple[object, PlacementTable] = None, ()
         """The arguments of the last table, and the table."""
 
-    def of(self, members: Sequence[Member]) -> list[tuple[int, ...]]:
+    def of(self, members: Sequence[RingMember]) -> list[tuple[int, ...]]:
         """Return each member's scores, shape (members, 1024). Drop cached scores of other members.
 
         Cost:
@@ -93,7 +93,9 @@ def scores(node: NodeId, weight: int) -> tuple[int, ...]:
     return tuple(max([xxh3(name, seed) for seed in seeds]) for name in _NAMES)
 
 
-def table(members: Iterable[Member], replicas: int, kept: Scores | None = None) -> Table:
+def placement_table(
+    members: Iterable[RingMember], replicas: int, kept: PlacementCache | None = None
+) -> PlacementTable:
     """Return the owners of each slot, best first.
 
     Args:
@@ -111,14 +113,14 @@ def table(members: Iterable[Member], replicas: int, kept: Scores | None = None) 
     replicas = min(replicas, len(ordered))
     if not replicas:
         return ((),) * SLOTS
-    kept = kept or Scores()
+    kept = kept or PlacementCache()
     arguments = replicas, [(m.node, m.weight, m.zone, m.region) for m in ordered]
     if kept.last[0] == arguments:
         return kept.last[1]
     score = kept.of(ordered)
     paths = [_path(member) for member in ordered]
-    quota, most = divide(ordered, replicas)
-    copies_cap = [ceil(quota[path] * _CAP) for path in paths]
+    quota, most = replica_quotas(ordered, replicas)
+    replicas_cap = [ceil(quota[path] * _CAP) for path in paths]
     primaries_cap = [ceil(quota[path] / replicas * _CAP) for path in paths]
     region, zone = [path[0] for path in paths], [path[1] for path in paths]
     per_region, per_zone = [most[path[:1]] for path in paths], [most[path[:2]] for path in paths]
@@ -132,8 +134,8 @@ def table(members: Iterable[Member], replicas: int, kept: Scores | None = None) 
 
     for rank in range(replicas):
         # At rank 0, all copies of a node are primaries, so both caps apply.
-        cap = [min(caps) for caps in zip(copies_cap, primaries_cap, strict=True)]
-        cap = copies_cap if rank else cap
+        cap = [min(caps) for caps in zip(replicas_cap, primaries_cap, strict=True)]
+        cap = replicas_cap if rank else cap
         for slot in _ORDER:
             row = rows[slot]
             in_region, in_zone = [region[i] for i in row], [zone[i] for i in row]
@@ -162,9 +164,9 @@ def table(members: Iterable[Member], replicas: int, kept: Scores | None = None) 
     return kept.last[1]
 
 
-def divide(
-    members: Sequence[Member], replicas: int
-) -> tuple[dict[Path, Fraction], dict[Path, int]]:
+def replica_quotas(
+    members: Sequence[RingMember], replicas: int
+) -> tuple[dict[TopologyPath, Fraction], dict[TopologyPath, int]]:
     """Divide all copies by weight between the regions, then between their zones and their members.
 
     Args:
@@ -175,26 +177,28 @@ def divide(
         For each region, zone and member: how many copies it should have, and how many copies of one
         slot it may have.
     """
-    quota: dict[Path, Fraction] = {(): Fraction(SLOTS * replicas)}
-    most: dict[Path, int] = {(): replicas}
+    quota: dict[TopologyPath, Fraction] = {(): Fraction(SLOTS * replicas)}
+    most: dict[TopologyPath, int] = {(): replicas}
     for size in (1, 2, 3):
-        groups: dict[Path, dict[Path, int]] = {}
+        groups: dict[TopologyPath, dict[TopologyPath, int]] = {}
         for member in members:
             path = _path(member)[:size]
             weights = groups.setdefault(path[:-1], {})
             weights[path] = weights.get(path, 0) + member.weight
         for group, weights in groups.items():
             each = 1 if size == 3 else -(-most[group] // len(weights))
-            quota |= share(weights, quota[group], Fraction(SLOTS * each))
+            quota |= split_by_weight(weights, quota[group], Fraction(SLOTS * each))
             most |= dict.fromkeys(weights, each)
     return quota, most
 
 
-def _path(member: Member) -> Path:
+def _path(member: RingMember) -> TopologyPath:
     return member.region or member.zone, member.zone, member.node
 
 
-def share(weights: Mapping[K, int], total: Fraction, ceiling: Fraction) -> dict[K, Fraction]:
+def split_by_weight(
+    weights: Mapping[K, int], total: Fraction, ceiling: Fraction
+) -> dict[K, Fraction]:
     """Divide `total` by weight, with no part above `ceiling`. Others get the excess."""
     parts: dict[K, Fraction] = {}
     open_weights = dict(weights)
@@ -210,8 +214,8 @@ def share(weights: Mapping[K, int], total: Fraction, ceiling: Fraction) -> dict[
     return parts
 
 
-def digest(members: Iterable[Member], replicas: int) -> int:
-    """Return a digest of this function's version and the arguments of `table`."""
+def digest(members: Iterable[RingMember], replicas: int) -> int:
+    """Return a digest of this function's version and the arguments of `placement_table`."""
     parts = [
         SEED.to_bytes(4, "little"),
         SLOTS.to_bytes(2, "little"),

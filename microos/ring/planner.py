@@ -24,9 +24,9 @@ a node without a data directory never returns under its old id.
 A slot settles when all living owners in the next row, and a quorum of them, have reported whole
 copies. An owner that has run out of memory isn't waited for; its replica doesn't vote until it is
 filled. A report counts only for slots whose position its sender knew. The sender may have a newer
-ring than this node. That is safe, because `Settle` contains the revision that this node has seen.
+ring than this node. That is safe, because `SettleSlots` contains the revision that this node has seen.
 
-Only one command is in flight at a time. The driver sends `Answered` when it has ended. A new leader
+Only one command is in flight at a time. The driver sends `RingCommandFinished` when it has ended. A new leader
 begins with an empty planner.
 
 Source: the health score is that of Lifeguard (arXiv:1707.00788).
@@ -43,21 +43,21 @@ from microos._base.backoff import Backoff
 from microos._base.types import BootId, Incarnation, NodeId, Revision, region_of
 from microos.ring.epochs import (
     REPLICAS,
-    Command,
-    Pause,
-    Propose,
-    Resume,
+    PauseRing,
+    ProposeRingEpoch,
+    ResumeRing,
+    RingCommand,
     RingState,
-    Settle,
-    is_sound,
+    SettleSlots,
+    is_valid_member,
 )
-from microos.ring.notes import PlannerNote, RemovalsHeld
+from microos.ring.notes import PlannerDiagnostic, RingRemovalsHeld
 from microos.ring.placement import digest
-from microos.ring.quorum import sources_needed, wanted
-from microos.ring.ring import SET_BYTES, Member, Owner, slot_set
+from microos.ring.quorum import quorum_size, sources_needed
+from microos.ring.ring import SLOT_SET_BYTES, ReplicaOwner, RingMember, slot_set
 from microos.settings import RingSettings
 
-SETTLE_GAP = 0.25
+SETTLE_INTERVAL = 0.25
 """Least time between two searches for slots to settle, and after a failed command [s]."""
 
 REPORTS_MAX = 4 * limits.RING_MEMBERS_MAX
@@ -76,7 +76,7 @@ REMOVALS = "removals"
 """The reason of pauses by the planner. It resumes no others."""
 
 
-class View(msgspec.Struct, frozen=True):
+class RingMemberView(msgspec.Struct, frozen=True):
     """One node according to gossip."""
 
     node: NodeId
@@ -90,7 +90,7 @@ class View(msgspec.Struct, frozen=True):
     """Whether it announces that it owns keys and is not leaving."""
     weight: int = 1
     zone: str = ""
-    whole_epoch: int = 0
+    in_sync_epoch: int = 0
     """The newest ring epoch in which all its copies were whole, as it announces."""
     crashes: int = 0
     """How many dead nodes had its name or its address."""
@@ -100,56 +100,56 @@ class View(msgspec.Struct, frozen=True):
     """Whether it lacks the memory to fill its replicas."""
 
 
-class MemberTable(msgspec.Struct, frozen=True):
+class RingMemberTable(msgspec.Struct, frozen=True):
     """The complete member table."""
 
-    members: tuple[View, ...]
+    members: tuple[RingMemberView, ...]
     score: int
     """The leader's own health score; 0 is healthy."""
 
 
-class Report(msgspec.Struct, frozen=True, array_like=True):
+class InSyncReport(msgspec.Struct, frozen=True, array_like=True):
     """The slots of which one owner has whole copies. A newer report replaces it."""
 
-    owner: Owner
+    owner: ReplicaOwner
     revision: Revision
     """Revision of the ring that the owner had."""
     synced: bytes
     """Bit set of the slots that it owns and whose copy may vote."""
 
 
-class Answered(msgspec.Struct, frozen=True):
+class RingCommandFinished(msgspec.Struct, frozen=True):
     """The last command has ended."""
 
     done: bool
     """False: it was refused, or its outcome is unknown."""
 
 
-Message = RingState | MemberTable | Report | Answered
+PlannerInput = RingState | RingMemberTable | InSyncReport | RingCommandFinished
 
 
-class Effects(msgspec.Struct, frozen=True):
+class PlannerEffects(msgspec.Struct, frozen=True):
     """The work for the driver."""
 
-    command: Command | None = None
-    """The command to submit. The next one follows only after `Answered`."""
-    notes: tuple[PlannerNote, ...] = ()
+    command: RingCommand | None = None
+    """The command to submit. The next one follows only after `RingCommandFinished`."""
+    notes: tuple[PlannerDiagnostic, ...] = ()
 
 
-class Planner:
+class RingPlanner:
     """Makes the leader's decisions about the ring. Its state is lost with the leadership."""
 
     def __init__(self, settings: RingSettings) -> None:
         self._settings = settings
         self._state = RingState()
-        self._views: dict[NodeId, View] = {}
+        self._views: dict[NodeId, RingMemberView] = {}
         self._score = 0
         self._missing: dict[NodeId, float] = {}
         """Members of the ring that gossip does not know, and since when."""
-        self._owners: dict[Owner, None] = {}
+        self._owners: dict[ReplicaOwner, None] = {}
         """All present owners of any slot."""
-        self._reports: dict[Owner, Report] = {}
-        self._plan: tuple[tuple[Member, ...], tuple[Owner, ...]] | None = None
+        self._reports: dict[ReplicaOwner, InSyncReport] = {}
+        self._plan: tuple[tuple[RingMember, ...], tuple[ReplicaOwner, ...]] | None = None
         """Members and gone owners to propose when the batch window ends."""
         self._plan_since = self._plan_changed = -inf
         self._epoch_at = -inf
@@ -166,27 +166,27 @@ class Planner:
         self._in_flight = False
         """Whether a command is in flight."""
         self._deadline = inf
-        self._command: Command | None = None
-        self._notes: list[PlannerNote] = []
+        self._command: RingCommand | None = None
+        self._notes: list[PlannerDiagnostic] = []
 
     # The interface of every core: receive, wake, deadline, take.
 
-    def receive(self, message: Message, now: float) -> None:
+    def receive(self, message: PlannerInput, now: float) -> None:
         """Process a message; `wake` acts on it."""
         match message:
             case RingState() if message is self._state:
                 pass
             case RingState():
                 self._on_state(message, now)
-            case MemberTable():
+            case RingMemberTable():
                 self._views = {view.node: view for view in message.members}
                 self._score = message.score
-            case Report():
+            case InSyncReport():
                 self._on_report(message)
-            case Answered():
+            case RingCommandFinished():
                 self._in_flight = False
                 if not message.done:
-                    self._retry_at = now + SETTLE_GAP
+                    self._retry_at = now + SETTLE_INTERVAL
         self._update_missing(now)
         self._deadline = min(self._deadline, now)
 
@@ -208,9 +208,9 @@ class Planner:
         """When `wake` is next needed [s]; inf: only after the next message."""
         return self._deadline
 
-    def take(self) -> Effects:
+    def take(self) -> PlannerEffects:
         """Return the command to submit and the notes."""
-        effects = Effects(self._command, tuple(self._notes))
+        effects = PlannerEffects(self._command, tuple(self._notes))
         self._command = None
         self._notes = []
         return effects
@@ -232,16 +232,16 @@ class Planner:
             owner: report for owner, report in self._reports.items() if self._is_useful(report)
         }
 
-    def _on_report(self, report: Report) -> None:
+    def _on_report(self, report: InSyncReport) -> None:
         known = self._reports.get(report.owner)
-        if len(report.synced) != SET_BYTES or not self._is_useful(report):
+        if len(report.synced) != SLOT_SET_BYTES or not self._is_useful(report):
             return
         if known is None and len(self._reports) >= REPORTS_MAX:
             return
         if known is None or known.revision <= report.revision:
             self._reports[report.owner] = report
 
-    def _is_useful(self, report: Report) -> bool:
+    def _is_useful(self, report: InSyncReport) -> bool:
         """Return whether the sender is an owner, or may be one in a newer ring than this node's."""
         return report.owner in self._owners or report.revision > self._state.revision
 
@@ -257,16 +257,16 @@ class Planner:
 
     # Epochs.
 
-    def _propose(self, now: float) -> Propose | Pause | Resume | None:
+    def _propose(self, now: float) -> ProposeRingEpoch | PauseRing | ResumeRing | None:
         state = self._state
         dead = self._dead()
         limit = self._limit(now)
         if state.paused:
-            return Resume() if self._may_resume(len(dead), limit, now) else None
+            return ResumeRing() if self._may_resume(len(dead), limit, now) else None
         due = self._due(dead, now)
         if due and len(dead) + len(self._removed) > limit:
-            self._notes.append(RemovalsHeld(tuple(dead), limit))
-            return Pause(REMOVALS)
+            self._notes.append(RingRemovalsHeld(tuple(dead), limit))
+            return PauseRing(REMOVALS)
         members = self._members(due, now) or self._members(due, inf)
         plan = (members, self._departed(members))
         if plan == (state.members, ()) or not plan[0]:
@@ -285,7 +285,7 @@ class Planner:
             self._wake_by(due_at)
             return None
         self._removing = tuple(due)
-        return Propose(state.number + 1, *plan, digest(plan[0], REPLICAS))
+        return ProposeRingEpoch(state.number + 1, *plan, digest(plan[0], REPLICAS))
 
     def _may_resume(self, dead: int, limit: int, now: float) -> bool:
         """Return whether a pause by the planner is over."""
@@ -327,7 +327,7 @@ class Planner:
             self._removed.popleft()
         return max(1, (len(self._state.members) + len(self._removed) - 1) // 2)
 
-    def _is_on_probation(self, view: View, now: float) -> bool:
+    def _is_on_probation(self, view: RingMemberView, now: float) -> bool:
         """Return whether a new process must stay up for longer before it owns keys."""
         if not view.crashes or not self._state.number:
             return False
@@ -336,7 +336,7 @@ class Planner:
             self._wake_by(until)
         return now < until
 
-    def _members(self, due: list[NodeId], now: float) -> tuple[Member, ...]:
+    def _members(self, due: list[NodeId], now: float) -> tuple[RingMember, ...]:
         """Return the members for the next epoch, sorted by node, without those in `due`."""
         members = {member.node: member for member in self._state.members}
         for node in due:
@@ -346,7 +346,7 @@ class Planner:
             left = view is not None and view.state == "left" and not self._is_outdated(view)
             if left or member.owner in self._state.gone:
                 members.pop(member.node, None)
-        on_probation: list[Member] = []
+        on_probation: list[RingMember] = []
         for view in self._views.values():
             if view.state != "alive" or self._is_outdated(view):
                 continue
@@ -356,10 +356,10 @@ class Planner:
             if before is not None and before.boot == view.boot:
                 incarnation = before.incarnation
             region = region_of(view.zone) if "/" in view.zone else ""
-            member = Member(view.node, view.boot, view.weight, view.zone, incarnation, region)
+            member = RingMember(view.node, view.boot, view.weight, view.zone, incarnation, region)
             if (
                 view.participate
-                and is_sound(member)
+                and is_valid_member(member)
                 and member.owner not in self._state.gone
                 and len(members) < limits.RING_MEMBERS_MAX
             ):
@@ -371,7 +371,7 @@ class Planner:
             members[on_probation[0].node] = on_probation[0]
         return tuple(members[node] for node in sorted(members))
 
-    def _departed(self, members: tuple[Member, ...]) -> tuple[Owner, ...]:
+    def _departed(self, members: tuple[RingMember, ...]) -> tuple[ReplicaOwner, ...]:
         """Return owners that are newly gone and that `members` do not replace.
 
         They have left, or their node has restarted and does not take part.
@@ -387,14 +387,14 @@ class Planner:
                 found.append(owner)
         return tuple(found)
 
-    def _is_outdated(self, view: View) -> bool:
+    def _is_outdated(self, view: RingMemberView) -> bool:
         """Return whether the ring knows a newer boot of this node than this node's gossip does."""
         incarnation, boot = self._state.newest.get(view.node, (view.incarnation, view.boot))
         return view.boot != boot and view.incarnation < incarnation
 
     # Slots.
 
-    def _settle(self, now: float) -> Settle | None:
+    def _settle(self, now: float) -> SettleSlots | None:
         state = self._state
         joint = state.joint()
         if not joint:
@@ -402,7 +402,7 @@ class Planner:
         if now < self._settle_at:
             self._wake_by(self._settle_at)
             return None
-        self._settle_at = now + SETTLE_GAP
+        self._settle_at = now + SETTLE_INTERVAL
         living = {owner: self._is_living(owner) for owner in self._owners}
         synced = {
             owner: (report.revision, int.from_bytes(report.synced, "little"))
@@ -418,7 +418,7 @@ class Planner:
                     have += 1
                 elif living[owner] and not self._views[owner.node].is_full:
                     is_awaited = True
-            if is_awaited or have < wanted(len(row)):
+            if is_awaited or have < quorum_size(len(row)):
                 continue
             slots.append(slot)
             former = state.current[slot]
@@ -426,9 +426,9 @@ class Planner:
                 lossy.append(slot)
         if not slots:
             return None
-        return Settle(slot_set(slots), state.revision, slot_set(lossy) if lossy else b"")
+        return SettleSlots(slot_set(slots), state.revision, slot_set(lossy) if lossy else b"")
 
-    def _is_living(self, owner: Owner) -> bool:
+    def _is_living(self, owner: ReplicaOwner) -> bool:
         """Return whether this owner may still answer, so that the slot must wait for it."""
         view = self._views.get(owner.node)
         if owner in self._state.gone or view is None:

@@ -17,13 +17,20 @@ owner instead of one version per key.
 from __future__ import annotations
 
 from microos.errors import UncertainError
-from microos.ring.entry import NO_VERSION, number_of, version_bytes, version_of
-from microos.ring.messages import Answer, AnyAnswer, Code, Read, Request, Write
-from microos.ring.operation import NO_ROOM, Operation, no_room
-from microos.ring.ring import Owner
+from microos.ring.entry import NO_VERSION, version_bytes, version_of, version_to_int
+from microos.ring.messages import (
+    AnyRingResponse,
+    KeyReadRequest,
+    KeyWriteRequest,
+    ReplicaCode,
+    ReplicaResponse,
+    RingRequest,
+)
+from microos.ring.operation import OWNERS_FULL, RingOperation, owners_full_error
+from microos.ring.ring import ReplicaOwner
 
 
-class Put(Operation, eq=False, kw_only=True):
+class PutOperation(RingOperation, eq=False, kw_only=True):
     """A plain write of an entry, a tombstone included."""
 
     entry: bytes
@@ -51,51 +58,53 @@ class Put(Operation, eq=False, kw_only=True):
         """Return whether another node has been sent the write and has not answered."""
         return self._has_version and any(owner != self.context.me for owner in self._asked)
 
-    def answered(self, owner: Owner, answer: AnyAnswer, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse, now: float) -> None:
         # An owner stores the entry even if the slot has changed, but its answer does not count.
-        refused = answer.code & (Code.FULL | Code.WRONG_BOOT | Code.TOO_OLD)
+        refused = answer.code & (ReplicaCode.FULL | ReplicaCode.WRONG_BOOT | ReplicaCode.TOO_OLD)
         self.was_sent |= self._has_version and not refused
         super().answered(owner, answer, now)
 
     def _begin(self, now: float) -> None:
         self.acks = 0
-        chain = self.context.ring.chains[self.slot]
+        chain = self.context.ring.replica_sets[self.slot]
         # The clocks of a quorum of current owners are enough, even in a joint slot: every
         # acknowledged write is at such a quorum.
         up = self._start_votes(chain if self._has_version else chain[:1])
-        if not up or not (self.level_one or self.votes.possible):
+        if not up or not (self.consistency_one or self.votes.possible):
             self._give_up(now)
             return
         self._ask_all(up)
 
-    def _request(self, owner: Owner, stamp: int) -> Request:
+    def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         boot, revision = owner.boot, self.revision
         if not self._has_version:
-            return Read(boot, revision, stamp, self.slot, self.name, head_only=True)
-        return Write(boot, revision, stamp, self.slot, self.name, self._to_send(self.entry))
+            return KeyReadRequest(boot, revision, stamp, self.slot, self.name, head_only=True)
+        return KeyWriteRequest(
+            boot, revision, stamp, self.slot, self.name, self._to_send(self.entry)
+        )
 
-    def _answered(self, owner: Owner, answer: Answer, now: float) -> None:
+    def _answered(self, owner: ReplicaOwner, answer: ReplicaResponse, now: float) -> None:
         if not self._has_version:
             self._clock_received(owner, answer, now)
-        elif answer.code & (Code.FULL | Code.TOO_OLD):
-            self._full |= bool(answer.code & Code.FULL)
-            self._is_late |= bool(answer.code & Code.TOO_OLD)
+        elif answer.code & (ReplicaCode.FULL | ReplicaCode.TOO_OLD):
+            self._full |= bool(answer.code & ReplicaCode.FULL)
+            self._is_late |= bool(answer.code & ReplicaCode.TOO_OLD)
             self._owner_failed(owner, now)
         else:
             self.acks += 1
             self.votes.add(owner)
-            if self.level_one or self.votes.done:
-                self.context.finish(self, number_of(version_of(self.entry)))
+            if self.consistency_one or self.votes.done:
+                self.context.finish(self, version_to_int(version_of(self.entry)))
             elif not self._is_possible():
                 self._fail(now)
 
-    def _clock_received(self, owner: Owner, answer: Answer, now: float) -> None:
+    def _clock_received(self, owner: ReplicaOwner, answer: ReplicaResponse, now: float) -> None:
         """Count the clock of one owner. Choose the version when a quorum of clocks is known."""
-        if answer.code & (Code.UNSYNCED | Code.BEHIND) and not self.level_one:
+        if answer.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND) and not self.consistency_one:
             self._ask_again(owner, now)  # Its copy may lack acknowledged writes.
             return
         self.votes.add(owner)
-        if self.level_one or self.votes.done:
+        if self.consistency_one or self.votes.done:
             version = version_bytes(self.context.stamps.next(now), self.context.writer)
             self._begin_phase()
             self.entry = version + self.entry[len(version) :]
@@ -107,24 +116,24 @@ class Put(Operation, eq=False, kw_only=True):
     def _is_possible(self) -> bool:
         is_open = bool(self._asked or self._to_retry)
         # If all owners are full, nothing was written. So their answers are worth waiting for.
-        return is_open if self.level_one else self.votes.possible or (self._full and is_open)
+        return is_open if self.consistency_one else self.votes.possible or (self._full and is_open)
 
     def _fail(self, now: float) -> None:
         if self.was_sent or self._is_in_flight() or self._is_late:
             advice = "repeat the put with version="
             if self._is_late:
                 advice = "repeat the put without version= if the value is missing"
-            cause = f", because {NO_ROOM}" if self._full else ""
+            cause = f", because {OWNERS_FULL}" if self._full else ""
             self.context.finish(
                 self,
                 UncertainError(
                     f"the write has {self.acks} acknowledgements, too few for success{cause}; it "
                     f"may still take effect; read the key, or {advice}",
                     acks=self.acks,
-                    version=number_of(version_of(self.entry)),
+                    version=version_to_int(version_of(self.entry)),
                 ),
             )
         elif self._full:
-            self.context.finish(self, no_room(self.entry))
+            self.context.finish(self, owners_full_error(self.entry))
         else:
             self.context.finish(self, self._no_quorum())

@@ -15,42 +15,42 @@ dissertation, §4.3.
 
 from __future__ import annotations
 
-from microos.ring.ring import Chain, Owner, union
+from microos.ring.ring import ReplicaOwner, ReplicaSets, distinct_owners
 
 
-def wanted(count: int) -> int:
+def quorum_size(count: int) -> int:
     """Return how many of `count` owners are a quorum, for reads and for writes."""
     return count // 2 + 1
 
 
 def sources_needed(count: int) -> int:
     """Return how many of `count` owners are enough to have one in common with every quorum."""
-    return count - wanted(count) + 1
+    return count - quorum_size(count) + 1
 
 
-class Votes:
+class QuorumTracker:
     """The votes of one operation on one slot. Cost with two votes: 1.4 µs, joint 3 µs."""
 
     __slots__ = ("_masks", "_needed", "_no", "_yes", "owners")
 
-    def __init__(self, chain: Chain) -> None:
+    def __init__(self, chain: ReplicaSets) -> None:
         """Begin without votes.
 
         Args:
             chain: The rows of the slot. If there are none, no quorum is possible.
         """
         # Hot path: each vote is a bit, in the order of `owners`. Each row has a mask of its owners.
-        owners = self.owners = union(chain)
+        owners = self.owners = distinct_owners(chain)
         """The owners whose votes count, current owners first."""
         if len(chain) == 1:
             self._masks = [(1 << len(owners)) - 1]
         else:
             self._masks = [sum(1 << owners.index(owner) for owner in row) for row in chain]
-        self._needed = [wanted(len(row)) for row in chain]
+        self._needed = [quorum_size(len(row)) for row in chain]
         self._yes = [0] * len(chain)
         self._no = [0] * len(chain)
 
-    def add(self, owner: Owner, *, synced: bool = True) -> None:
+    def add(self, owner: ReplicaOwner, *, synced: bool = True) -> None:
         """Count the answer of one owner, once. Ignore nodes that are not owners.
 
         Args:
@@ -67,7 +67,7 @@ class Votes:
                 else:
                     self._no[row] |= bit
 
-    def failed(self, owner: Owner) -> None:
+    def failed(self, owner: ReplicaOwner) -> None:
         """Record that an owner will not answer."""
         if owner in self.owners:
             bit = 1 << self.owners.index(owner)

@@ -29,11 +29,19 @@ from microos._base import limits
 from microos._base.exceptions import error_from_name
 from microos._base.types import NodeId, Version
 from microos.errors import OverloadedError
-from microos.ring.conditional_write import uncertain
-from microos.ring.entry import NO_VERSION, number_of
-from microos.ring.messages import AnyAnswer, Code, Did, Do, Forward, Request, RequestId
-from microos.ring.operation import Operation
-from microos.ring.ring import Owner
+from microos.ring.conditional_write import uncertain_error
+from microos.ring.entry import NO_VERSION, version_to_int
+from microos.ring.messages import (
+    AnyRingResponse,
+    CoordinateRequest,
+    CoordinateResponse,
+    ForwardToCoordinator,
+    ReplicaCode,
+    RequestId,
+    RingRequest,
+)
+from microos.ring.operation import RingOperation
+from microos.ring.ring import ReplicaOwner
 
 RETRY_DELAY = 0.1
 """Seconds before the next attempt, after every route to the coordinator has failed."""
@@ -55,7 +63,7 @@ class CoordinatorLinks:
     def __init__(self) -> None:
         self.heard_at: dict[NodeId, float] = {}
         """When each coordinator last responded directly."""
-        self.forwarder: dict[NodeId, Owner] = {}
+        self.forwarder: dict[NodeId, ReplicaOwner] = {}
         """For each coordinator whose link seems broken, the owner that last reached it."""
 
     def retain(self, nodes: Container[NodeId]) -> None:
@@ -64,7 +72,7 @@ class CoordinatorLinks:
         self.forwarder = {node: via for node, via in self.forwarder.items() if node in nodes}
 
 
-class Relay(Operation, eq=False, kw_only=True):
+class RelayOperation(RingOperation, eq=False, kw_only=True):
     """Sends a conditional write, or the read that begins an update, to its coordinator."""
 
     entry: bytes | None
@@ -72,13 +80,13 @@ class Relay(Operation, eq=False, kw_only=True):
     condition: Version
     is_update: bool
     links: CoordinatorLinks
-    _coordinator: Owner | None = None
-    _tried: dict[Owner, None] = field(default_factory=dict)
+    _coordinator: ReplicaOwner | None = None
+    _tried: dict[ReplicaOwner, None] = field(default_factory=dict)
     """The forwarders that this attempt has used."""
     _sent: bool = False
     """Whether the coordinator may have written the entry."""
 
-    answer_type: ClassVar[type[AnyAnswer]] = Did
+    response_type: ClassVar[type[AnyRingResponse]] = CoordinateResponse
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -110,7 +118,7 @@ class Relay(Operation, eq=False, kw_only=True):
     def _patience(self) -> float:
         return max(FORWARD_AFTER, 2 * self.context.hedge_delay)
 
-    def _forward(self, coordinator: Owner) -> None:
+    def _forward(self, coordinator: ReplicaOwner) -> None:
         """Send the request through one more owner, if there is one."""
         context = self.context
         if len(self._tried) >= FORWARDERS or not context.is_up(coordinator):
@@ -122,10 +130,10 @@ class Relay(Operation, eq=False, kw_only=True):
                 self._ask(owner)
                 return
 
-    def _request(self, owner: Owner, stamp: int) -> Request:
+    def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         coordinator, me = self._coordinator, self.context.me
         assert coordinator is not None
-        request = Do(
+        request = CoordinateRequest(
             coordinator.boot,
             self.revision,
             stamp,
@@ -139,11 +147,11 @@ class Relay(Operation, eq=False, kw_only=True):
         )
         if owner == coordinator:
             return request
-        return Forward(owner.boot, self.revision, stamp, coordinator.node, request)
+        return ForwardToCoordinator(owner.boot, self.revision, stamp, coordinator.node, request)
 
-    def _answered(self, owner: Owner, answer: Did, now: float) -> None:
+    def _answered(self, owner: ReplicaOwner, answer: CoordinateResponse, now: float) -> None:
         assert self._coordinator is not None
-        if answer.code & Code.REFUSED:
+        if answer.code & ReplicaCode.REFUSED:
             self._owner_failed(owner, now)
             return
         if owner == self._coordinator:
@@ -151,7 +159,7 @@ class Relay(Operation, eq=False, kw_only=True):
             self.links.forwarder.pop(owner.node, None)
         else:
             self.links.forwarder[self._coordinator.node] = owner
-        version = number_of(answer.version)
+        version = version_to_int(answer.version)
         if answer.error:
             error = error_from_name(answer.error, answer.message, answer.reason)
             if version:
@@ -163,7 +171,7 @@ class Relay(Operation, eq=False, kw_only=True):
         else:
             self.context.finish(self, version)
 
-    def _owner_failed(self, owner: Owner, now: float) -> None:
+    def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         assert self._coordinator is not None
         if not self._asked.keys() - {self._coordinator}:
             self._forward(self._coordinator)
@@ -177,7 +185,7 @@ class Relay(Operation, eq=False, kw_only=True):
     def _mark_sent(self) -> None:
         self._sent = self.entry is not None
 
-    def _ask_again(self, owner: Owner, now: float) -> None:
+    def _ask_again(self, owner: ReplicaOwner, now: float) -> None:
         self._owner_failed(owner, now)
 
     def _on_wake(self, now: float) -> None:
@@ -193,20 +201,20 @@ class Relay(Operation, eq=False, kw_only=True):
     def _fail(self, now: float) -> None:
         coordinator = self._coordinator
         if self._sent or (self._asked and self.entry is not None):
-            self.context.finish(self, uncertain())
+            self.context.finish(self, uncertain_error())
             return
         if coordinator is not None and self.context.is_up(coordinator):
             self._to_retry[coordinator] = None  # So that the error names it between attempts, too.
         self.context.finish(self, self._no_quorum())
 
 
-class Forwarding(Operation, eq=False, kw_only=True):
-    """Passes another node's request to the coordinator, once. Its result is the `Did` to return."""
+class ForwardOperation(RingOperation, eq=False, kw_only=True):
+    """Passes another node's request to the coordinator, once. Its result is the `CoordinateResponse` to return."""
 
-    coordinator: Owner
-    request: Do
+    coordinator: ReplicaOwner
+    request: CoordinateRequest
 
-    answer_type: ClassVar[type[AnyAnswer]] = Did
+    response_type: ClassVar[type[AnyRingResponse]] = CoordinateResponse
 
     def _begin(self, now: float) -> None:
         if self.coordinator != self.context.me and self.context.is_up(self.coordinator):
@@ -214,20 +222,22 @@ class Forwarding(Operation, eq=False, kw_only=True):
         else:
             self.unanswered(self.coordinator, False, now)
 
-    def _request(self, owner: Owner, stamp: int) -> Request:
+    def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         return replace(self.request, stamp=stamp, budget_ms=_budget_ms(self))
 
-    def answered(self, owner: Owner, answer: AnyAnswer, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse, now: float) -> None:
         self.context.finish(self, answer)
 
-    def unanswered(self, owner: Owner, sent: bool, now: float) -> None:
-        self.context.finish(self, Did(Code.LATE if sent else Code.REFUSED, 0, 0))
+    def unanswered(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
+        self.context.finish(
+            self, CoordinateResponse(ReplicaCode.LATE if sent else ReplicaCode.REFUSED, 0, 0)
+        )
 
     def _fail(self, now: float) -> None:
         self.unanswered(self.coordinator, bool(self._asked), now)
 
 
-class Deduplicator:
+class CoordinatorDeduplicator:
     """The requests that a coordinator is executing for other nodes, and its recent outcomes."""
 
     def __init__(self) -> None:
@@ -239,7 +249,7 @@ class Deduplicator:
         self._watermarks: OrderedDict[tuple[NodeId, int], int] = OrderedDict()
         """For each origin process, the highest number among its evicted outcomes."""
 
-    def join(self, request: Do, handle: int) -> bool:
+    def join(self, request: CoordinateRequest, handle: int) -> bool:
         """Let a duplicate wait for the running original, and return whether it does."""
         handles = None if request.id is None else self._waiting.get(request.id)
         if handles is None or len(handles) >= DUPLICATES_MAX:
@@ -247,20 +257,20 @@ class Deduplicator:
         handles.append(handle)
         return True
 
-    def outcome(self, request: Do) -> object | None:
+    def outcome(self, request: CoordinateRequest) -> object | None:
         """Return the result for a request that must not be executed, or None for a new one."""
         id = request.id
         if id is None:
             return None
         if id in self._waiting:
-            return Did(Code.LATE, 0, 0)
+            return CoordinateResponse(ReplicaCode.LATE, 0, 0)
         if id in self._outcomes:
             return self._outcomes[id]
         if request.entry is not None and id[2] <= self._watermarks.get(id[:2], -1):
-            return uncertain()
+            return uncertain_error()
         return None
 
-    def begin(self, request: Do, number: int) -> None:
+    def begin(self, request: CoordinateRequest, number: int) -> None:
         """Record that an operation executes a new request."""
         if request.id is not None:
             self._waiting[request.id] = []
@@ -281,7 +291,7 @@ class Deduplicator:
         return self._waiting.pop(id)
 
 
-def too_many() -> OverloadedError:
+def coordinator_overloaded_error() -> OverloadedError:
     """Return the error of a coordinator that has no room for another request."""
     return OverloadedError(
         f"the key's coordinator already has {limits.KV_RELAYED_MAX} conditional writes of other "
@@ -289,5 +299,5 @@ def too_many() -> OverloadedError:
     )
 
 
-def _budget_ms(operation: Operation) -> int:
+def _budget_ms(operation: RingOperation) -> int:
     return int(max(0.0, operation.deadline - operation.context.now) * 1000.0)

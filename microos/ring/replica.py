@@ -26,54 +26,54 @@ from __future__ import annotations
 
 from microos._base import limits
 from microos.ring.entry import (
-    HEAD,
+    HEADER_SIZE,
     NO_VERSION,
+    from_wire,
     head_of,
-    incoming,
     is_conditional,
     is_newer,
     is_tombstone,
-    outgoing,
     stamp_of,
+    to_wire,
     version_of,
 )
 from microos.ring.messages import (
-    Accept,
-    Answer,
-    AnyAnswer,
-    AnyRequest,
-    Code,
-    Compare,
-    Compared,
-    Do,
-    Entries,
-    Fetch,
-    Find,
-    Forward,
-    Found,
-    Keep,
-    Kept,
-    List,
-    Listing,
-    Names,
-    Poll,
-    Prepare,
-    Purge,
-    Read,
-    ReadMany,
-    Watch,
-    Write,
-    WriteMany,
+    AnyRingRequest,
+    AnyRingResponse,
+    CompareDigestsRequest,
+    CompareDigestsResponse,
+    CoordinateRequest,
+    FetchKeysRequest,
+    FetchKeysResponse,
+    ForwardToCoordinator,
+    KeyReadRequest,
+    KeyWriteRequest,
+    ListSlotRequest,
+    ListSlotResponse,
+    MultiReadRequest,
+    MultiReadResponse,
+    MultiWriteRequest,
+    MultiWriteResponse,
+    PaxosAccept,
+    PaxosPrepare,
+    PollKeysRequest,
+    PurgeTombstonesRequest,
+    ReplicaCode,
+    ReplicaResponse,
+    ScanKeysRequest,
+    ScanKeysResponse,
+    StoreTombstonesRequest,
+    WatchKeysRequest,
 )
-from microos.ring.ring import SLOTS, Owner, Ring, slot_set
-from microos.ring.store import Store
+from microos.ring.ring import SLOTS, ReplicaOwner, Ring, slot_set
+from microos.ring.store import EntryStore
 from microos.ring.version_clock import VersionClock
 
 
 class Replica:
     """The copies of one node."""
 
-    def __init__(self, me: Owner, store: Store, stamps: VersionClock) -> None:
+    def __init__(self, me: ReplicaOwner, store: EntryStore, stamps: VersionClock) -> None:
         self.me = me
         self.store = store
         self.stamps = stamps
@@ -85,7 +85,7 @@ class Replica:
         self.ready: dict[int, None] = {}
         """Joint slots whose copy is whole for the next row, at their present position."""
         self._promises: dict[tuple[int, bytes], bytes] = {}
-        self._promise_floor = NO_VERSION
+        self._promise_watermark = NO_VERSION
         """Ballots up to this one are refused. It is the highest promise that was dropped to save
         memory."""
 
@@ -120,7 +120,7 @@ class Replica:
         Within one ring epoch, an owner cannot leave a row and come back. Over several epochs it may
         have missed acknowledged writes, even if the row looks the same.
         """
-        old, current = self.ring.chains[slot], ring.current(slot)
+        old, current = self.ring.replica_sets[slot], ring.current(slot)
         if self.me not in current:
             return False
         if ring.number == 1:
@@ -133,14 +133,14 @@ class Replica:
 
     def is_whole(self, slot: int) -> bool:
         """Return whether this copy needs no more entries from other owners."""
-        chain = self.ring.chains[slot]
+        chain = self.ring.replica_sets[slot]
         if len(chain) == 2 and self.me in chain[1]:
             return slot in self.ready
         return slot in self.synced
 
-    def mark_whole(self, slot: int) -> None:
+    def mark_in_sync(self, slot: int) -> None:
         """Mark this copy as whole at the slot's present position."""
-        chain = self.ring.chains[slot]
+        chain = self.ring.replica_sets[slot]
         if len(chain) == 2 and self.me in chain[1]:
             self.ready[slot] = None
         if self.me in chain[0]:
@@ -148,7 +148,7 @@ class Replica:
 
     # Requests.
 
-    def serve(self, request: AnyRequest, now: float) -> AnyAnswer:
+    def serve(self, request: AnyRingRequest, now: float) -> AnyRingResponse:
         """Answer one request. It never waits; the cost is that of the store.
 
         Args:
@@ -156,73 +156,80 @@ class Replica:
         """
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
-            return self._answer(Code.WRONG_BOOT, now)
+            return self._answer(ReplicaCode.WRONG_BOOT, now)
         match request:
-            case Read():
+            case KeyReadRequest():
                 return self._read(request, now)
-            case ReadMany():
+            case MultiReadRequest():
                 return self._read_many(request, now)
-            case WriteMany():
+            case MultiWriteRequest():
                 return self._write_many(request, now)
-            case Write():
+            case KeyWriteRequest():
                 return self._write(request, now)
-            case Prepare():
+            case PaxosPrepare():
                 return self._prepare(request, now)
-            case Accept():
+            case PaxosAccept():
                 return self._accept(request, now)
-            case Compare():
+            case CompareDigestsRequest():
                 return self._compare(request, now)
-            case List():
+            case ListSlotRequest():
                 return self._list(request, now)
-            case Find():
+            case ScanKeysRequest():
                 return self._find(request, now)
-            case Fetch():
+            case FetchKeysRequest():
                 return self._fetch(request, now)
-            case Keep():
+            case StoreTombstonesRequest():
                 return self._keep(request, now)
-            case Purge():
+            case PurgeTombstonesRequest():
                 code = self.code_to_purge(request.slot, request.revision)
-                if code == Code.OK:
+                if code == ReplicaCode.OK:
                     self.store.purge(request.slot, request.names)
                 return self._answer(code, now)
-            case Do() | Forward() | Watch() | Poll():
+            case (
+                CoordinateRequest()
+                | ForwardToCoordinator()
+                | WatchKeysRequest()
+                | PollKeysRequest()
+            ):
                 raise AssertionError("the core answers this request itself")
 
     def _answer(
         self, code: int, now: float, entry: bytes | None = None, promised: bytes = b""
-    ) -> Answer:
-        return Answer(code, self.ring.revision, self.stamps.peek(now), entry, promised)
+    ) -> ReplicaResponse:
+        return ReplicaResponse(code, self.ring.revision, self.stamps.peek(now), entry, promised)
 
     def _code(self, slot: int, revision: int) -> int:
         """Return which of sender and receiver has the older ring, if that matters for the slot."""
         ring = self.ring
         if ring.positions[slot] > revision:
-            return Code.NEWER_SLOT
-        return Code.BEHIND if revision > ring.revision else Code.OK
+            return ReplicaCode.NEWER_SLOT
+        return ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
 
     def code_to_purge(self, slot: int, revision: int) -> int:
-        """Return `Code.OK` if tombstones of the slot may be purged, otherwise why not.
+        """Return `ReplicaCode.OK` if tombstones of the slot may be purged, otherwise why not.
 
         They must stay while a copy is being moved or filled. A new owner learns the floor when its
         copy is filled, and the floor must not rise after that.
         """
         code = self._code(slot, revision)
-        return code if slot in self.synced else code | Code.UNSYNCED
+        return code if slot in self.synced else code | ReplicaCode.UNSYNCED
 
-    def _read(self, request: Read, now: float) -> Answer:
+    def _read(self, request: KeyReadRequest, now: float) -> ReplicaResponse:
         slot, now_ms = request.slot, int(now * 1000.0)
         code = self._code(slot, request.revision)
         if slot not in self.synced:
-            code |= Code.UNSYNCED
+            code |= ReplicaCode.UNSYNCED
         entry = self.store.use(slot, request.name, now_ms)
         if entry is not None:
-            entry = entry[:HEAD] if request.head_only else outgoing(entry, now_ms)
+            entry = entry[:HEADER_SIZE] if request.head_only else to_wire(entry, now_ms)
         return self._answer(code, now, entry)
 
-    def _read_many(self, request: ReadMany, now: float) -> Found:
+    def _read_many(self, request: MultiReadRequest, now: float) -> MultiReadResponse:
         ring, revision, stamp = self.ring, request.revision, self.stamps.peek(now)
         if revision > ring.revision:
-            return Found(Code.BEHIND, ring.revision, stamp, (b"",) * len(request.names))
+            return MultiReadResponse(
+                ReplicaCode.BEHIND, ring.revision, stamp, (b"",) * len(request.names)
+            )
         store, synced, positions = self.store, self.synced, ring.positions
         now_ms = int(now * 1000.0)
         kept = [store.use(slot, name, now_ms) for slot, name in request.names]
@@ -238,32 +245,32 @@ class Replica:
             size += len(entry or b"")
             if entries and size > limits.KV_PAGE_BYTES:
                 break
-            entries.append(None if entry is None else outgoing(entry, now_ms))
-        return Found(Code.OK, ring.revision, stamp, heads, tuple(entries))
+            entries.append(None if entry is None else to_wire(entry, now_ms))
+        return MultiReadResponse(ReplicaCode.OK, ring.revision, stamp, heads, tuple(entries))
 
-    def _find(self, request: Find, now: float) -> Names:
+    def _find(self, request: ScanKeysRequest, now: float) -> ScanKeysResponse:
         ring, stamp = self.ring, self.stamps.peek(now)
         if ring.revision > request.revision:
-            return Names(Code.NEWER_SLOT, ring.revision, stamp, (), b"")
-        code = Code.BEHIND if request.revision > ring.revision else Code.OK
+            return ScanKeysResponse(ReplicaCode.NEWER_SLOT, ring.revision, stamp, (), b"")
+        code = ReplicaCode.BEHIND if request.revision > ring.revision else ReplicaCode.OK
         unsynced = [slot for slot in ring.holdings.get(self.me, ()) if slot not in self.synced]
         names = self.store.find(request.prefix, request.after, limits.KV_PAGE_NAMES)
         partial = slot_set(unsynced) if unsynced else b""
-        return Names(code, ring.revision, stamp, tuple(names), partial)
+        return ScanKeysResponse(code, ring.revision, stamp, tuple(names), partial)
 
-    def _write_many(self, request: WriteMany, now: float) -> Kept:
+    def _write_many(self, request: MultiWriteRequest, now: float) -> MultiWriteResponse:
         ring, revision, positions = self.ring, request.revision, self.ring.positions
         codes = bytearray()
         for slot, name, entry in request.entries:
             refused = self.write_entry(slot, name, entry, now, honors_promise=False)
-            code = Code.NEWER_SLOT if positions[slot] > revision else Code.OK
+            code = ReplicaCode.NEWER_SLOT if positions[slot] > revision else ReplicaCode.OK
             codes.append(code if refused is None else code | refused[0])
-        code = Code.BEHIND if revision > ring.revision else Code.OK
+        code = ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
         if len(self.synced) < self._current_count:
-            code |= Code.UNSYNCED
-        return Kept(code, ring.revision, self.stamps.peek(now), bytes(codes))
+            code |= ReplicaCode.UNSYNCED
+        return MultiWriteResponse(code, ring.revision, self.stamps.peek(now), bytes(codes))
 
-    def _write(self, request: Write, now: float) -> Answer:
+    def _write(self, request: KeyWriteRequest, now: float) -> ReplicaResponse:
         slot, name = request.slot, request.name
         code = self._code(slot, request.revision)
         newer = self.write_entry(slot, name, request.entry, now, honors_promise=request.repair)
@@ -296,21 +303,21 @@ class Replica:
         """
         now_ms = int(now * 1000.0)
         kept = self.store.get(slot, name, now_ms)
-        entry = incoming(entry, now_ms)
+        entry = from_wire(entry, now_ms)
         if not is_newer(entry, kept):
             if version_of(kept) == version_of(entry):
                 return None
             assert kept is not None
-            return Code.NEWER_VERSION, kept[:HEAD], b""
+            return ReplicaCode.NEWER_VERSION, kept[:HEADER_SIZE], b""
         if kept is None and not is_pulled and self.is_too_old(slot, entry):
-            return Code.TOO_OLD, None, b""
+            return ReplicaCode.TOO_OLD, None, b""
         if honors_promise and is_conditional(entry):
             promised = self._promised(slot, name)
             if promised > version_of(entry):
-                return Code.REFUSED, None, promised
+                return ReplicaCode.REFUSED, None, promised
         has_room = self.store.make_room(slot, name, entry)
         if not (has_room or (is_fill and self.store.has_room_to_fill(name, entry))):
-            return Code.FULL, None, b""
+            return ReplicaCode.FULL, None, b""
         self.store.apply(slot, name, entry)
         return None
 
@@ -320,7 +327,7 @@ class Replica:
 
     # Conditional writes.
 
-    def _prepare(self, request: Prepare, now: float) -> Answer:
+    def _prepare(self, request: PaxosPrepare, now: float) -> ReplicaResponse:
         slot, name, ballot = request.slot, request.name, request.ballot
         code = self._code(slot, request.revision)
         if code:
@@ -330,12 +337,12 @@ class Replica:
         known = self.store.floor(slot) if entry is None else version_of(entry)
         highest = max(self._promised(slot, name), known)
         if ballot <= highest:
-            return self._answer(Code.REFUSED, now, promised=highest)
+            return self._answer(ReplicaCode.REFUSED, now, promised=highest)
         self._promise(slot, name, ballot)
-        code = Code.OK if slot in self.synced else Code.UNSYNCED
-        return self._answer(code, now, None if entry is None else outgoing(entry, now_ms))
+        code = ReplicaCode.OK if slot in self.synced else ReplicaCode.UNSYNCED
+        return self._answer(code, now, None if entry is None else to_wire(entry, now_ms))
 
-    def _accept(self, request: Accept, now: float) -> Answer:
+    def _accept(self, request: PaxosAccept, now: float) -> ReplicaResponse:
         slot, name = request.slot, request.name
         code = self._code(slot, request.revision)
         if code:
@@ -343,63 +350,65 @@ class Replica:
         ballot = version_of(request.entry)
         promised = self._promised(slot, name)
         if promised > ballot:
-            return self._answer(Code.REFUSED, now, promised=promised)
+            return self._answer(ReplicaCode.REFUSED, now, promised=promised)
         kept = self.store.get(slot, name, int(now * 1000.0))
         if kept is not None and is_conditional(kept) and version_of(kept) > ballot:
-            return self._answer(Code.REFUSED, now, promised=version_of(kept))
+            return self._answer(ReplicaCode.REFUSED, now, promised=version_of(kept))
         refused = self.write_entry(slot, name, request.entry, now, honors_promise=False)
-        if refused is not None and refused[0] == Code.FULL:
-            return self._answer(Code.FULL, now)
-        if refused is not None and refused[0] == Code.TOO_OLD:
-            return self._answer(Code.REFUSED, now, promised=self.store.floor(slot))
+        if refused is not None and refused[0] == ReplicaCode.FULL:
+            return self._answer(ReplicaCode.FULL, now)
+        if refused is not None and refused[0] == ReplicaCode.TOO_OLD:
+            return self._answer(ReplicaCode.REFUSED, now, promised=self.store.floor(slot))
         # A newer plain write counts as later and hides this one, so this one is accepted as well.
         if promised == ballot:
             self._promises.pop((slot, name), None)
-        return self._answer(Code.OK, now)
+        return self._answer(ReplicaCode.OK, now)
 
     def _promised(self, slot: int, name: bytes) -> bytes:
-        return self._promises.get((slot, name), self._promise_floor)
+        return self._promises.get((slot, name), self._promise_watermark)
 
     def _promise(self, slot: int, name: bytes, ballot: bytes) -> None:
         self._promises.pop((slot, name), None)
         if len(self._promises) >= limits.KV_PROMISES_MAX:
             oldest = next(iter(self._promises))
-            self._promise_floor = max(self._promise_floor, self._promises.pop(oldest))
+            self._promise_watermark = max(self._promise_watermark, self._promises.pop(oldest))
         self._promises[slot, name] = ballot
 
     # Anti-entropy.
 
-    def _compare(self, request: Compare, now: float) -> Compared:
+    def _compare(self, request: CompareDigestsRequest, now: float) -> CompareDigestsResponse:
         equal: list[int] = []
         different: list[int] = []
         unsynced: list[int] = []
         for slot, digest in request.digests:
-            if self._code(slot, request.revision) == Code.OK:
+            if self._code(slot, request.revision) == ReplicaCode.OK:
                 (equal if self.store.digest(slot) == digest else different).append(slot)
                 if slot not in self.synced:
                     unsynced.append(slot)
         revision, stamp = self.ring.revision, self.stamps.peek(now)
-        code = Code.BEHIND if request.revision > revision else Code.OK
-        return Compared(code, revision, stamp, tuple(equal), tuple(different), tuple(unsynced))
+        code = ReplicaCode.BEHIND if request.revision > revision else ReplicaCode.OK
+        return CompareDigestsResponse(
+            code, revision, stamp, tuple(equal), tuple(different), tuple(unsynced)
+        )
 
-    def _list(self, request: List, now: float) -> Listing:
+    def _list(self, request: ListSlotRequest, now: float) -> ListSlotResponse:
         slot, store = request.slot, self.store
         code = self._code(slot, request.revision)
         revision, stamp = self.ring.revision, self.stamps.peek(now)
         if code:
-            return Listing(code, revision, stamp)
+            return ListSlotResponse(code, revision, stamp)
         if slot not in self.synced:
-            code = Code.UNSYNCED
+            code = ReplicaCode.UNSYNCED
         floor = store.floor(slot)
         if store.digest(slot) == request.digest:
-            return Listing(code, revision, stamp, equal=True, floor=floor)
+            return ListSlotResponse(code, revision, stamp, equal=True, floor=floor)
         names = store.names(slot, request.after, limits.KV_PAGE_NAMES)
         now_ms = int(now * 1000.0)
         listed = tuple((name, version_of(store.get(slot, name, now_ms))) for name in names)
         last = len(names) < limits.KV_PAGE_NAMES
-        return Listing(code, revision, stamp, False, listed, last, floor)
+        return ListSlotResponse(code, revision, stamp, False, listed, last, floor)
 
-    def _fetch(self, request: Fetch, now: float) -> Entries:
+    def _fetch(self, request: FetchKeysRequest, now: float) -> FetchKeysResponse:
         now_ms = int(now * 1000.0)
         found: list[tuple[bytes, bytes]] = []
         size = 0
@@ -410,15 +419,15 @@ class Replica:
             size += len(name) + len(entry)
             if found and size > limits.KV_PAGE_BYTES:
                 break
-            found.append((name, outgoing(entry, now_ms)))
-        return Entries(0, self.ring.revision, self.stamps.peek(now), tuple(found))
+            found.append((name, to_wire(entry, now_ms)))
+        return FetchKeysResponse(0, self.ring.revision, self.stamps.peek(now), tuple(found))
 
-    def _keep(self, request: Keep, now: float) -> Answer:
+    def _keep(self, request: StoreTombstonesRequest, now: float) -> ReplicaResponse:
         """Store tombstones that every owner must have before they are purged."""
         code = self.code_to_purge(request.slot, request.revision)
         for name, entry in request.entries:
             refused = self.write_entry(request.slot, name, entry, now, honors_promise=True)
-            if refused is not None and refused[0] != Code.NEWER_VERSION:
+            if refused is not None and refused[0] != ReplicaCode.NEWER_VERSION:
                 code |= refused[0]
         return self._answer(code, now)
 
@@ -426,7 +435,9 @@ class Replica:
         """Assert the invariants. Cost: O(entries)."""
         self.store.check()
         mine = self.ring.slots_of(self.me)
-        assert self._current_count == sum(self.me in self.ring.chains[slot][0] for slot in mine)
+        assert self._current_count == sum(
+            self.me in self.ring.replica_sets[slot][0] for slot in mine
+        )
         for slot in self.synced:
             assert self.me in self.ring.current(slot)
         for slot in self.ready:

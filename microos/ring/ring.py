@@ -26,11 +26,11 @@ from microos._base.types import BootId, Incarnation, NodeId, Revision
 SLOTS = limits.RING_SLOTS
 """The number of slots. It never changes during the life of a cluster."""
 
-SET_BYTES = SLOTS // 8
+SLOT_SET_BYTES = SLOTS // 8
 """Size of a bit set with one bit for each slot."""
 
 
-class Owner(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
+class ReplicaOwner(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
     """One process that keeps copies: a node and its boot."""
 
     node: NodeId
@@ -40,7 +40,7 @@ class Owner(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
         return self.node
 
 
-class Member(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One node that takes part in a ring epoch."""
 
     node: NodeId
@@ -56,14 +56,14 @@ class Member(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The region that the zone names. Empty if it names none."""
 
     @property
-    def owner(self) -> Owner:
-        return Owner(self.node, self.boot)
+    def owner(self) -> ReplicaOwner:
+        return ReplicaOwner(self.node, self.boot)
 
 
-Row = tuple[Owner, ...]
+ReplicaSet = tuple[ReplicaOwner, ...]
 """The owners of a slot, best first, each once."""
 
-Chain = tuple[Row, ...]
+ReplicaSets = tuple[ReplicaSet, ...]
 """The current row and, while the slot is joint, the next row. Empty before the first ring epoch."""
 
 
@@ -88,7 +88,7 @@ def slot_set(slots: Iterable[int]) -> bytes:
     bits = 0
     for slot in slots:
         bits |= 1 << slot
-    return bits.to_bytes(SET_BYTES, "little")
+    return bits.to_bytes(SLOT_SET_BYTES, "little")
 
 
 def slots_in(found: bytes) -> Iterator[int]:
@@ -110,35 +110,35 @@ class Ring(msgspec.Struct, frozen=True):
     """Revision of the last ring command that changed something; 0: none has."""
     number: int = 0
     """The newest ring epoch; 0 before the first."""
-    members: tuple[Member, ...] = ()
+    members: tuple[RingMember, ...] = ()
     """The members of the newest ring epoch, sorted by node."""
-    chains: tuple[Chain, ...] = ((),) * SLOTS
-    all_owners: tuple[Row, ...] = ((),) * SLOTS
+    replica_sets: tuple[ReplicaSets, ...] = ((),) * SLOTS
+    all_owners: tuple[ReplicaSet, ...] = ((),) * SLOTS
     """The owners in both rows of each slot, each once, current owners first."""
     positions: tuple[Revision, ...] = (Revision(0),) * SLOTS
     """For each slot, the revision of the command that last changed it; 0: none has."""
-    gone: Mapping[Owner, object] = msgspec.field(default_factory=dict)
+    gone: Mapping[ReplicaOwner, object] = msgspec.field(default_factory=dict)
     """Owners in some chain that are proven dead, with the proof."""
-    holdings: Mapping[Owner, tuple[int, ...]] = msgspec.field(default_factory=dict)
+    holdings: Mapping[ReplicaOwner, tuple[int, ...]] = msgspec.field(default_factory=dict)
     """The slots of each owner, ascending."""
     paused: str = ""
     """Why no changes are proposed at present; empty if the ring is not paused."""
 
-    def current(self, slot: int) -> Row:
+    def current(self, slot: int) -> ReplicaSet:
         """Return the current owners; empty before the first ring epoch."""
-        chain = self.chains[slot]
+        chain = self.replica_sets[slot]
         return chain[0] if chain else ()
 
-    def next(self, slot: int) -> Row:
+    def next(self, slot: int) -> ReplicaSet:
         """Return the next owners; empty while the slot is settled."""
-        chain = self.chains[slot]
+        chain = self.replica_sets[slot]
         return chain[1] if len(chain) == 2 else ()
 
-    def slots_of(self, owner: Owner) -> tuple[int, ...]:
+    def slots_of(self, owner: ReplicaOwner) -> tuple[int, ...]:
         """Return the slots whose chain contains this owner, ascending."""
         return self.holdings.get(owner, ())
 
-    def under_replicated(self, whole: Mapping[Owner, int]) -> int:
+    def under_replicated(self, whole: Mapping[ReplicaOwner, int]) -> int:
         """Return how many slots may lack a whole copy on a living owner.
 
         An owner counts only if it has reported whole copies in the newest ring epoch. A node that
@@ -154,7 +154,7 @@ class Ring(msgspec.Struct, frozen=True):
         """
         if not self.number:
             return SLOTS
-        lacking = {slot for slot, chain in enumerate(self.chains) if len(chain) != 1}
+        lacking = {slot for slot, chain in enumerate(self.replica_sets) if len(chain) != 1}
         for owner, slots in self.holdings.items():
             if whole.get(owner, 0) < self.number:
                 lacking.update(slots)
@@ -162,14 +162,14 @@ class Ring(msgspec.Struct, frozen=True):
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(slots)."""
-        assert len(self.chains) == len(self.all_owners) == len(self.positions) == SLOTS
-        holdings: dict[Owner, list[int]] = {}
-        for slot, chain in enumerate(self.chains):
+        assert len(self.replica_sets) == len(self.all_owners) == len(self.positions) == SLOTS
+        holdings: dict[ReplicaOwner, list[int]] = {}
+        for slot, chain in enumerate(self.replica_sets):
             assert len(chain) <= 2
             assert bool(chain) == bool(self.number)
             assert all(row and len(row) == len({*row}) <= limits.RING_REPLICAS for row in chain)
             assert len(chain) < 2 or chain[0] != chain[1]
-            assert self.all_owners[slot] == union(chain)
+            assert self.all_owners[slot] == distinct_owners(chain)
             assert bool(chain) == (self.positions[slot] > 0)
             assert self.positions[slot] <= self.revision
             for owner in self.all_owners[slot]:
@@ -178,7 +178,7 @@ class Ring(msgspec.Struct, frozen=True):
         assert all(owner in holdings for owner in self.gone)
 
 
-def union(rows: Sequence[Row]) -> Row:
+def distinct_owners(rows: Sequence[ReplicaSet]) -> ReplicaSet:
     """Return the owners of all rows, each once, in order of appearance."""
     if len(rows) == 1:
         return rows[0]

@@ -14,27 +14,27 @@ from typing import Any, Protocol
 
 from microos._base import limits
 from microos._base.types import RandomSource
-from microos.ring.entry import is_conditional, is_evictable, is_tombstone, outgoing, version_of
+from microos.ring.entry import is_conditional, is_evictable, is_tombstone, to_wire, version_of
 from microos.ring.messages import (
-    Answer,
-    AnyAnswer,
-    Code,
-    Entries,
-    Fetch,
-    Keep,
-    List,
-    Listing,
-    Purge,
-    Request,
+    AnyRingResponse,
+    FetchKeysRequest,
+    FetchKeysResponse,
+    ListSlotRequest,
+    ListSlotResponse,
+    PurgeTombstonesRequest,
+    ReplicaCode,
+    ReplicaResponse,
+    RingRequest,
+    StoreTombstonesRequest,
 )
 from microos.ring.replica import Replica
-from microos.ring.ring import Owner
+from microos.ring.ring import ReplicaOwner
 
 
-class Requester(Protocol):
+class RingResponseHandler(Protocol):
     """Receives the answers to its requests."""
 
-    def answered(self, owner: Owner, answer: AnyAnswer | None, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
         """Process an answer; None: there will be none."""
 
 
@@ -44,35 +44,37 @@ class AntiEntropyContext(Protocol):
     replica: Replica
     random: RandomSource
 
-    def ask_for(self, requester: Requester, owner: Owner, request: Request) -> None:
+    def send_background_request(
+        self, requester: RingResponseHandler, owner: ReplicaOwner, request: RingRequest
+    ) -> None:
         """Send a request; its answer goes to `requester.answered`, once."""
 
-    def is_up(self, owner: Owner) -> bool: ...
+    def is_up(self, owner: ReplicaOwner) -> bool: ...
     def stamp(self) -> int: ...
 
-    def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: HandOver) -> None:
+    def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: SlotHandover) -> None:
         """Write an entry to the owners under its version, then call `transfer.entry_written`."""
 
     def resolve(self, slot: int, name: bytes) -> None:
         """Let a conditional operation decide which entry of the key is valid."""
 
 
-class TransferContext(Protocol):
+class SlotTransferContext(Protocol):
     """The part of `anti_entropy.AntiEntropy` that transfers use."""
 
     context: AntiEntropyContext
     replica: Replica
 
-    def may_fetch(self, transfer: Pull, now: float) -> bool: ...
+    def may_fetch(self, transfer: SlotPull, now: float) -> bool: ...
     def fetched(self, entries: int, size: int) -> None: ...
     def is_filling(self, slot: int) -> bool: ...
     def filled(self, slot: int, stored: int, is_full: bool, now: float) -> None: ...
     def confirm(self, slot: int, names: Iterable[bytes] | None) -> None: ...
     def count_source(
-        self, slot: int, owner: Owner, revision: int, synced: bool, now: float
+        self, slot: int, owner: ReplicaOwner, revision: int, synced: bool, now: float
     ) -> None: ...
     def drop_slot(self, slot: int) -> None: ...
-    def raise_floor(self, slot: int, floor: bytes) -> None: ...
+    def raise_gc_watermark(self, slot: int, floor: bytes) -> None: ...
     def require_confirmation(self, slot: int, name: bytes) -> bool: ...
     def transfer_ended(self, transfer: SlotTransfer, now: float) -> None: ...
     def purge_ended(self, slot: int) -> None: ...
@@ -81,14 +83,14 @@ class TransferContext(Protocol):
 class SlotTransfer:
     """Pages through the names of a slot at another owner."""
 
-    def __init__(self, anti_entropy: TransferContext, slot: int, owner: Owner) -> None:
+    def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
         self.anti_entropy = anti_entropy
         self.slot = slot
         self.owner = owner
         self._after = b""
         """The last name of the page before."""
 
-    def _may_continue(self, listing: Listing) -> bool:
+    def _may_continue(self, listing: ListSlotResponse) -> bool:
         """Return whether another page follows.
 
         A page without new names is the last, because the next one would be the same.
@@ -99,55 +101,55 @@ class SlotTransfer:
         """Request the next page, at the beginning the first."""
         replica = self.anti_entropy.replica
         digest = replica.store.digest(self.slot)
-        self._ask(List, self.slot, digest, self._after)
+        self._ask(ListSlotRequest, self.slot, digest, self._after)
 
-    def _ask(self, kind: type[List | Fetch], *fields: object) -> None:
+    def _ask(self, kind: type[ListSlotRequest | FetchKeysRequest], *fields: object) -> None:
         context, ring = self.anti_entropy.context, self.anti_entropy.replica.ring
         request = kind(self.owner.boot, ring.revision, context.stamp(), *fields)  # type: ignore[arg-type]
-        context.ask_for(self, self.owner, request)
+        context.send_background_request(self, self.owner, request)
 
-    def answered(self, owner: Owner, answer: AnyAnswer | None, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
         raise NotImplementedError
 
 
-class Pull(SlotTransfer):
+class SlotPull(SlotTransfer):
     """Pulls the entries that are newer at the other owner."""
 
-    def __init__(self, anti_entropy: TransferContext, slot: int, owner: Owner) -> None:
+    def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
         super().__init__(anti_entropy, slot, owner)
         self._wanted: list[bytes] = []
         self._is_fetching = False
         self._lacks_room = False
         """Whether an entry didn't fit, in which case the source must not count as merged."""
-        self._listing: Listing | None = None
-        self._first: Listing | None = None
+        self._listing: ListSlotResponse | None = None
+        self._first: ListSlotResponse | None = None
         """The first page. It contains the ring revision of the source at the start."""
-        self._floor = b""
+        self._gc_watermark = b""
         """The slot's floor after the first page. If it has risen since, the source's entries may be
         older than a tombstone that has been purged here."""
 
-    def answered(self, owner: Owner, answer: AnyAnswer | None, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
         if self._is_fetching:
             self._is_fetching = False
-            entries = answer.entries if isinstance(answer, Entries) else ()
+            entries = answer.entries if isinstance(answer, FetchKeysResponse) else ()
             size = sum(len(name) + len(entry) for name, entry in entries)
             self.anti_entropy.fetched(len(entries), size)
-            if not isinstance(answer, Entries):
+            if not isinstance(answer, FetchKeysResponse):
                 answer = None
         match answer:
-            case Listing(code=0 | Code.UNSYNCED, equal=True):
+            case ListSlotResponse(code=0 | ReplicaCode.UNSYNCED, equal=True):
                 self._set_first(answer)
-                if answer.code == Code.OK:
+                if answer.code == ReplicaCode.OK:
                     self.anti_entropy.confirm(self.slot, None)
                 self._end(answer, now)
-            case Listing(code=0 | Code.UNSYNCED):
+            case ListSlotResponse(code=0 | ReplicaCode.UNSYNCED):
                 self._set_first(answer)
                 self._listing = answer
-                if answer.code == Code.OK:
+                if answer.code == ReplicaCode.OK:
                     self.anti_entropy.confirm(self.slot, (name for name, _ in answer.names))
                 self._wanted = self._newer(answer, now)
                 self._continue(now)
-            case Entries() if self._listing is not None:
+            case FetchKeysResponse() if self._listing is not None:
                 self._store_entries(answer, self._listing, now)
                 if self._lacks_room and self.anti_entropy.is_filling(self.slot):
                     self.anti_entropy.transfer_ended(self, now)
@@ -156,13 +158,13 @@ class Pull(SlotTransfer):
             case _:
                 self.anti_entropy.transfer_ended(self, now)
 
-    def _set_first(self, listing: Listing) -> None:
+    def _set_first(self, listing: ListSlotResponse) -> None:
         if self._first is None:
             self._first = listing
-            self.anti_entropy.raise_floor(self.slot, listing.floor)
-            self._floor = self.anti_entropy.replica.store.floor(self.slot)
+            self.anti_entropy.raise_gc_watermark(self.slot, listing.floor)
+            self._gc_watermark = self.anti_entropy.replica.store.floor(self.slot)
 
-    def _newer(self, listing: Listing, now: float) -> list[bytes]:
+    def _newer(self, listing: ListSlotResponse, now: float) -> list[bytes]:
         store, now_ms = self.anti_entropy.replica.store, int(now * 1000.0)
         return [
             name
@@ -170,12 +172,16 @@ class Pull(SlotTransfer):
             if version > version_of(store.get(self.slot, name, now_ms))
         ]
 
-    def _store_entries(self, answer: Entries, listing: Listing, now: float) -> None:
+    def _store_entries(
+        self, answer: FetchKeysResponse, listing: ListSlotResponse, now: float
+    ) -> None:
         replica = self.anti_entropy.replica
         # In a settled slot, an entry without a quorum must not reach one by anti-entropy. In a
         # joint slot, the current row decides.
-        honors_promise = len(replica.ring.chains[self.slot]) == 1 and self.slot in replica.synced
-        is_whole = listing.code == Code.OK and self._is_floor_unchanged()
+        honors_promise = (
+            len(replica.ring.replica_sets[self.slot]) == 1 and self.slot in replica.synced
+        )
+        is_whole = listing.code == ReplicaCode.OK and self._is_watermark_unchanged()
         is_fill, stored = self.anti_entropy.is_filling(self.slot), 0
         for name, entry in answer.entries:
             if not is_whole and self._may_be_deleted(name, entry, now):
@@ -191,9 +197,9 @@ class Pull(SlotTransfer):
             )
             if refused is None:
                 stored += 1
-            elif refused[0] == Code.REFUSED:
+            elif refused[0] == ReplicaCode.REFUSED:
                 self.anti_entropy.context.resolve(self.slot, name)
-            elif refused[0] == Code.FULL and not is_evictable(entry):
+            elif refused[0] == ReplicaCode.FULL and not is_evictable(entry):
                 self._lacks_room = True
         if is_fill:
             self.anti_entropy.filled(self.slot, stored, self._lacks_room, now)
@@ -212,8 +218,8 @@ class Pull(SlotTransfer):
             and not self.anti_entropy.require_confirmation(slot, name)
         )
 
-    def _is_floor_unchanged(self) -> bool:
-        return self.anti_entropy.replica.store.floor(self.slot) == self._floor
+    def _is_watermark_unchanged(self) -> bool:
+        return self.anti_entropy.replica.store.floor(self.slot) == self._gc_watermark
 
     def _continue(self, now: float) -> None:
         """Fetch the entries wanted from this page, then list the next page, or end."""
@@ -231,17 +237,17 @@ class Pull(SlotTransfer):
         """Request the next entries, as soon as the transfer rate allows."""
         if self.anti_entropy.may_fetch(self, now):
             self._is_fetching = True
-            self._ask(Fetch, self.slot, tuple(self._wanted[: limits.KV_PAGE_NAMES]))
+            self._ask(FetchKeysRequest, self.slot, tuple(self._wanted[: limits.KV_PAGE_NAMES]))
 
-    def _end(self, listing: Listing, now: float) -> None:
+    def _end(self, listing: ListSlotResponse, now: float) -> None:
         first = self._first or listing
-        if self._is_floor_unchanged() and not self._lacks_room:
-            synced = first.code == Code.OK
+        if self._is_watermark_unchanged() and not self._lacks_room:
+            synced = first.code == ReplicaCode.OK
             self.anti_entropy.count_source(self.slot, self.owner, first.revision, synced, now)
         self.anti_entropy.transfer_ended(self, now)
 
 
-class HandOver(SlotTransfer):
+class SlotHandover(SlotTransfer):
     """Writes to the owners the entries that one of them lacks, then drops the slot.
 
     Two kinds of entries are left out:
@@ -251,25 +257,25 @@ class HandOver(SlotTransfer):
       been deleted since, and the tombstone purged.
     """
 
-    def __init__(self, anti_entropy: TransferContext, slot: int, owner: Owner) -> None:
+    def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:
         super().__init__(anti_entropy, slot, owner)
         self._owner_versions: dict[bytes, bytes] = {}
-        self._floor = b""
+        self._gc_watermark = b""
         self._pending = 0
         self._failed = False
 
-    def answered(self, owner: Owner, answer: AnyAnswer | None, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
         match answer:
-            case Listing(code=0, equal=True):
+            case ListSlotResponse(code=0, equal=True):
                 self.anti_entropy.drop_slot(self.slot)
                 self.anti_entropy.transfer_ended(self, now)
-            case Listing(code=0):
+            case ListSlotResponse(code=0):
                 store, now_ms = self.anti_entropy.replica.store, int(now * 1000.0)
                 for name, version in answer.names:
                     # No others matter, and a faulty owner may list names without end.
                     if store.get(self.slot, name, now_ms) is not None:
                         self._owner_versions[name] = version
-                self._floor = answer.floor
+                self._gc_watermark = answer.floor
                 if self._may_continue(answer):
                     self._after = answer.names[-1][0]
                     self.list_names()
@@ -281,9 +287,9 @@ class HandOver(SlotTransfer):
     def _write_missing(self, now: float) -> None:
         replica, now_ms = self.anti_entropy.replica, int(now * 1000.0)
         missing = [
-            (name, outgoing(entry, now_ms))
+            (name, to_wire(entry, now_ms))
             for name, entry in replica.store.entries(self.slot)
-            if version_of(entry) > self._owner_versions.get(name, self._floor)
+            if version_of(entry) > self._owner_versions.get(name, self._gc_watermark)
             and not is_conditional(entry)
         ]
         self._owner_versions.clear()
@@ -311,9 +317,9 @@ class TombstonePurge:
 
     def __init__(
         self,
-        anti_entropy: TransferContext,
+        anti_entropy: SlotTransferContext,
         slot: int,
-        owners: tuple[Owner, ...],
+        owners: tuple[ReplicaOwner, ...],
         old: Sequence[tuple[bytes, bytes]],
     ) -> None:
         self._anti_entropy = anti_entropy
@@ -332,22 +338,27 @@ class TombstonePurge:
             return
         entries = tuple((name, entry) for name, _ in self._old if (entry := self._entry(name)))
         for owner in self._others:
-            self._ask(Keep, owner, entries)
+            self._ask(StoreTombstonesRequest, owner, entries)
 
     def _entry(self, name: bytes) -> bytes | None:
         entry = self._anti_entropy.replica.store.get(self._slot, name, 0)
         return entry if entry is not None and is_tombstone(entry) else None
 
-    def _ask(self, kind: type[Keep | Purge], owner: Owner, what: tuple[Any, ...]) -> None:
+    def _ask(
+        self,
+        kind: type[StoreTombstonesRequest | PurgeTombstonesRequest],
+        owner: ReplicaOwner,
+        what: tuple[Any, ...],
+    ) -> None:
         context = self._anti_entropy.context
         request = kind(owner.boot, self._revision, context.stamp(), self._slot, what)
-        context.ask_for(self, owner, request)
+        context.send_background_request(self, owner, request)
 
-    def answered(self, owner: Owner, answer: AnyAnswer | None, now: float) -> None:
+    def answered(self, owner: ReplicaOwner, answer: AnyRingResponse | None, now: float) -> None:
         """Count an owner that has all tombstones."""
         if self._is_purging:
             return
-        self._failed |= not isinstance(answer, Answer) or answer.code != 0
+        self._failed |= not isinstance(answer, ReplicaResponse) or answer.code != 0
         self._pending -= 1
         if self._pending == 0:
             if self._failed:
@@ -358,8 +369,8 @@ class TombstonePurge:
     def _purge(self) -> None:
         replica = self._anti_entropy.replica
         self._is_purging = True
-        if replica.code_to_purge(self._slot, self._revision) == Code.OK:
+        if replica.code_to_purge(self._slot, self._revision) == ReplicaCode.OK:
             for owner in self._others:
-                self._ask(Purge, owner, self._old)
+                self._ask(PurgeTombstonesRequest, owner, self._old)
             replica.store.purge(self._slot, self._old)
         self._anti_entropy.purge_ended(self._slot)

@@ -29,16 +29,16 @@ from sortedcontainers import SortedList  # type: ignore[import-untyped]
 from microos._base.deadlines import DeadlineQueue
 from microos._base.hashing import xxh3
 from microos.ring.entry import (
-    FLAGS,
+    FLAGS_OFFSET,
     NO_EXPIRY,
     NO_VERSION,
-    VERSION,
-    end_of,
-    ended,
+    VERSION_SIZE,
     expire_if_due,
+    expiry_of,
     is_evictable,
     is_newer,
     is_tombstone,
+    to_tombstone,
 )
 
 TOMBSTONE_SHARE = 20
@@ -74,7 +74,7 @@ def cost_of(name: bytes, entry: bytes) -> int:
     return size + EVICTABLE_OVERHEAD if is_evictable(entry) else size
 
 
-class Store:
+class EntryStore:
     """The entries of one node.
 
     Args:
@@ -89,7 +89,7 @@ class Store:
         """Memory charged for tombstones alone [bytes]."""
         self.tombstones: dict[int, int] = {}
         """The number of tombstones of each slot that has any."""
-        self._floors: dict[int, bytes] = {}
+        self._gc_watermarks: dict[int, bytes] = {}
         self._slots: dict[int, dict[bytes, bytes]] = {}
         self._digests: dict[int, int] = {}
         self._ends: DeadlineQueue[tuple[int, bytes]] = DeadlineQueue()
@@ -124,7 +124,7 @@ class Store:
         none."""
         entries = self._slots.get(slot)
         entry = None if entries is None else entries.get(name)
-        if entry is None or entry[VERSION:FLAGS] == NO_EXPIRY:
+        if entry is None or entry[VERSION_SIZE:FLAGS_OFFSET] == NO_EXPIRY:
             return entry
         return expire_if_due(entry, now)
 
@@ -155,7 +155,7 @@ class Store:
 
     def floor(self, slot: int) -> bytes:
         """Return the highest version of any tombstone purged from the slot."""
-        return self._floors.get(slot, NO_VERSION)
+        return self._gc_watermarks.get(slot, NO_VERSION)
 
     def slots(self) -> tuple[int, ...]:
         """Return the slots that have entries."""
@@ -198,7 +198,7 @@ class Store:
             most = self.size_max - self.size_max // TOMBSTONE_RESERVE - cost_of(name, entry)
             while self._evictable and self.size - self.tombstone_size > most:
                 oldest, its_slot = next(iter(self._evictable.items()))
-                self.apply(its_slot, oldest, ended(self._slots[its_slot][oldest]))
+                self.apply(its_slot, oldest, to_tombstone(self._slots[its_slot][oldest]))
                 self.evicted += 1
         return self.has_room(slot, name, entry)
 
@@ -213,7 +213,7 @@ class Store:
         if kept is not None:
             self._uncharge(slot, name, kept)
         entries[name] = entry
-        self._digests[slot] = self._digests.get(slot, 0) ^ _leaf(name, entry)
+        self._digests[slot] = self._digests.get(slot, 0) ^ _entry_hash(name, entry)
         cost = cost_of(name, entry)
         self.size += cost
         had_value = kept is not None and not is_tombstone(kept)
@@ -226,7 +226,7 @@ class Store:
             self._names.add(name)
         if is_evictable(entry):
             self._evictable[name] = slot
-        end = end_of(entry)
+        end = expiry_of(entry)
         if end:
             self._ends.add((slot, name), end / 1000.0)
         if name in self.watched:
@@ -239,15 +239,15 @@ class Store:
         for slot, name in self._ends.due(now):
             # The timer has fired, so the entry has expired, even if `now` rounds to less.
             entry = self._slots[slot][name]
-            count += self.apply(slot, name, expire_if_due(entry, end_of(entry)))
+            count += self.apply(slot, name, expire_if_due(entry, expiry_of(entry)))
         return count
 
-    def raise_floor(self, slot: int, version: bytes) -> bool:
+    def raise_gc_watermark(self, slot: int, version: bytes) -> bool:
         """Raise the slot's floor to `version`; return whether it was lower."""
-        before = self._floors.get(slot)
+        before = self._gc_watermarks.get(slot)
         if version <= (before or NO_VERSION):
             return False
-        self._floors[slot] = version
+        self._gc_watermarks[slot] = version
         replaced = 0 if before is None else xxh3(before)
         self._digests[slot] = self._digests.get(slot, 0) ^ xxh3(version) ^ replaced
         return True
@@ -259,9 +259,9 @@ class Store:
         """
         entries = self._slots.get(slot, {})
         for name, version in tombstones:
-            self.raise_floor(slot, version)
+            self.raise_gc_watermark(slot, version)
             entry = entries.get(name)
-            if entry is not None and is_tombstone(entry) and entry[:VERSION] == version:
+            if entry is not None and is_tombstone(entry) and entry[:VERSION_SIZE] == version:
                 self._remove(slot, name, entry)
 
     def forget(self, slot: int, name: bytes) -> None:
@@ -285,9 +285,9 @@ class Store:
             50 ns for each entry of the slot.
         """
         return [
-            (name, entry[:VERSION])
+            (name, entry[:VERSION_SIZE])
             for name, entry in self._slots.get(slot, {}).items()
-            if is_tombstone(entry) and entry[:VERSION] < before
+            if is_tombstone(entry) and entry[:VERSION_SIZE] < before
         ]
 
     def _remove(self, slot: int, name: bytes, entry: bytes) -> None:
@@ -303,7 +303,7 @@ class Store:
 
     def _uncharge(self, slot: int, name: bytes, entry: bytes) -> None:
         """Subtract an entry from digest, sizes and timers."""
-        self._digests[slot] ^= _leaf(name, entry)
+        self._digests[slot] ^= _entry_hash(name, entry)
         cost = cost_of(name, entry)
         self.size -= cost
         if is_tombstone(entry):
@@ -313,7 +313,7 @@ class Store:
                 del self.tombstones[slot]
         if is_evictable(entry):
             self._evictable.pop(name, None)
-        end = end_of(entry)
+        end = expiry_of(entry)
         if end:
             self._ends.remove((slot, name), end / 1000.0)
 
@@ -323,7 +323,7 @@ class Store:
         names: list[bytes] = []
         evictable: dict[bytes, int] = {}
         tombstones: dict[int, int] = {}
-        digests = {slot: xxh3(floor) for slot, floor in self._floors.items()}
+        digests = {slot: xxh3(floor) for slot, floor in self._gc_watermarks.items()}
         for slot, entries in self._slots.items():
             for name, entry in entries.items():
                 size += cost_of(name, entry)
@@ -334,8 +334,8 @@ class Store:
                     names.append(name)
                 if is_evictable(entry):
                     evictable[name] = slot
-                ends += bool(end_of(entry))
-                digests[slot] = digests.get(slot, 0) ^ _leaf(name, entry)
+                ends += bool(expiry_of(entry))
+                digests[slot] = digests.get(slot, 0) ^ _entry_hash(name, entry)
         assert size == self.size
         assert tombstone_size == self.tombstone_size
         assert tombstones == self.tombstones
@@ -346,5 +346,5 @@ class Store:
         assert ends == len(self._ends)
 
 
-def _leaf(name: bytes, entry: bytes) -> int:
-    return xxh3(name, xxh3(entry[:VERSION]))
+def _entry_hash(name: bytes, entry: bytes) -> int:
+    return xxh3(name, xxh3(entry[:VERSION_SIZE]))

@@ -34,21 +34,21 @@ from msgspec.structs import force_setattr, replace
 
 from microos._base.hlc import COUNTER_BITS
 from microos._base.types import NodeId
-from microos.ring.entry import end_of, outgoing
+from microos.ring.entry import expiry_of, to_wire
 from microos.ring.messages import (
-    Accept,
-    Answer,
-    AnswerHead,
-    Did,
-    Entries,
-    Found,
-    Request,
-    Write,
-    WriteMany,
+    CoordinateResponse,
+    FetchKeysResponse,
+    KeyWriteRequest,
+    MultiReadResponse,
+    MultiWriteRequest,
+    PaxosAccept,
+    ReplicaResponse,
+    RingRequest,
+    RingResponse,
 )
 from microos.ring.version_clock import VersionClock
 
-M = TypeVar("M", bound=Request | AnswerHead)
+M = TypeVar("M", bound=RingRequest | RingResponse)
 
 LATE_MS = 1000
 """The delay beyond which a message is very late. It must exceed a normal round trip, because
@@ -91,37 +91,39 @@ class TransitClock:
         is_unknown = lag - delay > LATE_MS or stamp < first_contact - FIRST_CONTACT_MS
         if is_unknown and _ttls(message):
             return None
-        is_late_request = delay > LATE_MS and isinstance(message, Request)
+        is_late_request = delay > LATE_MS and isinstance(message, RingRequest)
         if is_late_request and any(ttl <= delay for ttl in _ttls(message)):
             return None
         if delay < 2:  # One millisecond may be nothing but rounding.
             return message
-        aged: M = _map_entries(message, lambda entry: outgoing(entry, delay))
+        aged: M = _map_entries(message, lambda entry: to_wire(entry, delay))
         return aged
 
     def _uptime_ms(self, now: float) -> int:
         return 1 + max(0, int((now - self._start) * 1000.0))
 
 
-def _ttls(message: Request | AnswerHead) -> list[int]:
+def _ttls(message: RingRequest | RingResponse) -> list[int]:
     """Return the TTLs, in ms, of the entries in a message that expire."""
     entries: list[bytes] = []
     _map_entries(message, entries.append)
-    return [ttl for ttl in map(end_of, entries) if ttl]
+    return [ttl for ttl in map(expiry_of, entries) if ttl]
 
 
 def _map_entries(message: Any, change: Callable[[bytes], bytes | None]) -> Any:
     # `Do` is left alone, because its TTL only starts when the coordinator writes the value.
     match message:
-        case Write() | Accept() | Answer() | Did() if message.entry is not None:
+        case KeyWriteRequest() | PaxosAccept() | ReplicaResponse() | CoordinateResponse() if (
+            message.entry is not None
+        ):
             return replace(message, entry=change(message.entry))
-        case WriteMany():
+        case MultiWriteRequest():
             written = [(slot, name, change(entry)) for slot, name, entry in message.entries]
             return replace(message, entries=tuple(written))
-        case Entries():
+        case FetchKeysResponse():
             pulled = [(name, change(entry)) for name, entry in message.entries]
             return replace(message, entries=tuple(pulled))
-        case Found():
+        case MultiReadResponse():
             found = [entry and change(entry) for entry in message.entries]
             return replace(message, entries=tuple(found))
     return message

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from microos._base import limits
 from microos._base.deadlines import DeadlineQueue
 from microos._base.types import NodeId
-from microos.ring.messages import Code, Watch
+from microos.ring.messages import ReplicaCode, WatchKeysRequest
 
 POLL_SECONDS = 5.0
 """Seconds after which a poll returns although nothing has changed."""
@@ -24,7 +24,7 @@ EXPIRY_SECONDS = 30.0
 """Seconds that a stream is kept without a poll."""
 
 
-class ChangeStream:
+class KeyChangeStream:
     """The keys that one node watches at this owner."""
 
     def __init__(self, node_id: NodeId, number: int) -> None:
@@ -40,39 +40,39 @@ class ChangeStream:
         """When that poll returns or, without one, when the stream expires."""
 
 
-class Watchers:
+class ChangeStreamTable:
     """All change streams of one owner."""
 
     def __init__(self) -> None:
-        self._streams: dict[NodeId, ChangeStream] = {}
-        self._by_name: dict[bytes, dict[ChangeStream, None]] = {}
+        self._streams: dict[NodeId, KeyChangeStream] = {}
+        self._by_name: dict[bytes, dict[KeyChangeStream, None]] = {}
         self._count = 0
-        self._timers: DeadlineQueue[ChangeStream] = DeadlineQueue()
-        self.ready: dict[ChangeStream, None] = {}
+        self._timers: DeadlineQueue[KeyChangeStream] = DeadlineQueue()
+        self.ready: dict[KeyChangeStream, None] = {}
         """Streams whose waiting poll should return now. Read-only."""
 
     def __contains__(self, name: object) -> bool:
         return name in self._by_name
 
-    def update(self, node_id: NodeId, request: Watch, now: float) -> int:
-        """Add and remove keys; return a `Code`: REFUSED for an unknown stream, FULL or OK."""
+    def update(self, node_id: NodeId, request: WatchKeysRequest, now: float) -> int:
+        """Add and remove keys; return a `ReplicaCode`: REFUSED for an unknown stream, FULL or OK."""
         if request.is_new:
             if node_id in self._streams:
                 self._close(self._streams[node_id])
-            self._streams[node_id] = created = ChangeStream(node_id, request.stream)
+            self._streams[node_id] = created = KeyChangeStream(node_id, request.stream)
             self._set_timer(created, now + EXPIRY_SECONDS)
         stream = self._streams.get(node_id)
         if stream is None or stream.number != request.stream:
-            return Code.REFUSED
+            return ReplicaCode.REFUSED
         self._remove(stream, request.remove)
         if self._count + len(request.add) > limits.KV_WATCHERS_MAX:
-            return Code.FULL
+            return ReplicaCode.FULL
         for slot, name in request.add:
             self._count += name not in stream.slots
             stream.slots[name] = slot
             self._by_name.setdefault(name, {})[stream] = None
             self._mark(stream, name)
-        return Code.OK
+        return ReplicaCode.OK
 
     def poll(self, node_id: NodeId, number: int, handle: int, now: float) -> bool:
         """Let a poll wait; return False if the stream is unknown or already has one."""
@@ -116,12 +116,12 @@ class Watchers:
         """When `wake` is next due."""
         return self._timers.deadline
 
-    def _mark(self, stream: ChangeStream, name: bytes) -> None:
+    def _mark(self, stream: KeyChangeStream, name: bytes) -> None:
         stream.changed[name] = None
         if stream.poll is not None:
             self.ready[stream] = None
 
-    def _remove(self, stream: ChangeStream, names: Iterable[bytes]) -> None:
+    def _remove(self, stream: KeyChangeStream, names: Iterable[bytes]) -> None:
         for name in names:
             if stream.slots.pop(name, None) is not None:
                 self._count -= 1
@@ -130,14 +130,14 @@ class Watchers:
                 if not self._by_name[name]:
                     del self._by_name[name]
 
-    def _close(self, stream: ChangeStream) -> None:
+    def _close(self, stream: KeyChangeStream) -> None:
         del self._streams[stream.node_id]
         self._timers.remove(stream, stream.timer)
         self._remove(stream, list(stream.slots))
         if stream.poll is not None:
             self.ready[stream] = None
 
-    def _set_timer(self, stream: ChangeStream, at: float) -> None:
+    def _set_timer(self, stream: KeyChangeStream, at: float) -> None:
         self._timers.remove(stream, stream.timer)
         stream.timer = at
         self._timers.add(stream, at)

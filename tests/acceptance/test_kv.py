@@ -12,7 +12,7 @@ from microos._base import limits
 from microos.errors import ConflictError, LimitError, NoQuorumError, UncertainError
 from microos.kv._bucket import Bucket
 from microos.ring.core import StoreCore
-from microos.ring.entry import is_tombstone, number_of, version_of
+from microos.ring.entry import is_tombstone, version_of, version_to_int
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
 from microos.settings import KvSettings, RingSettings, Settings
@@ -40,7 +40,7 @@ async def ready(cluster: Cluster) -> None:
         return all(
             {member.node for member in core.ring.members} == participants
             and core.ring.revision == found[0].ring.revision
-            and not any(len(chain) == 2 for chain in core.ring.chains)
+            and not any(len(chain) == 2 for chain in core.ring.replica_sets)
             and not core.anti_entropy.filling
             for core in found
         )
@@ -511,11 +511,11 @@ def test_delete_during_a_slot_transfer_is_not_undone() -> None:
             slot = slot_of(seed_of("things"), key.encode())
             if not joint:
                 await cluster.wait_until(
-                    lambda: any(len(chain) == 2 for chain in watched.ring.chains),
+                    lambda: any(len(chain) == 2 for chain in watched.ring.replica_sets),
                     30.0,
                     "the ring is joint",
                 )
-            if len(watched.ring.chains[slot]) == 2:
+            if len(watched.ring.replica_sets[slot]) == 2:
                 joint[key] = None
                 await bucket(cluster, 3).delete(key)
         assert joint
@@ -562,7 +562,7 @@ def test_copies_converge_to_the_highest_version_after_a_partition(duration: floa
         await cluster.sleep(30 * cluster.bounds.T)
 
         for key, found in written.items():
-            kept = {number_of(version_of(entry)) for entry in copies(cluster, key)}
+            kept = {version_to_int(version_of(entry)) for entry in copies(cluster, key)}
             [highest] = kept
             # A write without acknowledgement may also have taken effect.
             assert highest == max(found) or (highest > max(found) and highest in uncertain[key])

@@ -51,13 +51,13 @@ from microos.errors import (
 )
 from microos.event._transient import Message
 from microos.gossip.members import GossipMember, MemberState
-from microos.kv._bucket import Item, Level
+from microos.kv._bucket import ConsistencyLevel, Item
 from microos.kv._kv import KvStatistics
 from microos.log._logs import FoundLines
 from microos.monitor._checks import CheckResult
 from microos.monitor._monitor import FoundChecks, Readiness, ServiceHealth
-from microos.ring.epochs import Proof, RingState
-from microos.ring.ring import SLOTS, Member, Owner, Ring
+from microos.ring.epochs import DecommissionReason, RingState
+from microos.ring.ring import SLOTS, ReplicaOwner, Ring, RingMember
 from microos.router._selection import InstanceSelector
 from microos.router._statistics import EndpointStatistics, RouterStatistics
 from microos.sync._lock import LEADERS
@@ -160,7 +160,9 @@ class FakeBucket:
         self.asked: list[tuple[str, object]] = []
         """Level and timeout of each operation."""
 
-    async def read(self, key: str, *, consistency: Level, timeout: float) -> Item[Any] | None:
+    async def read(
+        self, key: str, *, consistency: ConsistencyLevel, timeout: float
+    ) -> Item[Any] | None:
         self.asked.append((consistency, timeout))
         return self.items.get(key)
 
@@ -171,7 +173,7 @@ class FakeBucket:
         *,
         ttl: float | None,
         if_version: int | None,
-        consistency: Level | None,
+        consistency: ConsistencyLevel | None,
         timeout: float,
     ) -> Version:
         encode(value)
@@ -182,7 +184,12 @@ class FakeBucket:
         return version
 
     async def delete(
-        self, key: str, *, if_version: int | None, consistency: Level | None, timeout: float
+        self,
+        key: str,
+        *,
+        if_version: int | None,
+        consistency: ConsistencyLevel | None,
+        timeout: float,
     ) -> Version:
         self.asked.append((consistency or "quorum", timeout))
         found = self.items[key].version if key in self.items else 0
@@ -206,8 +213,8 @@ class FakeKv:
         return self.buckets.setdefault(name, FakeBucket())
 
     def _ring(self) -> Ring:
-        a, b, dead = (Owner(NodeId(letter * 32), BootId(1)) for letter in "abd")
-        members = (Member(a.node, a.boot, weight=2, zone="z"), Member(b.node, b.boot))
+        a, b, dead = (ReplicaOwner(NodeId(letter * 32), BootId(1)) for letter in "abd")
+        members = (RingMember(a.node, a.boot, weight=2, zone="z"), RingMember(b.node, b.boot))
         state = RingState(
             Revision(7),
             3,
@@ -215,11 +222,11 @@ class FakeKv:
             current=((a, b),) * (SLOTS - 1) + ((b, dead),),
             next=((),) * (SLOTS - 1) + ((b, a),),
             positions=(Revision(7),) * SLOTS,
-            gone={dead: Proof.LEFT},
+            gone={dead: DecommissionReason.LEFT},
         )
         return state.ring()
 
-    async def declare_gone(self, node: str, *, timeout: float) -> int:
+    async def force_remove(self, node: str, *, timeout: float) -> int:
         self.gone.append(node)
         return 1
 

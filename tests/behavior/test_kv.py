@@ -157,7 +157,7 @@ async def test_invalid_options_are_rejected(app: App) -> None:
     with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '9'"):
         await things.get("k", timeout=wrong)
     with pytest.raises(TypeError, match="timeout must be a number of seconds, found str '9'"):
-        await kv.declare_gone("n3", timeout=wrong)
+        await kv.force_remove("n3", timeout=wrong)
     with pytest.raises(TypeError, match="a version must be an int, found str '9'"):
         await things.put("k", 1, if_version=wrong)
     with pytest.raises(TypeError, match="expected a list of keys, found '9'; use get for one key"):

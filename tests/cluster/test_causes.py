@@ -23,7 +23,7 @@ from microos._net.notes import DuplicateNodeId
 from microos._node.open import open_in_runtime
 from microos._telemetry.log_record import record_of
 from microos.errors import NoQuorumError, StorageError
-from microos.ring.notes import CopiesLost
+from microos.ring.notes import ReplicasLost
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb
@@ -165,7 +165,7 @@ def test_lost_copies_are_an_error_unless_the_node_has_always_been_alone(nodes: i
         for node in cluster.nodes:
             await node.kv._wait_ready()
 
-        assert any(isinstance(n.what, CopiesLost) for n in cluster.notes) == (nodes > 1)
+        assert any(isinstance(n.what, ReplicasLost) for n in cluster.notes) == (nodes > 1)
 
     run_cluster(scenario, nodes, seeds=1)
 

@@ -48,8 +48,8 @@ from microos.raft.entry import Configuration, LogCommand, SnapshotMark
 from microos.raft.messages import InstallSnapshot, Message, ProposeRequest, pack_for_epoch
 from microos.raft.sessions import ExpireSessions
 from microos.ring.core import RingChanged
-from microos.ring.messages import AnyRequest, Many
-from microos.ring.planner import Report
+from microos.ring.messages import AnyRingRequest, RingRequestBatch
+from microos.ring.planner import InSyncReport
 from microos.rpc.messages import CallFrame
 from microos.trace._traces import KEEP, TraceQuery
 from tests.sim.nonsense import Nonsense
@@ -62,9 +62,9 @@ CHANNELS: dict[Channel, Any] = {
     Channel.SNAPSHOT: SnapshotOffer | SnapshotPiece | SnapshotAck,
 }
 BODIES: list[Any] = [
-    AnyRequest,
-    Many,
-    Report,
+    AnyRingRequest,
+    RingRequestBatch,
+    InSyncReport,
     LogCommand,
     PullRequest,
     EventRequest,

@@ -28,7 +28,7 @@ from microos.gossip import members
 from microos.gossip.notes import MemberDied
 from microos.raft.entry import LogCommand
 from microos.raft.notes import SnapshotRestored
-from microos.ring.notes import EpochProposed
+from microos.ring.notes import RingEpochProposed
 from microos.settings import RaftSettings, Settings
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.process import SimulatedProcess
@@ -541,7 +541,7 @@ def test_all_nodes_restarted_at_once_keep_config_and_tokens_rise() -> None:
 def test_a_restarted_node_replays_the_log_before_it_opens_and_reports_no_old_events() -> None:
     def proposed(cluster: Cluster) -> list[object]:
         notes = [note for note in cluster.notes if note.node == 0]
-        return [note.what for note in notes if isinstance(note.what, EpochProposed)]
+        return [note.what for note in notes if isinstance(note.what, RingEpochProposed)]
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -38,7 +38,7 @@ from microos.kv._bucket import Bucket
 from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
 from microos.kv._kv import Kv
-from microos.kv._losses import LossMachine
+from microos.kv._losses import DataLossMachine
 from microos.ring.core import RingChanged, StoreCore
 from microos.ring.version_clock import STAMP_MAX
 from microos.settings import KvSettings
@@ -108,7 +108,7 @@ class Local:
         runtime = SimpleNamespace(clock=SimpleNamespace(now=lambda: self.now))
         kernel = SimpleNamespace(access=Authorizer("", lambda refused: None), runtime=runtime)
         durable = cast(Any, SimpleNamespace(declared=DurableNames()))
-        return Kv(cast(Kernel, kernel), cast(StoreDriver, self), durable, LossMachine(), 5.0)
+        return Kv(cast(Kernel, kernel), cast(StoreDriver, self), durable, DataLossMachine(), 5.0)
 
     def bucket(self, type: Any = Any, name: str = "things", **options: Any) -> Bucket[Any]:
         return self.kv().bucket(name, type, **options)

@@ -14,9 +14,16 @@ from microos.errors import ConflictError, RejectedError
 from microos.gossip.members import GossipMember, MemberState
 from microos.kv._kv import Kv
 from microos.raft.machine import CommandRejected
-from microos.ring.epochs import Done, Gone, Propose, RingState, apply, decode_command
+from microos.ring.epochs import (
+    DecommissionOwners,
+    ProposeRingEpoch,
+    RingCommandResult,
+    RingState,
+    apply,
+    decode_command,
+)
 from microos.ring.placement import digest
-from microos.ring.ring import Member, Owner, Ring
+from microos.ring.ring import ReplicaOwner, Ring, RingMember
 
 A, B, C = (NodeId(letter * 32) for letter in "abc")
 
@@ -30,11 +37,11 @@ class FakeKernel:
         self.state = RingState()
         for number, boot in enumerate((1, 2), 1):
             members = (member(A, 1), member(B, 1), member(C, boot))
-            command = Propose(number, members, digest=digest(members, 3))
+            command = ProposeRingEpoch(number, members, digest=digest(members, 3))
             self.state = apply(self.state, command, Revision(number)).state
         self.states = {A: MemberState.ALIVE, B: MemberState.SUSPECT, C: MemberState.DEAD}
         self.submitted: list[tuple[int, object, float]] = []
-        self.answer: object = Done(Revision(3), 2, 1)
+        self.answer: object = RingCommandResult(Revision(3), 2, 1)
 
     def all(self) -> tuple[GossipMember, ...]:
         return tuple(
@@ -67,8 +74,8 @@ class FakeKernel:
         return encode(self.answer)
 
 
-def member(node: NodeId, boot: int) -> Member:
-    return Member(node, BootId(boot), incarnation=Incarnation(boot))
+def member(node: NodeId, boot: int) -> RingMember:
+    return RingMember(node, BootId(boot), incarnation=Incarnation(boot))
 
 
 def kv_on(kernel: FakeKernel) -> Kv:
@@ -80,12 +87,12 @@ def kv_on(kernel: FakeKernel) -> Kv:
 async def test_all_processes_of_a_dead_node_are_declared_gone(name: str) -> None:
     kernel = FakeKernel()
 
-    count = await kv_on(kernel).declare_gone(name, timeout=2.0)
+    count = await kv_on(kernel).force_remove(name, timeout=2.0)
 
     [(machine, command, timeout)] = kernel.submitted
     assert (machine, count, timeout) == (NUMBER, 1, 2.0)
-    assert isinstance(command, Gone)
-    assert sorted(command.owners) == [Owner(C, BootId(1)), Owner(C, BootId(2))]
+    assert isinstance(command, DecommissionOwners)
+    assert sorted(command.owners) == [ReplicaOwner(C, BootId(1)), ReplicaOwner(C, BootId(2))]
 
 
 @pytest.mark.parametrize("name", ["a", A, "b", B])
@@ -93,7 +100,7 @@ async def test_an_alive_or_suspect_node_is_refused(name: str) -> None:
     kernel = FakeKernel()
 
     with pytest.raises(RejectedError, match=f"node '{name}' is alive and cannot be declared gone"):
-        await kv_on(kernel).declare_gone(name)
+        await kv_on(kernel).force_remove(name)
 
     assert kernel.submitted == []
 
@@ -103,15 +110,15 @@ async def test_the_refusal_names_former_nodes_whose_names_others_have_now() -> N
     del kernel.states[C]
 
     with pytest.raises(RejectedError, match=f"stop it first, or use the id of a former node: {C}$"):
-        await kv_on(kernel).declare_gone("a")
-    await kv_on(kernel).declare_gone(C)
+        await kv_on(kernel).force_remove("a")
+    await kv_on(kernel).force_remove(C)
 
 
 async def test_a_node_without_slots_is_refused() -> None:
     kernel = FakeKernel()
 
     with pytest.raises(RejectedError, match="node 'x' owns no slots"):
-        await kv_on(kernel).declare_gone("x")
+        await kv_on(kernel).force_remove("x")
 
     assert kernel.submitted == []
 
@@ -121,7 +128,7 @@ async def test_a_refusal_of_the_ring_is_raised() -> None:
     kernel.answer = CommandRejected("ConflictError", "version", "look again")
 
     with pytest.raises(ConflictError, match="look again"):
-        await kv_on(kernel).declare_gone("c")
+        await kv_on(kernel).force_remove("c")
 
 
 def test_the_ring_is_the_one_that_the_node_has_applied() -> None:

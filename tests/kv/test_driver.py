@@ -13,8 +13,8 @@ from microos._base.codec import encode
 from microos._cluster.notes import InternalError
 from microos.errors import ConflictError, MicroosError, NoQuorumError
 from microos.kv._driver import StoreDriver
-from microos.ring.entry import shown_version_of, version_of
-from microos.ring.messages import Do
+from microos.ring.entry import version_of, visible_version_of
+from microos.ring.messages import CoordinateRequest
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
 from microos.settings import Settings
@@ -115,7 +115,7 @@ def test_a_request_that_cannot_be_encoded_costs_no_other(monkeypatch: pytest.Mon
     """The other requests of the same turn are sent nevertheless."""
 
     def fail(message: object) -> bytes:
-        if isinstance(message, Do) and message.name.endswith(b"bad"):
+        if isinstance(message, CoordinateRequest) and message.name.endswith(b"bad"):
             raise OverflowError("a number too large to travel")
         return encode(message)
 
@@ -351,7 +351,7 @@ def test_a_refused_write_while_owners_change_leaves_the_value_its_version() -> N
             slot = slot_of(seed_of("things"), key.encode())
             kept = ring.replica.store.get(slot, name_of("things", key.encode()), 0)
             assert kept is not None
-            renewed += version_of(kept) != shown_version_of(kept)
+            renewed += version_of(kept) != visible_version_of(kept)
             await things.put(key, "next", if_version=versions[key])
             assert await things.get(key) == "next"
 

@@ -7,7 +7,7 @@ import trio
 
 from microos._telemetry.log_record import record_of
 from microos.errors import NoQuorumError
-from microos.ring.notes import CopiesLost, OwnersGone
+from microos.ring.notes import OwnersDecommissioned, ReplicasLost
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -45,7 +45,7 @@ def test_killing_a_node_after_wait_ready_returned_loses_no_data(seed: int) -> No
 
     cluster = run_cluster(scenario, seed=700 + seed)
 
-    assert not any(isinstance(note.what, CopiesLost) for note in cluster.notes)
+    assert not any(isinstance(note.what, ReplicasLost) for note in cluster.notes)
 
 
 def test_store_continues_after_two_nodes_restart_without_their_disks() -> None:
@@ -140,8 +140,10 @@ def test_a_full_restart_is_logged_as_a_loss_only_if_data_was_in_memory(
         for node in cluster.nodes:
             await node.kv._wait_ready()
 
-        notes = [n.what for n in cluster.notes if isinstance(n.what, CopiesLost | OwnersGone)]
-        assert {type(note) for note in notes} == {CopiesLost, OwnersGone}
+        notes = [
+            n.what for n in cluster.notes if isinstance(n.what, ReplicasLost | OwnersDecommissioned)
+        ]
+        assert {type(note) for note in notes} == {ReplicasLost, OwnersDecommissioned}
         assert {line.level for note in notes if (line := record_of("ring", note))} == levels
 
     run_cluster(scenario, 3, seed=1)

@@ -9,16 +9,23 @@ from typing import Any
 
 from microos._base.types import Version
 from microos.ring.core import (
-    AnswerMissing,
-    AnswerReceived,
-    Ask,
-    Effects,
-    MembersUp,
+    LiveMembersChanged,
     RingChanged,
+    RingRequestFailed,
+    RingResponseReceived,
+    SendRingRequest,
     StoreCore,
+    StoreEffects,
 )
-from microos.ring.entry import pack, version_bytes
-from microos.ring.messages import Answer, Code, Did, Kept, Read, WriteMany
+from microos.ring.entry import pack_entry, version_bytes
+from microos.ring.messages import (
+    CoordinateResponse,
+    KeyReadRequest,
+    MultiWriteRequest,
+    MultiWriteResponse,
+    ReplicaCode,
+    ReplicaResponse,
+)
 from microos.ring.ring import SLOTS
 from microos.settings import KvSettings
 from tests.ring.log import Log, owner
@@ -58,9 +65,9 @@ class Harness:
         self.up(names if up is None else up)
         self.core.receive(moved(names), self.now)
         self.slot = next(s for s in range(SLOTS) if self.order(s)[0] == owner(names[0]))
-        self.asks: list[Ask] = []
+        self.asks: list[SendRingRequest] = []
         self.done: dict[int, object] = {}
-        self.answers: list[tuple[int, Did]] = []
+        self.answers: list[tuple[int, CoordinateResponse]] = []
 
     def order(self, slot: int) -> Any:
         return self.core.ring.current(slot)
@@ -68,7 +75,7 @@ class Harness:
     def up(self, names: str, zones: Mapping[str, str] = {}) -> None:
         boots = {owner(name).node: owner(name).boot for name in names}
         of_node = {owner(name).node: zone for name, zone in zones.items()}
-        self.core.receive(MembersUp(boots, zones=of_node), self.now)
+        self.core.receive(LiveMembersChanged(boots, zones=of_node), self.now)
 
     def propose(self, names: str) -> None:
         self._epochs += (names,)
@@ -76,10 +83,12 @@ class Harness:
         self.perform()
 
     def perform(self) -> None:
-        effects: Effects = self.core.take()
+        effects: StoreEffects = self.core.take()
         self.asks += effects.asks
         self.done |= dict(effects.done)
-        self.answers += [(h, answer) for h, answer in effects.answers if isinstance(answer, Did)]
+        self.answers += [
+            (h, answer) for h, answer in effects.answers if isinstance(answer, CoordinateResponse)
+        ]
         self.core.check()
 
     def put(self, value: bytes | None = b"v", *, clocks: bool = True, **how: Any) -> int:
@@ -98,8 +107,12 @@ class Harness:
         self.asks = [ask for ask in self.asks if not asks_for_clock(ask)]
         revision = self.core.ring.revision
         for ask in asked:
-            is_read = isinstance(ask.request, Read)
-            answer = Answer(Code.OK, revision, 1) if is_read else Kept(Code.OK, revision, 1, b"")
+            is_read = isinstance(ask.request, KeyReadRequest)
+            answer = (
+                ReplicaResponse(ReplicaCode.OK, revision, 1)
+                if is_read
+                else MultiWriteResponse(ReplicaCode.OK, revision, 1, b"")
+            )
             self.tell(ask, answer)
 
     def get(self, *, one: bool = False) -> int:
@@ -141,25 +154,25 @@ class Harness:
         self.perform()
         return number
 
-    def take(self, name: str) -> Ask:
+    def take(self, name: str) -> SendRingRequest:
         """Remove and return the first unanswered request to a node."""
         at = next(n for n, ask in enumerate(self.asks) if ask.owner.node == name)
         return self.asks.pop(at)
 
     def answer(
-        self, name: str, code: int = Code.OK, entry: bytes | None = None, **more: Any
-    ) -> Ask:
+        self, name: str, code: int = ReplicaCode.OK, entry: bytes | None = None, **more: Any
+    ) -> SendRingRequest:
         ask = self.take(name)
         revision = more.pop("revision", self.core.ring.revision)
-        self.tell(ask, Answer(int(code), revision, 1, entry, **more))
+        self.tell(ask, ReplicaResponse(int(code), revision, 1, entry, **more))
         return ask
 
-    def tell(self, ask: Ask, answer: Any) -> None:
-        self.core.receive(AnswerReceived(ask.token, answer), self.now)
+    def tell(self, ask: SendRingRequest, answer: Any) -> None:
+        self.core.receive(RingResponseReceived(ask.token, answer), self.now)
         self.perform()
 
     def silent(self, name: str, *, sent: bool = True) -> None:
-        self.core.receive(AnswerMissing(self.take(name).token, sent), self.now)
+        self.core.receive(RingRequestFailed(self.take(name).token, sent), self.now)
         self.perform()
 
     def wait(self, seconds: float) -> None:
@@ -176,12 +189,12 @@ class Harness:
         return sorted(ask.owner.node for ask in self.asks)
 
 
-def asks_for_clock(ask: Ask) -> bool:
+def asks_for_clock(ask: SendRingRequest) -> bool:
     request = ask.request
-    if isinstance(request, Read):
+    if isinstance(request, KeyReadRequest):
         return request.head_only
-    return isinstance(request, WriteMany) and not request.entries
+    return isinstance(request, MultiWriteRequest) and not request.entries
 
 
 def entry(stamp: int, data: bytes = b"v", *, left: int = 0, flags: int = 0) -> bytes:
-    return pack(version_bytes(stamp, 1), end=left, flags=flags, value=data)
+    return pack_entry(version_bytes(stamp, 1), end=left, flags=flags, value=data)

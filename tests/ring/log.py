@@ -5,30 +5,41 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from microos._base.types import BootId, Incarnation, NodeId, Revision
-from microos.ring.epochs import Applied, Command, Denied, Done, Propose, RingState, Settle, apply
-from microos.ring.notes import Note
-from microos.ring.placement import Scores, digest
-from microos.ring.ring import SLOTS, Member, Owner, slot_set
+from microos.ring.epochs import (
+    ProposeRingEpoch,
+    RingCommand,
+    RingCommandRejected,
+    RingCommandResult,
+    RingState,
+    RingTransition,
+    SettleSlots,
+    apply,
+)
+from microos.ring.notes import RingDiagnostic
+from microos.ring.placement import PlacementCache, digest
+from microos.ring.ring import SLOTS, ReplicaOwner, RingMember, slot_set
 
 
-def owner(name: str, boot: int = 1) -> Owner:
-    return Owner(NodeId(name), BootId(boot))
+def owner(name: str, boot: int = 1) -> ReplicaOwner:
+    return ReplicaOwner(NodeId(name), BootId(boot))
 
 
-def members(names: str) -> tuple[Member, ...]:
+def members(names: str) -> tuple[RingMember, ...]:
     """Return members: `"ab2c"` is a and c in their first boot, and b in its second."""
-    found: list[Member] = []
+    found: list[RingMember] = []
     for letter in names:
         if letter.isdigit():
             node = found.pop().node
-            found.append(Member(node, BootId(int(letter)), incarnation=Incarnation(int(letter))))
+            found.append(
+                RingMember(node, BootId(int(letter)), incarnation=Incarnation(int(letter)))
+            )
         else:
-            found.append(Member(NodeId(letter), BootId(1), incarnation=Incarnation(1)))
+            found.append(RingMember(NodeId(letter), BootId(1), incarnation=Incarnation(1)))
     return tuple(found)
 
 
-def proposal(number: int, names: str, gone: tuple[Owner, ...] = ()) -> Propose:
-    return Propose(number, members(names), gone, digest(members(names), 3))
+def proposal(number: int, names: str, gone: tuple[ReplicaOwner, ...] = ()) -> ProposeRingEpoch:
+    return ProposeRingEpoch(number, members(names), gone, digest(members(names), 3))
 
 
 class Log:
@@ -37,10 +48,10 @@ class Log:
     def __init__(self) -> None:
         self.state = RingState()
         self.revision = Revision(0)
-        self.kept = Scores()
-        self.notes: list[Note] = []
+        self.kept = PlacementCache()
+        self.notes: list[RingDiagnostic] = []
 
-    def do(self, command: Command) -> Applied:
+    def do(self, command: RingCommand) -> RingTransition:
         self.revision = Revision(self.revision + 1)
         applied = apply(self.state, command, self.revision, self.kept)
         self.state = applied.state
@@ -48,23 +59,23 @@ class Log:
         self.state.check()
         return applied
 
-    def done(self, command: Command) -> Done:
+    def done(self, command: RingCommand) -> RingCommandResult:
         result = self.do(command).result
-        assert isinstance(result, Done), result
+        assert isinstance(result, RingCommandResult), result
         return result
 
-    def denied(self, command: Command) -> Denied:
+    def denied(self, command: RingCommand) -> RingCommandRejected:
         before = self.state
         result = self.do(command).result
-        assert isinstance(result, Denied)
+        assert isinstance(result, RingCommandRejected)
         assert self.state is before
         return result
 
-    def propose(self, names: str, gone: tuple[Owner, ...] = ()) -> Log:
+    def propose(self, names: str, gone: tuple[ReplicaOwner, ...] = ()) -> Log:
         self.done(proposal(self.state.number + 1, names, gone))
         return self
 
     def settle(self, slots: Iterable[int] = range(SLOTS), lossy: Iterable[int] = ()) -> int:
         lost = slot_set(lossy)
-        settle = Settle(slot_set(slots), self.state.revision, lost if any(lost) else b"")
+        settle = SettleSlots(slot_set(slots), self.state.revision, lost if any(lost) else b"")
         return self.done(settle).count

@@ -18,20 +18,26 @@ from microos._base.codec import encode
 from microos._base.types import BootId, Incarnation, NodeId, Revision, Version
 from microos.errors import ConflictError, MicroosError, UnavailableError
 from microos.ring.core import (
-    AnswerMissing,
-    AnswerReceived,
-    Ask,
-    MembersUp,
+    LiveMembersChanged,
     RingChanged,
+    RingRequestFailed,
+    RingResponseReceived,
+    SendRingRequest,
     StoreCore,
 )
-from microos.ring.entry import is_tombstone, number_of, shown_version_of, value_of
-from microos.ring.epochs import Done, RingState, apply
-from microos.ring.messages import Many, decode_answer, decode_requests
-from microos.ring.placement import Scores
-from microos.ring.planner import Answered, MemberTable, Planner, Report, View
-from microos.ring.quorum import wanted
-from microos.ring.ring import Owner, seed_of, slot_of, slot_set
+from microos.ring.entry import is_tombstone, value_of, version_to_int, visible_version_of
+from microos.ring.epochs import RingCommandResult, RingState, apply
+from microos.ring.messages import RingRequestBatch, decode_request, decode_response
+from microos.ring.placement import PlacementCache
+from microos.ring.planner import (
+    InSyncReport,
+    RingCommandFinished,
+    RingMemberTable,
+    RingMemberView,
+    RingPlanner,
+)
+from microos.ring.quorum import quorum_size
+from microos.ring.ring import ReplicaOwner, seed_of, slot_of, slot_set
 from microos.ring.store import name_of
 from microos.settings import KvSettings, RingSettings
 from microos.testing._sim.simulation import SECOND
@@ -89,8 +95,8 @@ class Node:
         self.participates = True
 
     @property
-    def owner(self) -> Owner:
-        return Owner(self.id, BootId(self.boots))
+    def owner(self) -> ReplicaOwner:
+        return ReplicaOwner(self.id, BootId(self.boots))
 
     def now(self) -> float:
         return self.sim.now + self.offset
@@ -127,9 +133,9 @@ class Simulation:
         self.side = dict.fromkeys(range(nodes), 0)
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = 0
-        self._scores = Scores()
+        self._scores = PlacementCache()
         self._settings = RingSettings(batch_window=0.2, batch_window_max=0.5, replace_after=3.0)
-        self._planner = Planner(self._settings)
+        self._planner = RingPlanner(self._settings)
         self._index = 0
         self._armed = dict.fromkeys(range(nodes), inf)
         self._pending: dict[tuple[int, int, int], Callable[[object], None]] = {}
@@ -149,7 +155,7 @@ class Simulation:
         for slot in {slot_of(seed_of(BUCKET), o.key): None for o in self.history}:
             row = self.states[-1].current[slot]
             living = [o for o in row if self._lives(int(o.node, 16) - 1, o.boot)]
-            if len(row) - len(living) >= wanted(len(row)):
+            if len(row) - len(living) >= quorum_size(len(row)):
                 self._losing.setdefault(slot, self.now)
             elif slot in self._losing:
                 self.losses.setdefault(slot, []).append((self._losing.pop(slot), self.now))
@@ -214,7 +220,7 @@ class Simulation:
                     for n, other in enumerate(self.nodes)
                     if other.core is not None and self.side[n] == self.side[number]
                 }
-                event = MembersUp(boots)
+                event = LiveMembersChanged(boots)
                 self._with(number, lambda core, now, event=event: core.receive(event, now))  # type: ignore[misc]
 
     def _with(self, number: int, do: Callable[[StoreCore, float], object]) -> object:
@@ -254,7 +260,7 @@ class Simulation:
 
     # Messages.
 
-    def _send(self, number: int, boot: int, ask: Ask) -> None:
+    def _send(self, number: int, boot: int, ask: SendRingRequest) -> None:
         to = int(ask.owner.node, 16) - 1
         body = encode(ask.request)
         node = self.nodes[to]
@@ -263,13 +269,17 @@ class Simulation:
         def failed(sent: bool) -> None:
             if not answered[0] and self._lives(number, boot):
                 answered[0] = True
-                self._with(number, lambda k, now: k.receive(AnswerMissing(ask.token, sent), now))
+                self._with(
+                    number, lambda k, now: k.receive(RingRequestFailed(ask.token, sent), now)
+                )
 
         def received(data: bytes) -> None:
             if not answered[0] and self._lives(number, boot):
                 answered[0] = True
-                answer = decode_answer(data)
-                self._with(number, lambda k, now: k.receive(AnswerReceived(ask.token, answer), now))
+                answer = decode_response(data)
+                self._with(
+                    number, lambda k, now: k.receive(RingResponseReceived(ask.token, answer), now)
+                )
 
         def back(data: bytes) -> None:
             if self._arrives(to, number):
@@ -278,8 +288,8 @@ class Simulation:
         def arrive() -> None:
             if node.core is None or not self._arrives(number, to):
                 return
-            handle, request = self._handle(back), decode_requests(body)
-            assert not isinstance(request, Many)
+            handle, request = self._handle(back), decode_request(body)
+            assert not isinstance(request, RingRequestBatch)
             answer = self._with(
                 to,
                 lambda k, now: k.serve(request, self.nodes[number].id, now, handle),
@@ -336,12 +346,12 @@ class Simulation:
         planner = self._planner
         planner.receive(self.states[-1], self.now)
         planner.receive(
-            MemberTable(tuple(self._view(n) for n in range(len(self.nodes))), 0), self.now
+            RingMemberTable(tuple(self._view(n) for n in range(len(self.nodes))), 0), self.now
         )
         for number, node in enumerate(self.nodes):
             if node.core is not None and self.side[number] == 0 and self.random.random() < 0.7:
                 revision, ready = node.core.report()
-                planner.receive(Report(node.owner, revision, slot_set(ready)), self.now)
+                planner.receive(InSyncReport(node.owner, revision, slot_set(ready)), self.now)
         planner.wake(self.now)
         command = planner.take().command
         if command is None:
@@ -351,12 +361,14 @@ class Simulation:
         if applied.state is not self.states[-1]:
             self._log(applied.state)
         planner.receive(self.states[-1], self.now)
-        planner.receive(Answered(isinstance(applied.result, Done)), self.now)
+        planner.receive(
+            RingCommandFinished(isinstance(applied.result, RingCommandResult)), self.now
+        )
 
-    def _view(self, number: int) -> View:
+    def _view(self, number: int) -> RingMemberView:
         node = self.nodes[number]
         alive = node.core is not None and self.side[number] == 0
-        return View(
+        return RingMemberView(
             node.id,
             BootId(node.boots),
             Incarnation(node.boots),
@@ -468,7 +480,7 @@ class Simulation:
 def version(entry: object) -> int:
     """Return the version of a read's result."""
     assert entry is None or isinstance(entry, bytes)
-    return number_of(shown_version_of(entry))
+    return version_to_int(visible_version_of(entry))
 
 
 def value(entry: object) -> int | None:

@@ -13,35 +13,35 @@ from microos._base.types import RandomSource
 from microos.ring.anti_entropy import (
     EXTRA_SOURCES_WAIT,
     LEAVING_GRACE,
-    PURGE_PAUSE,
+    PURGE_INTERVAL,
     TRANSFER_BURST,
     AntiEntropy,
 )
 from microos.ring.entry import (
     CONDITIONAL,
     is_tombstone,
-    pack,
+    pack_entry,
     tombstone,
     version_bytes,
     version_of,
 )
 from microos.ring.messages import (
-    Answer,
-    Code,
-    Compare,
-    Compared,
-    Entries,
-    Fetch,
-    Keep,
-    List,
-    Listing,
-    Purge,
-    Request,
+    CompareDigestsRequest,
+    CompareDigestsResponse,
+    FetchKeysRequest,
+    FetchKeysResponse,
+    ListSlotRequest,
+    ListSlotResponse,
+    PurgeTombstonesRequest,
+    ReplicaCode,
+    ReplicaResponse,
+    RingRequest,
+    StoreTombstonesRequest,
 )
 from microos.ring.replica import Replica
-from microos.ring.ring import SLOTS, Owner, Ring
-from microos.ring.slot_transfer import HandOver
-from microos.ring.store import TOMBSTONE_SHARE, Store, cost_of
+from microos.ring.ring import SLOTS, ReplicaOwner, Ring
+from microos.ring.slot_transfer import SlotHandover
+from microos.ring.store import TOMBSTONE_SHARE, EntryStore, cost_of
 from microos.ring.version_clock import VersionClock
 from microos.settings import KvSettings
 from tests.ring.log import Log, owner
@@ -70,10 +70,10 @@ class Harness:
         self.now = START
         self.stamps = VersionClock(WALL, START)
         self.random: RandomSource = random.Random(1)
-        self.replica = Replica(owner(me), Store(1 << 24), self.stamps)
+        self.replica = Replica(owner(me), EntryStore(1 << 24), self.stamps)
         self.up = "abcdef"
-        self.asks: list[tuple[Any, Owner, Any]] = []
-        self.handed: list[tuple[bytes, bytes, HandOver]] = []
+        self.asks: list[tuple[Any, ReplicaOwner, Any]] = []
+        self.handed: list[tuple[bytes, bytes, SlotHandover]] = []
         self.decided: list[bytes] = []
         settings = KvSettings(tombstone_window=WINDOW, transfer_rate=rate)
         self.anti_entropy = AntiEntropy(self, settings, START)
@@ -87,16 +87,18 @@ class Harness:
 
     # The interface for anti-entropy.
 
-    def ask_for(self, transfer: Any, owner: Owner, request: Request) -> None:
+    def send_background_request(
+        self, transfer: Any, owner: ReplicaOwner, request: RingRequest
+    ) -> None:
         self.asks.append((transfer, owner, request))
 
-    def is_up(self, owner: Owner) -> bool:
+    def is_up(self, owner: ReplicaOwner) -> bool:
         return owner.node in self.up and owner.boot == 1
 
     def stamp(self) -> int:
         return self.stamps.peek(self.now)
 
-    def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: HandOver) -> None:
+    def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: SlotHandover) -> None:
         self.handed.append((name, entry, transfer))
 
     def resolve(self, slot: int, name: bytes) -> None:
@@ -109,7 +111,7 @@ class Harness:
         self.anti_entropy.wake(self.now)
         self.anti_entropy.check()
 
-    def answer(self, answer: Any, kind: type[Request] | None = None) -> Any:
+    def answer(self, answer: Any, kind: type[RingRequest] | None = None) -> Any:
         """Answer the first request, or the first of a kind; return the request."""
         at = next(n for n, ask in enumerate(self.asks) if kind is None or type(ask[2]) is kind)
         transfer, asked, request = self.asks.pop(at)
@@ -139,11 +141,11 @@ class Harness:
 
 
 def value(version: bytes, data: bytes = b"v", *, left: int = 0, flags: int = 0) -> bytes:
-    return pack(version, end=left, flags=flags, value=data)
+    return pack_entry(version, end=left, flags=flags, value=data)
 
 
 def compared(*equal: int, different: tuple[int, ...] = (), unsynced: tuple[int, ...] = ()) -> Any:
-    return Compared(0, 1000, 1, equal, different, unsynced)
+    return CompareDigestsResponse(0, 1000, 1, equal, different, unsynced)
 
 
 # Filling.
@@ -205,7 +207,7 @@ def test_source_with_an_older_ring_does_not_count() -> None:
     harness.up = "abd"
     harness.wait(0.0)
     harness.answer(compared(slot))
-    harness.answer(Compared(0, 1, 1, (slot,)))
+    harness.answer(CompareDigestsResponse(0, 1, 1, (slot,)))
 
     assert not harness.replica.is_whole(slot)
     harness.wait(0.2)
@@ -220,11 +222,15 @@ def test_different_slot_is_listed_fetched_and_counted() -> None:
     harness.keep(slot, *map(bytes, (names[0][0], value(names[0][1]))))
 
     harness.answer(compared(different=(slot,)))
-    assert isinstance(harness.answer(Listing(0, 1000, 1, False, names, True), List), List)
-    request = harness.answer(
-        Entries(0, 1000, 1, tuple((name, value(version)) for name, version in names[1:])), Fetch
+    assert isinstance(
+        harness.answer(ListSlotResponse(0, 1000, 1, False, names, True), ListSlotRequest),
+        ListSlotRequest,
     )
-    harness.answer(compared(slot), Compare)
+    request = harness.answer(
+        FetchKeysResponse(0, 1000, 1, tuple((name, value(version)) for name, version in names[1:])),
+        FetchKeysRequest,
+    )
+    harness.answer(compared(slot), CompareDigestsRequest)
 
     assert request.names == (names[1][0], names[2][0])
     assert len(harness.replica.store) == 3
@@ -255,8 +261,10 @@ def test_fill_drops_entries_up_to_the_floor_that_no_source_has() -> None:
     floor = harness.version(10.0)
 
     for _ in range(2):
-        harness.answer(compared(different=(slot,)), Compare)
-        harness.answer(Listing(0, 1000, 1, False, owner_versions, True, floor), List)
+        harness.answer(compared(different=(slot,)), CompareDigestsRequest)
+        harness.answer(
+            ListSlotResponse(0, 1000, 1, False, owner_versions, True, floor), ListSlotRequest
+        )
 
     assert harness.replica.is_whole(slot)
     assert [name for name, _ in harness.replica.store.entries(slot)] == [b"b\0old", b"b\0young"]
@@ -268,15 +276,17 @@ def test_source_with_a_higher_floor_restarts_the_fill() -> None:
     everything = tuple((n, version_of(e)) for n, e in harness.replica.store.entries(slot))
     higher = harness.version(10.0)
 
-    harness.answer(compared(different=(slot,)), Compare)
-    harness.answer(Listing(0, 1000, 1, False, everything, True), List)
-    harness.answer(compared(different=(slot,)), Compare)
-    harness.answer(Listing(0, 1000, 1, False, everything[1:], True, higher), List)
+    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
+    harness.answer(ListSlotResponse(0, 1000, 1, False, everything, True), ListSlotRequest)
+    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
+    harness.answer(
+        ListSlotResponse(0, 1000, 1, False, everything[1:], True, higher), ListSlotRequest
+    )
     assert not harness.replica.is_whole(slot)
 
     harness.wait(0.2)
-    harness.answer(compared(different=(slot,)), Compare)
-    harness.answer(Listing(0, 1000, 1, False, everything, True), List)
+    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
+    harness.answer(ListSlotResponse(0, 1000, 1, False, everything, True), ListSlotRequest)
     assert harness.replica.is_whole(slot)
     assert len(harness.replica.store.names(slot, b"", 9)) == 3
 
@@ -284,12 +294,12 @@ def test_source_with_a_higher_floor_restarts_the_fill() -> None:
 def test_fill_keeps_entries_that_are_written_again_during_it() -> None:
     harness, slot = rejoining()
     floor = harness.version(10.0)
-    harness.answer(compared(different=(slot,)), Compare)
-    harness.answer(Listing(0, 1000, 1, False, (), True, floor), List)
+    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
+    harness.answer(ListSlotResponse(0, 1000, 1, False, (), True, floor), ListSlotRequest)
 
     harness.keep(slot, b"b\0gone", value(harness.version(0.0)))
-    harness.answer(compared(different=(slot,)), Compare)
-    harness.answer(Listing(0, 1000, 1, False, (), True, floor), List)
+    harness.answer(compared(different=(slot,)), CompareDigestsRequest)
+    harness.answer(ListSlotResponse(0, 1000, 1, False, (), True, floor), ListSlotRequest)
 
     assert harness.replica.is_whole(slot)
     assert [name for name, _ in harness.replica.store.entries(slot)] == [b"b\0gone", b"b\0young"]
@@ -297,7 +307,7 @@ def test_fill_keeps_entries_that_are_written_again_during_it() -> None:
 
 def test_fill_drops_nothing_if_a_source_has_equal_entries() -> None:
     harness, slot = rejoining()
-    harness.replica.store.raise_floor(slot, harness.version(0.0))
+    harness.replica.store.raise_gc_watermark(slot, harness.version(0.0))
     harness.anti_entropy._fills[slot].unconfirmed = harness.anti_entropy._unconfirmed_names(slot)
     assert len(harness.anti_entropy._fills[slot].unconfirmed) == 3
 
@@ -312,40 +322,44 @@ def pulled(code: int, *, floor_rises: bool = False) -> list[bytes]:
     """Return the names that node a has after it has pulled an old and a young entry from b."""
     harness = Harness("abc")
     slot = harness.slot("a", "b", "c", first=False)
-    harness.replica.store.raise_floor(slot, harness.version(60.0))
+    harness.replica.store.raise_gc_watermark(slot, harness.version(60.0))
     names = (b"b\0old", harness.version(70.0)), (b"b\0young", harness.version(1.0))
     harness.anti_entropy.pull_different(owner("b"), [slot])
-    harness.answer(Listing(code, 1000, 1, False, names, True), List)
+    harness.answer(ListSlotResponse(code, 1000, 1, False, names, True), ListSlotRequest)
     if floor_rises:
-        harness.replica.store.raise_floor(slot, harness.version(50.0))
-    harness.answer(Entries(0, 1000, 1, tuple((n, value(v)) for n, v in names)), Fetch)
+        harness.replica.store.raise_gc_watermark(slot, harness.version(50.0))
+    harness.answer(
+        FetchKeysResponse(0, 1000, 1, tuple((n, value(v)) for n, v in names)), FetchKeysRequest
+    )
     return harness.replica.store.names(slot, b"", 9)
 
 
 def test_whole_copy_pulls_old_entries_only_from_a_whole_copy() -> None:
-    assert pulled(Code.OK) == [b"b\0old", b"b\0young"]
-    assert pulled(Code.UNSYNCED) == [b"b\0young"]
+    assert pulled(ReplicaCode.OK) == [b"b\0old", b"b\0young"]
+    assert pulled(ReplicaCode.UNSYNCED) == [b"b\0young"]
 
 
 def test_voting_copy_pulls_no_old_entry_from_an_unsynced_copy() -> None:
     harness = Harness("abc")
     harness.change_ring("abcd")
     ring, me = harness.replica.ring, owner("a")
-    slot = next(s for s in range(SLOTS) if len(ring.chains[s]) == 2 and me in ring.next(s))
+    slot = next(s for s in range(SLOTS) if len(ring.replica_sets[s]) == 2 and me in ring.next(s))
     harness.anti_entropy._fills = {slot: harness.anti_entropy._fills[slot]}
-    harness.replica.store.raise_floor(slot, harness.version(60.0))
+    harness.replica.store.raise_gc_watermark(slot, harness.version(60.0))
     harness.wait(0.0)
 
-    harness.answer(compared(different=(slot,), unsynced=(slot,)), Compare)
+    harness.answer(compared(different=(slot,), unsynced=(slot,)), CompareDigestsRequest)
     old = (b"b\0old", harness.version(70.0))
-    harness.answer(Listing(Code.UNSYNCED, 1000, 1, False, (old,), True), List)
-    harness.answer(Entries(0, 1000, 1, ((old[0], value(old[1])),)), Fetch)
+    harness.answer(
+        ListSlotResponse(ReplicaCode.UNSYNCED, 1000, 1, False, (old,), True), ListSlotRequest
+    )
+    harness.answer(FetchKeysResponse(0, 1000, 1, ((old[0], value(old[1])),)), FetchKeysRequest)
 
     assert harness.replica.store.names(slot, b"", 9) == []
 
 
 def test_answer_from_before_a_purge_restores_no_deleted_key() -> None:
-    assert pulled(Code.OK, floor_rises=True) == [b"b\0young"]
+    assert pulled(ReplicaCode.OK, floor_rises=True) == [b"b\0young"]
 
 
 @pytest.mark.parametrize("lost", ["compare", "list", "fetch"])
@@ -353,7 +367,7 @@ def test_request_without_an_answer_is_repeated(lost: str) -> None:
     harness, slot = joining()
     harness.up = "ad"
     harness.wait(0.0)
-    listing = Listing(0, 1000, 1, False, ((b"b\0k", harness.version(1.0)),), True)
+    listing = ListSlotResponse(0, 1000, 1, False, ((b"b\0k", harness.version(1.0)),), True)
     if lost != "compare":
         harness.answer(compared(different=(slot,)))
         if lost == "fetch":
@@ -377,8 +391,8 @@ def test_conditional_entry_below_a_promise_is_decided_by_a_ballot() -> None:
     version = harness.version(1.0)
     harness.anti_entropy.pull_different(owner("b"), [slot])
 
-    harness.answer(Listing(0, 1000, 1, False, ((b"b\0k", version),), True))
-    harness.answer(Entries(0, 1000, 1, ((b"b\0k", value(version, flags=CONDITIONAL)),)))
+    harness.answer(ListSlotResponse(0, 1000, 1, False, ((b"b\0k", version),), True))
+    harness.answer(FetchKeysResponse(0, 1000, 1, ((b"b\0k", value(version, flags=CONDITIONAL)),)))
 
     assert harness.decided == [b"b\0k"]
     assert len(harness.replica.store) == 0
@@ -400,14 +414,16 @@ def test_pages_are_fetched_no_faster_than_the_transfer_rate() -> None:
             continue
         request = harness.asks[0][2]
         names = tuple((b"b\0%d" % n, harness.version(1.0)) for n in range(10))
-        if isinstance(request, List):
-            harness.answer(Listing(0, 1000, 1, False, names, True))
-        elif isinstance(request, Fetch):
+        if isinstance(request, ListSlotRequest):
+            harness.answer(ListSlotResponse(0, 1000, 1, False, names, True))
+        elif isinstance(request, FetchKeysRequest):
             count[request.slot] += 1
             name = request.names[0]
             came.append((harness.now, page))
             harness.answer(
-                Entries(0, 1000, 1, ((name, value(harness.version(0.0), bytes(page - 27))),))
+                FetchKeysResponse(
+                    0, 1000, 1, ((name, value(harness.version(0.0), bytes(page - 27))),)
+                )
             )
         else:
             harness.answer(None)
@@ -471,9 +487,9 @@ def hand_over_begun() -> tuple[Harness, int]:
     harness, slot = leaving()
     harness.asks.clear()
     harness.wait(10.1)
-    harness.asks = [ask for ask in harness.asks if isinstance(ask[2], List)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask[2], ListSlotRequest)]
     owner_versions = ((b"b\0theirs", version_bytes((1 << 62), 1)),)
-    harness.answer(Listing(0, 1000, 1, False, owner_versions, True, harness.version(50.0)))
+    harness.answer(ListSlotResponse(0, 1000, 1, False, owner_versions, True, harness.version(50.0)))
     return harness, slot
 
 
@@ -481,11 +497,11 @@ def test_unowned_slot_is_handed_over_after_a_grace_period() -> None:
     harness, slot = leaving()
     harness.asks.clear()
     harness.wait(9.9)
-    assert not [ask for ask in harness.asks if isinstance(ask[2], List)]
+    assert not [ask for ask in harness.asks if isinstance(ask[2], ListSlotRequest)]
 
     harness.wait(0.2)
 
-    [(_, asked, request)] = [ask for ask in harness.asks if isinstance(ask[2], List)]
+    [(_, asked, request)] = [ask for ask in harness.asks if isinstance(ask[2], ListSlotRequest)]
     assert request.slot == slot
     assert asked in harness.replica.ring.current(slot)
 
@@ -512,10 +528,13 @@ def test_hand_over_remembers_no_names_that_only_the_owner_has() -> None:
     harness.wait(10.1)
     for page in range(3):
         name = b"b\0theirs %d" % page
-        harness.answer(Listing(0, 1000, 1, False, ((name, version_bytes(1, 1)),), False), List)
+        harness.answer(
+            ListSlotResponse(0, 1000, 1, False, ((name, version_bytes(1, 1)),), False),
+            ListSlotRequest,
+        )
 
-    [(transfer, _, _)] = [ask for ask in harness.asks if isinstance(ask[2], List)]
-    assert isinstance(transfer, HandOver)
+    [(transfer, _, _)] = [ask for ask in harness.asks if isinstance(ask[2], ListSlotRequest)]
+    assert isinstance(transfer, SlotHandover)
     assert transfer._owner_versions == {}
 
 
@@ -524,7 +543,7 @@ def test_expired_entry_is_handed_over_as_a_tombstone() -> None:
     harness.now += 6.0
     harness.asks.clear()
     harness.wait(4.2)
-    harness.answer(Listing(0, 1000, 1, False, (), True), List)
+    harness.answer(ListSlotResponse(0, 1000, 1, False, (), True), ListSlotRequest)
 
     [ending] = [entry for name, entry, _ in harness.handed if name == b"b\0ending"]
     assert is_tombstone(ending)
@@ -538,7 +557,7 @@ def test_failed_hand_over_keeps_the_slot_and_is_repeated() -> None:
 
     harness.asks.clear()
     harness.wait(10.1)
-    harness.answer(Listing(0, 1000, 1, equal=True), List)
+    harness.answer(ListSlotResponse(0, 1000, 1, equal=True), ListSlotRequest)
 
     assert harness.replica.store.slots() == ()
 
@@ -548,7 +567,7 @@ def test_no_hand_over_to_an_owner_whose_copy_is_not_whole() -> None:
     harness.asks.clear()
     harness.wait(10.1)
 
-    harness.answer(Listing(Code.UNSYNCED, 1000, 1, equal=True), List)
+    harness.answer(ListSlotResponse(ReplicaCode.UNSYNCED, 1000, 1, equal=True), ListSlotRequest)
 
     assert harness.handed == []
     assert slot in harness.replica.store.slots()
@@ -583,20 +602,20 @@ def with_tombstones(
 
 def test_old_tombstones_are_purged_when_every_owner_has_them() -> None:
     harness, slot = with_tombstones({b"b\0old": WINDOW, b"b\0young": 10.0})
-    harness.wait(PURGE_PAUSE)
+    harness.wait(PURGE_INTERVAL)
     assert sorted(harness.kinds()) == [("Keep", "b"), ("Keep", "c")]
     assert sum(harness.replica.store.tombstones.values()) == 2
 
-    request = harness.answer(Answer(0, 1000, 1))
+    request = harness.answer(ReplicaResponse(0, 1000, 1))
     assert [name for name, _ in request.entries] == [b"b\0old"]
     assert sum(harness.replica.store.tombstones.values()) == 2
-    harness.answer(Answer(0, 1000, 1))
+    harness.answer(ReplicaResponse(0, 1000, 1))
 
     assert harness.replica.store.get(slot, b"b\0old", 0) is None
     assert sum(harness.replica.store.tombstones.values()) == 1
     assert {kind for kind, _ in harness.kinds()} == {"Purge"}
     purge = harness.answer(None)
-    assert isinstance(purge, Purge)
+    assert isinstance(purge, PurgeTombstonesRequest)
     assert purge.names == ((b"b\0old", request.entries[0][1][:16]),)
 
 
@@ -605,11 +624,11 @@ def test_tombstones_that_take_more_than_their_share_are_purged_early() -> None:
     size = sum(cost_of(name, tombstone(bytes(16))) for name in ages)
 
     roomy, _ = with_tombstones(ages, memory=size * TOMBSTONE_SHARE)
-    roomy.wait(PURGE_PAUSE)
+    roomy.wait(PURGE_INTERVAL)
     assert roomy.asks == []
 
     tight, _ = with_tombstones(ages, memory=size * TOMBSTONE_SHARE - 1)
-    tight.wait(PURGE_PAUSE)
+    tight.wait(PURGE_INTERVAL)
     assert sorted(tight.kinds()) == [("Keep", "b"), ("Keep", "c")]
     assert len(tight.asks[0][2].entries) == 10
 
@@ -617,32 +636,32 @@ def test_tombstones_that_take_more_than_their_share_are_purged_early() -> None:
 @pytest.mark.parametrize("code", [None, *(1 << bit for bit in range(7))])
 def test_tombstone_that_an_owner_may_lack_is_kept(code: int | None) -> None:
     harness, _ = with_tombstones({b"b\0old": WINDOW})
-    harness.wait(PURGE_PAUSE)
+    harness.wait(PURGE_INTERVAL)
 
-    harness.answer(Answer(0, 1000, 1))
-    harness.answer(None if code is None else Answer(code, 1000, 1))
+    harness.answer(ReplicaResponse(0, 1000, 1))
+    harness.answer(None if code is None else ReplicaResponse(code, 1000, 1))
 
     assert sum(harness.replica.store.tombstones.values()) == 1
     assert harness.asks == []
     # The purge is repeated.
-    harness.wait(PURGE_PAUSE)
+    harness.wait(PURGE_INTERVAL)
     assert [kind for kind, _ in harness.kinds()] == ["Keep", "Keep"]
 
 
 def test_no_purge_while_an_owner_is_down_or_owners_change() -> None:
     harness, slot = with_tombstones({b"b\0old": WINDOW})
     harness.up = "ab"
-    harness.wait(PURGE_PAUSE)
+    harness.wait(PURGE_INTERVAL)
     assert harness.asks == []
 
     harness.up = "abcd"
-    harness.wait(PURGE_PAUSE)
+    harness.wait(PURGE_INTERVAL)
     harness.change_ring("abcd")
-    assert len(harness.replica.ring.chains[slot]) == 2
+    assert len(harness.replica.ring.replica_sets[slot]) == 2
     for _ in "bc":
-        harness.answer(Answer(0, 1000, 1), Keep)
+        harness.answer(ReplicaResponse(0, 1000, 1), StoreTombstonesRequest)
     assert sum(harness.replica.store.tombstones.values()) == 1
-    assert Purge not in [type(request) for _, _, request in harness.asks]
+    assert PurgeTombstonesRequest not in [type(request) for _, _, request in harness.asks]
 
 
 def test_another_owner_purges_only_if_it_runs_short_of_memory() -> None:
@@ -650,22 +669,22 @@ def test_another_owner_purges_only_if_it_runs_short_of_memory() -> None:
     size = cost_of(b"b\0old", tombstone(bytes(16)))
 
     roomy, _ = with_tombstones(ages, me="b", memory=size * TOMBSTONE_SHARE // 2)
-    roomy.wait(PURGE_PAUSE)
+    roomy.wait(PURGE_INTERVAL)
     assert roomy.asks == []
 
     tight, _ = with_tombstones(ages, me="b", memory=size * TOMBSTONE_SHARE // 3)
-    tight.wait(PURGE_PAUSE)
+    tight.wait(PURGE_INTERVAL)
     assert sorted(tight.kinds()) == [("Keep", "a"), ("Keep", "c")]
 
 
 def test_purge_keeps_a_version_written_during_it() -> None:
     harness, slot = with_tombstones({b"b\0old": WINDOW})
-    harness.wait(PURGE_PAUSE)
+    harness.wait(PURGE_INTERVAL)
     newer = value(harness.version(0.0))
     harness.keep(slot, b"b\0old", newer)
 
     for _ in range(2):
-        harness.answer(Answer(0, 1000, 1))
+        harness.answer(ReplicaResponse(0, 1000, 1))
 
     kept = harness.replica.store.get(slot, b"b\0old", 0)
     assert version_of(kept) == version_of(newer)

@@ -12,26 +12,26 @@ from microos._base.types import NodeId
 from microos.ring.entry import (
     CONDITIONAL,
     EXPIRY_MAX,
-    HEAD,
+    HEADER_SIZE,
     TOMBSTONE,
-    VERSION,
-    end_of,
+    VERSION_SIZE,
     expire_if_due,
-    incoming,
+    expiry_of,
+    from_wire,
     is_conditional,
     is_newer,
     is_tombstone,
-    milliseconds,
-    number_of,
-    outgoing,
-    pack,
-    renewed,
-    shown_version_of,
+    pack_entry,
+    renew_entry,
     stamp_of,
+    to_wire,
     tombstone,
+    ttl_to_ms,
     value_of,
     version_bytes,
     version_of,
+    version_to_int,
+    visible_version_of,
     writer_of,
 )
 
@@ -44,7 +44,7 @@ few_versions = st.sampled_from(
 ends = st.just(0) | st.integers(1, 10_000_000)
 flags = st.sampled_from([0, TOMBSTONE, CONDITIONAL, TOMBSTONE | CONDITIONAL])
 entries = st.builds(
-    lambda version, end, flag, value: pack(version, end=end, flags=flag, value=value),
+    lambda version, end, flag, value: pack_entry(version, end=end, flags=flag, value=value),
     few_versions,
     ends,
     flags,
@@ -53,7 +53,7 @@ entries = st.builds(
 
 
 def test_layout_is_as_documented() -> None:
-    entry = pack(version_bytes(0x0102, 0x0304), end=0x0506, flags=CONDITIONAL, value=b"value")
+    entry = pack_entry(version_bytes(0x0102, 0x0304), end=0x0506, flags=CONDITIONAL, value=b"value")
 
     assert entry.hex(" ", 1) == (
         "00 00 00 00 00 00 01 02 00 00 00 00 00 00 03 04 00 00 00 00 05 06 02 01 76 61 6c 75 65"
@@ -66,29 +66,29 @@ def test_renewed_entry_has_the_ballot_and_shows_its_original_version(
 ) -> None:
     again = entry
     for ballot in ballots:
-        again = renewed(again, ballot)
+        again = renew_entry(again, ballot)
 
     assert version_of(again) == ballots[-1]
-    assert shown_version_of(again) == shown_version_of(entry) == version_of(entry)
+    assert visible_version_of(again) == visible_version_of(entry) == version_of(entry)
     assert is_conditional(again)
     assert is_tombstone(again) == is_tombstone(entry)
-    assert (end_of(again), value_of(again)) == (end_of(entry), value_of(entry))
-    assert len(again) == len(entry) + VERSION
+    assert (expiry_of(again), value_of(again)) == (expiry_of(entry), value_of(entry))
+    assert len(again) == len(entry) + VERSION_SIZE
 
 
 @given(stamps, writers, ends, flags, st.binary(max_size=100))
 def test_fields_round_trip(stamp: int, writer: int, end: int, flag: int, value: bytes) -> None:
     version = version_bytes(stamp, writer)
-    entry = pack(version, end=end, flags=flag, value=value)
+    entry = pack_entry(version, end=end, flags=flag, value=value)
 
-    assert len(entry) == HEAD + len(value)
-    assert (version_of(entry), stamp_of(entry), end_of(entry)) == (version, stamp, end)
+    assert len(entry) == HEADER_SIZE + len(value)
+    assert (version_of(entry), stamp_of(entry), expiry_of(entry)) == (version, stamp, end)
     assert (is_tombstone(entry), is_conditional(entry)) == (
         bool(flag & TOMBSTONE),
         bool(flag & CONDITIONAL),
     )
     assert value_of(entry) == value
-    assert number_of(version) == stamp << 64 | writer
+    assert version_to_int(version) == stamp << 64 | writer
 
 
 def test_writer_is_the_end_of_the_nodes_id() -> None:
@@ -97,7 +97,7 @@ def test_writer_is_the_end_of_the_nodes_id() -> None:
 
 @given(versions, versions)
 def test_versions_compare_as_bytes_as_they_do_as_numbers(one: bytes, other: bytes) -> None:
-    assert (one < other) == (number_of(one) < number_of(other))
+    assert (one < other) == (version_to_int(one) < version_to_int(other))
 
 
 @given(entries, entries, entries)
@@ -113,25 +113,25 @@ def test_is_newer_is_a_total_order(a: bytes, b: bytes, c: bytes) -> None:
 
 
 def test_at_equal_versions_a_tombstone_wins() -> None:
-    value = pack(version_bytes(5, 1), end=0, flags=0, value=b"v")
+    value = pack_entry(version_bytes(5, 1), end=0, flags=0, value=b"v")
     dead = tombstone(version_bytes(5, 1))
 
     assert is_newer(dead, value)
     assert not is_newer(value, dead)
-    assert is_newer(pack(version_bytes(5, 2), end=0, flags=0, value=b"v"), dead)
+    assert is_newer(pack_entry(version_bytes(5, 2), end=0, flags=0, value=b"v"), dead)
 
 
 @given(entries, st.integers(0, 20_000_000))
 def test_expired_entry_becomes_a_tombstone_of_the_same_version(entry: bytes, now: int) -> None:
     after = expire_if_due(entry, now)
 
-    if end_of(entry) and end_of(entry) <= now:
+    if expiry_of(entry) and expiry_of(entry) <= now:
         assert is_tombstone(after)
         assert (version_of(after), is_conditional(after)) == (
             version_of(entry),
             is_conditional(entry),
         )
-        assert (end_of(after), value_of(after)) == (0, b"")
+        assert (expiry_of(after), value_of(after)) == (0, b"")
     else:
         assert after is entry
 
@@ -145,35 +145,35 @@ def test_time_to_live_survives_any_number_of_hops_between_clocks(
     left: int, begun: int, hops: list[tuple[int, int]]
 ) -> None:
     """Each hop stores the entry for a while, and the clocks differ by any amount."""
-    entry = incoming(pack(version_bytes(1, 1), end=left, flags=0, value=b"v"), begun)
+    entry = from_wire(pack_entry(version_bytes(1, 1), end=left, flags=0, value=b"v"), begun)
     clock, spent = begun, 0
     for other, stay in hops:
         clock, spent = clock + stay, spent + stay
         if is_tombstone(expire_if_due(entry, clock)):
             break
-        entry, clock = incoming(outgoing(entry, clock), other), other
+        entry, clock = from_wire(to_wire(entry, clock), other), other
 
     if is_tombstone(expire_if_due(entry, clock)):
         assert spent >= left
     else:
-        assert end_of(entry) - clock == left - spent
+        assert expiry_of(entry) - clock == left - spent
 
 
 def test_entry_without_expiry_is_sent_unchanged() -> None:
-    entry = pack(version_bytes(1, 1), end=0, flags=0, value=b"v")
+    entry = pack_entry(version_bytes(1, 1), end=0, flags=0, value=b"v")
 
-    assert incoming(entry, 5) is entry
-    assert outgoing(entry, 5) is entry
+    assert from_wire(entry, 5) is entry
+    assert to_wire(entry, 5) is entry
 
 
 def test_expiry_is_limited_to_the_largest_value_of_the_field() -> None:
-    entry = pack(version_bytes(1, 1), end=EXPIRY_MAX, flags=0, value=b"v")
+    entry = pack_entry(version_bytes(1, 1), end=EXPIRY_MAX, flags=0, value=b"v")
 
-    assert end_of(incoming(entry, 1000)) == EXPIRY_MAX
+    assert expiry_of(from_wire(entry, 1000)) == EXPIRY_MAX
 
 
 @pytest.mark.parametrize(
     ("seconds", "left"), [(0.05, 50), (1e-9, 1), (1.0001, 1001), (3600.0, 3_600_000), (inf, 0)]
 )
 def test_time_to_live_is_rounded_up_to_a_millisecond(seconds: float, left: int) -> None:
-    assert milliseconds(seconds) == left
+    assert ttl_to_ms(seconds) == left

@@ -16,36 +16,36 @@ from microos._base.codec import encode
 from microos._base.types import BootId, Incarnation, NodeId, Revision
 from microos.errors import RemoteProtocolError
 from microos.ring.epochs import (
-    Command,
-    Denied,
-    Gone,
-    Pause,
-    Proof,
-    Propose,
-    Resume,
+    DecommissionOwners,
+    DecommissionReason,
+    PauseRing,
+    ProposeRingEpoch,
+    ResumeRing,
+    RingCommand,
+    RingCommandRejected,
     RingState,
-    Settle,
+    SettleSlots,
     apply,
     decode_command,
     decode_state,
     encode_state,
 )
 from microos.ring.notes import (
-    CopiesLost,
-    EpochProposed,
-    OwnersGone,
+    OwnersDecommissioned,
+    ReplicasLost,
+    RingEpochProposed,
     RingPaused,
     RingResumed,
     SlotsSettled,
 )
-from microos.ring.placement import Scores, digest, table
-from microos.ring.ring import SLOTS, Member, Owner, Row, slot_set, slots_in
+from microos.ring.placement import PlacementCache, digest, placement_table
+from microos.ring.ring import SLOTS, ReplicaOwner, ReplicaSet, RingMember, slot_set, slots_in
 from tests.ring.log import Log, members, owner, proposal
 
 
-def rows(names: str) -> list[Row]:
+def rows(names: str) -> list[ReplicaSet]:
     of = members(names)
-    return [tuple(of[index].owner for index in row) for row in table(of, 3)]
+    return [tuple(of[index].owner for index in row) for row in placement_table(of, 3)]
 
 
 # Proposals.
@@ -57,25 +57,25 @@ def test_first_epoch_is_settled_at_once() -> None:
     assert list(log.state.current) == rows("abcd")
     assert log.state.joint() == ()
     assert log.state.positions == (1,) * SLOTS
-    assert log.notes == [EpochProposed(1, Revision(1), 4, SLOTS, 0)]
+    assert log.notes == [RingEpochProposed(1, Revision(1), 4, SLOTS, 0)]
 
 
 def test_change_makes_joint_the_slots_whose_owners_it_changes() -> None:
     log = Log().propose("abcd").propose("abcde")
 
-    chains = log.state.ring().chains
+    replica_sets = log.state.ring().replica_sets
     for slot, (old, new) in enumerate(zip(rows("abcd"), rows("abcde"), strict=True)):
-        assert chains[slot] == ((old,) if old == new else (old, new))
+        assert replica_sets[slot] == ((old,) if old == new else (old, new))
         assert log.state.positions[slot] == (1 if old == new else 2)
     joint = len(log.state.joint())
     assert 0 < joint < SLOTS
-    assert log.notes[-1] == EpochProposed(2, Revision(2), 5, joint, joint)
+    assert log.notes[-1] == RingEpochProposed(2, Revision(2), 5, joint, joint)
 
 
 def test_another_order_of_the_same_owners_is_a_change() -> None:
     log = Log().propose("abc")
-    heavy = (Member(NodeId("a"), BootId(1), weight=9), *members("abc")[1:])
-    log.done(Propose(2, heavy, (), digest(heavy, 3)))
+    heavy = (RingMember(NodeId("a"), BootId(1), weight=9), *members("abc")[1:])
+    log.done(ProposeRingEpoch(2, heavy, (), digest(heavy, 3)))
 
     joint = log.state.joint()
     assert joint
@@ -85,20 +85,20 @@ def test_another_order_of_the_same_owners_is_a_change() -> None:
 def test_restart_changes_owners_and_not_the_table() -> None:
     log = Log().propose("abcd").propose("ab2cd")
 
-    chains = log.state.ring().chains
+    replica_sets = log.state.ring().replica_sets
     for slot, row in enumerate(rows("abcd")):
         renamed = tuple(owner("b", 2) if one == owner("b") else one for one in row)
-        assert chains[slot] == ((row,) if renamed == row else (row, renamed))
-    assert log.state.gone == {owner("b"): Proof.BOOT}
-    assert log.notes[-1] == OwnersGone(Revision(2), (owner("b"),))
+        assert replica_sets[slot] == ((row,) if renamed == row else (row, renamed))
+    assert log.state.gone == {owner("b"): DecommissionReason.BOOT}
+    assert log.notes[-1] == OwnersDecommissioned(Revision(2), (owner("b"),))
 
 
 def test_newer_row_replaces_next() -> None:
     log = Log().propose("abc").propose("abcd").propose("abce")
 
-    chains = log.state.ring().chains
+    replica_sets = log.state.ring().replica_sets
     for slot, (old, new) in enumerate(zip(rows("abc"), rows("abce"), strict=True)):
-        assert chains[slot] == ((old,) if old == new else (old, new))
+        assert replica_sets[slot] == ((old,) if old == new else (old, new))
 
 
 def test_going_back_settles_a_joint_slot_again() -> None:
@@ -126,28 +126,36 @@ def test_joint_slots_do_not_keep_older_epochs() -> None:
     [
         (proposal(3, "abc"), "ConflictError", "version"),
         (proposal(1, "abc"), "ConflictError", "version"),
-        (Propose(2, ()), "LimitError", "count"),
+        (ProposeRingEpoch(2, ()), "LimitError", "count"),
         (proposal(2, "acb"), "RejectedError", "bad_request"),
         (proposal(2, "aab"), "RejectedError", "bad_request"),
         (proposal(2, "a0b"), "RejectedError", "bad_request"),
-        (Propose(2, members("abc"), (), 5), "RejectedError", "bad_request"),
+        (ProposeRingEpoch(2, members("abc"), (), 5), "RejectedError", "bad_request"),
         (proposal(2, "abc", gone=(owner("a"),)), "RejectedError", "bad_request"),
-        (Propose(2, (Member(NodeId("a"), BootId(1), 17),)), "RejectedError", "bad_request"),
-        (Propose(2, (Member(NodeId("a"), BootId(1), 0),)), "RejectedError", "bad_request"),
-        (Propose(2, (Member(NodeId(""), BootId(1)),)), "RejectedError", "bad_request"),
         (
-            Propose(2, (Member(NodeId("a"), BootId(1), 1, "ø" * 128),)),
+            ProposeRingEpoch(2, (RingMember(NodeId("a"), BootId(1), 17),)),
             "RejectedError",
             "bad_request",
         ),
-        (Settle(b"\xff" * 127, Revision(1)), "RejectedError", "bad_request"),
-        (Settle(b"\xff" * 128, Revision(1), b"\xff"), "RejectedError", "bad_request"),
-        (Pause(""), "RejectedError", "bad_request"),
-        (Pause("x" * 256), "RejectedError", "bad_request"),
+        (
+            ProposeRingEpoch(2, (RingMember(NodeId("a"), BootId(1), 0),)),
+            "RejectedError",
+            "bad_request",
+        ),
+        (ProposeRingEpoch(2, (RingMember(NodeId(""), BootId(1)),)), "RejectedError", "bad_request"),
+        (
+            ProposeRingEpoch(2, (RingMember(NodeId("a"), BootId(1), 1, "ø" * 128),)),
+            "RejectedError",
+            "bad_request",
+        ),
+        (SettleSlots(b"\xff" * 127, Revision(1)), "RejectedError", "bad_request"),
+        (SettleSlots(b"\xff" * 128, Revision(1), b"\xff"), "RejectedError", "bad_request"),
+        (PauseRing(""), "RejectedError", "bad_request"),
+        (PauseRing("x" * 256), "RejectedError", "bad_request"),
     ],
 )
 def test_invalid_command_is_refused_and_changes_nothing(
-    command: Command, error: str, reason: str
+    command: RingCommand, error: str, reason: str
 ) -> None:
     log = Log().propose("abcd")
 
@@ -158,9 +166,9 @@ def test_invalid_command_is_refused_and_changes_nothing(
 
 def test_more_members_than_the_limit_are_refused() -> None:
     count = limits.RING_MEMBERS_MAX + 1
-    many = tuple(Member(NodeId(f"{number:04}"), BootId(1)) for number in range(count))
+    many = tuple(RingMember(NodeId(f"{number:04}"), BootId(1)) for number in range(count))
 
-    denied = Log().denied(Propose(1, many, (), digest(many, 3)))
+    denied = Log().denied(ProposeRingEpoch(1, many, (), digest(many, 3)))
 
     assert denied.error == "LimitError"
 
@@ -184,12 +192,12 @@ def test_older_boot_cannot_replace_a_newer_owner_that_is_no_member() -> None:
     assert log.denied(proposal(3, "abc")).error == "ConflictError"
     log.propose("a3bc")
 
-    assert log.state.gone == {owner("a", 2): Proof.BOOT}
+    assert log.state.gone == {owner("a", 2): DecommissionReason.BOOT}
 
 
 def test_member_that_left_is_gone_until_no_slot_refers_to_it() -> None:
     log = Log().propose("abcd").propose("abc", gone=(owner("d"), owner("z")))
-    assert log.state.gone == {owner("d"): Proof.LEFT}
+    assert log.state.gone == {owner("d"): DecommissionReason.LEFT}
 
     log.settle()
 
@@ -200,24 +208,24 @@ def test_member_that_left_is_gone_until_no_slot_refers_to_it() -> None:
 def test_operator_can_declare_only_owners_gone() -> None:
     log = Log().propose("abc")
 
-    done = log.done(Gone((owner("b"), owner("b", 2), owner("z"))))
-    again = log.done(Gone((owner("b"),)))
+    done = log.done(DecommissionOwners((owner("b"), owner("b", 2), owner("z"))))
+    again = log.done(DecommissionOwners((owner("b"),)))
 
     assert (done.count, again.count) == (1, 0)
-    assert log.state.gone == {owner("b"): Proof.OPERATOR}
-    assert log.notes[-1] == OwnersGone(Revision(2), (owner("b"),))
+    assert log.state.gone == {owner("b"): DecommissionReason.OPERATOR}
+    assert log.notes[-1] == OwnersDecommissioned(Revision(2), (owner("b"),))
     assert log.state.revision == 2
     assert log.state.positions == (1,) * SLOTS
 
 
 def test_gone_owner_cannot_be_a_member_of_the_next_epoch() -> None:
     log = Log().propose("abc")
-    log.done(Gone((owner("b"),)))
+    log.done(DecommissionOwners((owner("b"),)))
 
     assert log.denied(proposal(2, "abcd")).error == "ConflictError"
     log.propose("ab2c")
 
-    assert log.state.gone == {owner("b"): Proof.BOOT}
+    assert log.state.gone == {owner("b"): DecommissionReason.BOOT}
 
 
 # Settling.
@@ -229,8 +237,8 @@ def test_settling_makes_next_current() -> None:
 
     assert log.settle(some) == 3
 
-    chains = log.state.ring().chains
-    assert all(chains[slot] == (rows("abcde")[slot],) for slot in some)
+    replica_sets = log.state.ring().replica_sets
+    assert all(replica_sets[slot] == (rows("abcde")[slot],) for slot in some)
     assert all(log.state.positions[slot] == 3 for slot in some)
     left = len(log.state.joint())
     assert left and log.notes[-1] == SlotsSettled(Revision(3), 3, left)
@@ -241,11 +249,11 @@ def test_settle_skips_slots_that_are_not_joint_or_have_changed() -> None:
     changed = [slot for slot in log.state.joint() if log.state.positions[slot] == 3]
     assert changed and len(changed) < len(log.state.joint())
 
-    done = log.done(Settle(b"\xff" * 128, Revision(2)))
+    done = log.done(SettleSlots(b"\xff" * 128, Revision(2)))
 
     assert done.count > 0
     assert list(log.state.joint()) == changed
-    assert log.done(Settle(b"\xff" * 128, Revision(2))).count == 0
+    assert log.done(SettleSlots(b"\xff" * 128, Revision(2))).count == 0
     assert log.state.revision == 4
 
 
@@ -255,7 +263,7 @@ def test_lossy_settle_names_what_is_lost() -> None:
 
     log.settle([slot], lossy=[slot, 1023])
 
-    assert log.notes[-1] == CopiesLost(Revision(3), (slot,), (owner("a"), owner("b")))
+    assert log.notes[-1] == ReplicasLost(Revision(3), (slot,), (owner("a"), owner("b")))
 
 
 # Pausing.
@@ -263,14 +271,14 @@ def test_lossy_settle_names_what_is_lost() -> None:
 
 def test_paused_ring_settles_slots_and_refuses_proposals() -> None:
     log = Log().propose("abcd").propose("abcde")
-    log.done(Pause("operator"))
+    log.done(PauseRing("operator"))
     revision = log.state.revision
 
-    assert log.done(Pause("operator")).revision == revision
+    assert log.done(PauseRing("operator")).revision == revision
     assert log.denied(proposal(3, "abc")).error == "ConflictError"
     assert log.settle() > 0
-    log.done(Resume())
-    log.done(Resume())
+    log.done(ResumeRing())
+    log.done(ResumeRing())
     log.propose("abc")
 
     pause_notes = [note for note in log.notes if isinstance(note, RingPaused | RingResumed)]
@@ -286,12 +294,12 @@ class Model:
 
     number: int = 0
     boots: dict[NodeId, int] = field(default_factory=dict)
-    current: dict[int, Row] = field(default_factory=dict)
-    next: dict[int, Row] = field(default_factory=dict)
+    current: dict[int, ReplicaSet] = field(default_factory=dict)
+    next: dict[int, ReplicaSet] = field(default_factory=dict)
 
-    def propose(self, command: Propose) -> None:
+    def propose(self, command: ProposeRingEpoch) -> None:
         self.number = command.number
-        for slot, indexes in enumerate(table(command.members, 3)):
+        for slot, indexes in enumerate(placement_table(command.members, 3)):
             new = tuple(command.members[index].owner for index in indexes)
             if slot not in self.current:
                 self.current[slot] = new
@@ -327,16 +335,16 @@ steps = st.lists(
 )
 
 
-def command_of(step: tuple[str, object, object], state: RingState) -> Command:
+def command_of(step: tuple[str, object, object], state: RingState) -> RingCommand:
     match step:
         case ("propose", str(names), tuple(gone)):
             return proposal(state.number + 1, names, gone)
         case ("settle", bytes(slots), int(age)):
-            return Settle(slots, Revision(state.revision - age))
+            return SettleSlots(slots, Revision(state.revision - age))
         case ("gone", tuple(gone), None):
-            return Gone(gone)
+            return DecommissionOwners(gone)
         case ("pause", bool(on), None):
-            return Pause("operator") if on else Resume()
+            return PauseRing("operator") if on else ResumeRing()
     raise AssertionError(step)
 
 
@@ -356,11 +364,11 @@ def test_random_commands_agree_with_the_model(
         applied = log.do(command)
         twin = apply(twin, decode_command(encode(command)), log.revision).state
         state = log.state
-        if not isinstance(applied.result, Denied):
+        if not isinstance(applied.result, RingCommandRejected):
             match command:
-                case Propose():
+                case ProposeRingEpoch():
                     model.propose(command)
-                case Settle():
+                case SettleSlots():
                     fresh = [s for s in before.joint() if before.positions[s] <= command.seen]
                     model.settle([slot for slot in slots_in(command.slots) if slot in fresh])
                 case _:
@@ -393,7 +401,7 @@ def test_living_boot_is_never_proven_dead(steps: list[tuple[str, object, object]
         if step[0] == "propose":
             step = (step[0], step[1], ())
         applied = log.do(command_of(step, log.state))
-        if step[0] == "propose" and not isinstance(applied.result, Denied):
+        if step[0] == "propose" and not isinstance(applied.result, RingCommandRejected):
             for member in log.state.members:
                 highest[member.node] = max(highest.get(member.node, 0), member.boot)
 
@@ -452,11 +460,11 @@ def test_damaged_bytes_are_a_protocol_error_or_another_state(data: st.DataObject
 
 def test_cached_scores_do_not_change_the_result() -> None:
     one = apply(RingState(), proposal(1, "abc"), Revision(1))
-    kept = Scores()
+    kept = PlacementCache()
     apply(RingState(), proposal(1, "abcdef"), Revision(1), kept)
 
     assert apply(RingState(), proposal(1, "abc"), Revision(1), kept) == one
 
 
 def test_owners_are_compared_by_boot_as_well() -> None:
-    assert Owner(NodeId("a"), BootId(1)) != Owner(NodeId("a"), BootId(2))
+    assert ReplicaOwner(NodeId("a"), BootId(1)) != ReplicaOwner(NodeId("a"), BootId(2))

@@ -8,20 +8,29 @@ import pytest
 
 from microos._base import limits
 from microos.errors import NoQuorumError, UncertainError
-from microos.ring.core import AnswerReceived
+from microos.ring.core import RingResponseReceived
 from microos.ring.entry import (
     CONDITIONAL,
-    HEAD,
+    HEADER_SIZE,
     TOMBSTONE,
-    end_of,
+    expiry_of,
     head_of,
     is_tombstone,
-    number_of,
-    outgoing,
+    to_wire,
     version_of,
+    version_to_int,
 )
 from microos.ring.get import UNDECIDED
-from microos.ring.messages import Answer, Code, Found, Kept, Read, ReadMany, Write, WriteMany
+from microos.ring.messages import (
+    KeyReadRequest,
+    KeyWriteRequest,
+    MultiReadRequest,
+    MultiReadResponse,
+    MultiWriteRequest,
+    MultiWriteResponse,
+    ReplicaCode,
+    ReplicaResponse,
+)
 from microos.ring.ring import SLOTS
 from tests.ring.harness import NAME, Harness, entry
 from tests.ring.log import owner
@@ -45,18 +54,21 @@ def non_owner() -> Harness:
 def answer_read(harness: Harness, *entries: bytes | None, revision: int | None = None) -> None:
     """Answer the first read request with these entries."""
     ask = harness.asks.pop(0)
-    assert isinstance(ask.request, ReadMany)
+    assert isinstance(ask.request, MultiReadRequest)
     known = harness.core.ring.revision if revision is None else revision
     heads = tuple(head_of(entry) for entry in entries)
-    harness.tell(ask, Found(Code.OK, known, 1, heads, entries if ask.request.entries else ()))
+    harness.tell(
+        ask,
+        MultiReadResponse(ReplicaCode.OK, known, 1, heads, entries if ask.request.entries else ()),
+    )
 
 
 def answer_write(harness: Harness, *codes: int, revision: int | None = None) -> None:
     """Answer the first write request."""
     ask = harness.asks.pop(0)
-    assert isinstance(ask.request, WriteMany)
+    assert isinstance(ask.request, MultiWriteRequest)
     known = harness.core.ring.revision if revision is None else revision
-    harness.tell(ask, Kept(Code.OK, known, 1, bytes(codes)))
+    harness.tell(ask, MultiWriteResponse(ReplicaCode.OK, known, 1, bytes(codes)))
 
 
 def kinds(harness: Harness) -> list[str]:
@@ -93,7 +105,7 @@ def test_read_at_an_owner_ends_when_another_owner_has_the_same_version(data: byt
 
     number = harness.get()
     [ask] = harness.asks
-    assert isinstance(ask.request, ReadMany)
+    assert isinstance(ask.request, MultiReadRequest)
     assert (ask.request.names, ask.request.entries) == (((harness.slot, NAME),), 0)
     answer_read(harness, data)
 
@@ -105,7 +117,7 @@ def test_read_elsewhere_asks_one_owner_for_the_entry_and_one_for_its_version() -
     harness = non_owner()
 
     number = harness.get()
-    requests = [ask.request for ask in harness.asks if isinstance(ask.request, ReadMany)]
+    requests = [ask.request for ask in harness.asks if isinstance(ask.request, MultiReadRequest)]
     assert sorted(request.entries for request in requests) == [0, 1]
     assert len({ask.owner for ask in harness.asks}) == 2
     harness.asks.reverse()  # The order of answers must not matter.
@@ -147,14 +159,16 @@ def test_many_keys_are_read_with_two_requests_and_undecided_if_copies_differ() -
     harness.perform()
     assert len(harness.asks) == 2
     for ask, version in zip(harness.asks[:], (5, 6), strict=True):
-        assert isinstance(ask.request, ReadMany)
+        assert isinstance(ask.request, MultiReadRequest)
         found = {agreed: entry(5), newer: entry(version), missing: None, own: entry(7)}
         entries = [found.get(name, entry(5)) for _, name in ask.request.names]
         sent = entries[: ask.request.entries]
         if long in [name for _, name in ask.request.names[: len(sent)]]:
             sent.pop()  # The page has no room for it.
         heads = tuple(map(head_of, entries))
-        harness.tell(ask, Found(Code.OK, core.ring.revision, 1, heads, tuple(sent)))
+        harness.tell(
+            ask, MultiReadResponse(ReplicaCode.OK, core.ring.revision, 1, heads, tuple(sent))
+        )
 
     assert harness.done == {number: [entry(5), UNDECIDED, None, UNDECIDED, entry(7)]}
 
@@ -170,7 +184,7 @@ def test_reads_of_one_turn_are_batched_and_spread_over_the_owners() -> None:
     harness.perform()
 
     assert harness.asked == ["b", "b", "c", "c"]
-    asked = [ask.request.names for ask in harness.asks if isinstance(ask.request, ReadMany)]
+    asked = [ask.request.names for ask in harness.asks if isinstance(ask.request, MultiReadRequest)]
     assert [len(names) for names in asked] == [128, 72, 128, 72]
     for names in asked:
         answer_read(harness, *[entry(5)] * len(names))
@@ -185,11 +199,14 @@ def test_reads_beyond_one_page_of_the_answer_fall_back() -> None:
     ]
     harness.perform()
 
-    while harness.asks and isinstance(harness.asks[0].request, ReadMany):
+    while harness.asks and isinstance(harness.asks[0].request, MultiReadRequest):
         ask = harness.asks.pop(0)
-        assert isinstance(ask.request, ReadMany)
+        assert isinstance(ask.request, MultiReadRequest)
         heads = (head_of(entry(5)),) * len(ask.request.names)
-        harness.tell(ask, Found(Code.OK, harness.core.ring.revision, 1, heads, (entry(5),)))
+        harness.tell(
+            ask,
+            MultiReadResponse(ReplicaCode.OK, harness.core.ring.revision, 1, heads, (entry(5),)),
+        )
 
     assert harness.done == dict.fromkeys(numbers[:3], entry(5))
     assert kinds(harness) == ["Read"] * 6
@@ -203,15 +220,22 @@ def has_another_version(harness: Harness) -> None:
 
 
 def has_no_vote(harness: Harness) -> None:
-    harness.tell(harness.asks.pop(0), Found(Code.OK, harness.core.ring.revision, 1, (b"",)))
+    harness.tell(
+        harness.asks.pop(0),
+        MultiReadResponse(ReplicaCode.OK, harness.core.ring.revision, 1, (b"",)),
+    )
 
 
 def answers_too_few_names(harness: Harness) -> None:
-    harness.tell(harness.asks.pop(0), Found(Code.OK, harness.core.ring.revision, 1, ()))
+    harness.tell(
+        harness.asks.pop(0), MultiReadResponse(ReplicaCode.OK, harness.core.ring.revision, 1, ())
+    )
 
 
 def is_another_boot(harness: Harness) -> None:
-    harness.tell(harness.asks.pop(0), Answer(Code.WRONG_BOOT, harness.core.ring.revision, 1))
+    harness.tell(
+        harness.asks.pop(0), ReplicaResponse(ReplicaCode.WRONG_BOOT, harness.core.ring.revision, 1)
+    )
 
 
 def does_not_answer(harness: Harness) -> None:
@@ -275,7 +299,7 @@ def test_read_falls_back_if_the_value_expires_during_it() -> None:
     harness.get()
     harness.now += 0.03
 
-    answer_read(harness, outgoing(data, at))
+    answer_read(harness, to_wire(data, at))
 
     assert harness.done == {}
     assert kinds(harness) == ["Read"]
@@ -289,11 +313,11 @@ def test_late_read_asks_another_owner_and_the_first_answer_ends_it() -> None:
     harness.wait(0.06)
 
     second = next(ask for ask in harness.asks if ask is not first)
-    assert isinstance(second.request, Read)
+    assert isinstance(second.request, KeyReadRequest)
     assert first.owner != second.owner
     answer_read(harness, entry(5))
     assert harness.done == {number: entry(5)}
-    harness.tell(second, Answer(Code.OK, harness.core.ring.revision, 1, entry(6)))
+    harness.tell(second, ReplicaResponse(ReplicaCode.OK, harness.core.ring.revision, 1, entry(6)))
     assert harness.done == {number: entry(5)}
     assert harness.core.in_flight == 0
 
@@ -327,7 +351,7 @@ def test_late_answer_does_not_end_a_read_twice() -> None:
     [first] = harness.asks
     harness.wait(0.06)
     second = next(ask for ask in harness.asks if ask is not first)
-    harness.tell(second, Answer(Code.OK, harness.core.ring.revision, 1, entry(5)))
+    harness.tell(second, ReplicaResponse(ReplicaCode.OK, harness.core.ring.revision, 1, entry(5)))
     assert harness.done == {number: entry(5)}
     harness.done.clear()
 
@@ -348,10 +372,10 @@ def test_write_at_an_owner_is_stored_here_and_ends_with_the_first_answer() -> No
     data = harness.core.replica.store.get(harness.slot, NAME, 0)
     assert data is not None
     assert harness.done == {}
-    answer_write(harness, Code.OK)
+    answer_write(harness, ReplicaCode.OK)
 
-    assert harness.done == {number: number_of(version_of(data))}
-    answer_write(harness, Code.OK)
+    assert harness.done == {number: version_to_int(version_of(data))}
+    answer_write(harness, ReplicaCode.OK)
     assert harness.core.in_flight == 0
 
 
@@ -360,12 +384,12 @@ def test_write_elsewhere_needs_two_acknowledgements_or_one_at_level_one() -> Non
 
     number, one = harness.put(), harness.put(one=True)
     assert len(harness.asks) == 6
-    answer_write(harness, Code.OK)
+    answer_write(harness, ReplicaCode.OK)
     assert harness.done == {}
-    answer_write(harness, Code.OK)
+    answer_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [number]
     harness.asks.pop(0)
-    answer_write(harness, Code.OK)
+    answer_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [number, one]
 
 
@@ -376,7 +400,7 @@ def test_write_at_level_one_at_an_owner_ends_at_once_and_is_sent_to_all() -> Non
 
     assert isinstance(harness.done[number], int)
     assert harness.asked == ["b", "c"]
-    answer_write(harness, Code.FULL)
+    answer_write(harness, ReplicaCode.FULL)
     assert kinds(harness) == ["WriteMany"]
 
 
@@ -399,9 +423,9 @@ def test_writes_of_one_turn_are_batched_in_pages() -> None:
     harness.tell_clocks()
 
     sent = [
-        [len(data) - HEAD for _, _, data in ask.request.entries]
+        [len(data) - HEADER_SIZE for _, _, data in ask.request.entries]
         for ask in harness.asks
-        if ask.owner.node == "b" and isinstance(ask.request, WriteMany)
+        if ask.owner.node == "b" and isinstance(ask.request, MultiWriteRequest)
     ]
     assert [len(page) for page in sent] == [128, 73, 1, 1, 1]
     assert sent[-1] == [limits.KV_PAGE_BYTES * 2]
@@ -410,7 +434,9 @@ def test_writes_of_one_turn_are_batched_in_pages() -> None:
 def test_write_gets_its_clocks_with_answers_to_other_writes() -> None:
     harness = owner_with()
     first = harness.put(clocks=False)
-    assert [ask.request.entries for ask in harness.asks if isinstance(ask.request, WriteMany)] == [
+    assert [
+        ask.request.entries for ask in harness.asks if isinstance(ask.request, MultiWriteRequest)
+    ] == [
         (),
         (),
     ]
@@ -429,23 +455,26 @@ def test_write_gets_its_clocks_with_answers_to_other_writes() -> None:
         harness
     )  # The clock of b: sends the first write, and asks for clocks for the second.
 
-    sent = [ask.request for ask in harness.asks if isinstance(ask.request, WriteMany)][1:]
+    sent = [ask.request for ask in harness.asks if isinstance(ask.request, MultiWriteRequest)][1:]
     assert [len(request.entries) for request in sent] == [1, 1]
     answer_write(harness)
-    answer_write(harness, Code.OK)
+    answer_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [first]
     harness.asks.pop(0)
-    answer_write(harness, Code.OK)
+    answer_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [first, second]
 
 
-@pytest.mark.parametrize("code", [Code.UNSYNCED, Code.BEHIND])
+@pytest.mark.parametrize("code", [ReplicaCode.UNSYNCED, ReplicaCode.BEHIND])
 def test_clock_of_an_owner_that_may_lack_a_write_does_not_count(code: int) -> None:
     harness = owner_with()
     harness.put(clocks=False)
     revision = harness.core.ring.revision
 
-    for answer in (Kept(code, revision, 1, b""), Kept(Code.OK, revision + 1, 1, b"")):
+    for answer in (
+        MultiWriteResponse(code, revision, 1, b""),
+        MultiWriteResponse(ReplicaCode.OK, revision + 1, 1, b""),
+    ):
         assert not any(getattr(ask.request, "entries", ()) for ask in harness.asks)
         harness.tell(harness.asks.pop(0), answer)
 
@@ -467,22 +496,22 @@ def test_newer_version_at_an_owner_acknowledges_a_write() -> None:
     harness = owner_with()
     number = harness.put()
 
-    answer_write(harness, Code.NEWER_VERSION)
+    answer_write(harness, ReplicaCode.NEWER_VERSION)
 
     data = harness.core.replica.store.get(harness.slot, NAME, 0)
-    assert harness.done == {number: number_of(version_of(data))}
+    assert harness.done == {number: version_to_int(version_of(data))}
 
 
-@pytest.mark.parametrize("code", [Code.NEWER_SLOT, Code.FULL])
+@pytest.mark.parametrize("code", [ReplicaCode.NEWER_SLOT, ReplicaCode.FULL])
 def test_refused_write_falls_back_with_the_same_version(code: int) -> None:
     harness = owner_with()
     harness.put()
     first = harness.asks[0].request
-    assert isinstance(first, WriteMany)
+    assert isinstance(first, MultiWriteRequest)
 
     answer_write(harness, code)
 
-    again = [ask.request for ask in harness.asks if isinstance(ask.request, Write)]
+    again = [ask.request for ask in harness.asks if isinstance(ask.request, KeyWriteRequest)]
     assert [request.entry for request in again] == [first.entries[0][2]] * 2
     assert len(harness.core.writes) == 0
 
@@ -491,17 +520,17 @@ def test_write_falls_back_only_if_both_other_owners_fail() -> None:
     harness = owner_with()
     harness.put(left=1000)
     first = harness.asks[0].request
-    assert isinstance(first, WriteMany)
+    assert isinstance(first, MultiWriteRequest)
 
     harness.silent("b", sent=False)
     assert kinds(harness) == ["WriteMany"]
     harness.now += 0.1
     harness.silent("c", sent=False)
 
-    again = [ask.request for ask in harness.asks if isinstance(ask.request, Write)]
+    again = [ask.request for ask in harness.asks if isinstance(ask.request, KeyWriteRequest)]
     assert len(again) == 2
-    assert end_of(first.entries[0][2]) == 1000
-    assert end_of(again[0].entry) == 900
+    assert expiry_of(first.entries[0][2]) == 1000
+    assert expiry_of(again[0].entry) == 900
 
 
 def test_write_falls_back_if_its_slot_has_changed() -> None:
@@ -510,7 +539,7 @@ def test_write_falls_back_if_its_slot_has_changed() -> None:
     revision = harness.core.ring.revision
     harness.propose("abd")
 
-    answer_write(harness, Code.OK, revision=revision)
+    answer_write(harness, ReplicaCode.OK, revision=revision)
 
     assert harness.done == {}
     assert "Write" in kinds(harness)
@@ -525,7 +554,9 @@ def test_write_without_acknowledgements_is_repeated_and_then_uncertain() -> None
 
     assert kinds(harness) == ["WriteMany"] * 3 + ["Write"] * 3
     for ask in asked:  # Only answers to the `Put` count now.
-        harness.tell(ask, Kept(Code.OK, harness.core.ring.revision, 1, bytes(1)))
+        harness.tell(
+            ask, MultiWriteResponse(ReplicaCode.OK, harness.core.ring.revision, 1, bytes(1))
+        )
     assert harness.done == {}
     harness.wait(2.0)
     assert isinstance(harness.done[number], UncertainError)
@@ -548,7 +579,7 @@ def test_value_that_expires_before_a_retry_is_sent_as_a_tombstone() -> None:
 
     harness.wait(0.3)
 
-    again = [ask.request for ask in harness.asks if isinstance(ask.request, Write)]
+    again = [ask.request for ask in harness.asks if isinstance(ask.request, KeyWriteRequest)]
     assert again
     assert all(is_tombstone(request.entry) for request in again)
 
@@ -607,7 +638,10 @@ def test_batch_collected_before_the_slot_changed_falls_back(kind: str) -> None:
         clock = harness.asks.pop()
         revision = core.ring.revision
         harness.asks.clear()
-        core.receive(AnswerReceived(clock.token, Kept(Code.OK, revision, 1, b"")), harness.now)
+        core.receive(
+            RingResponseReceived(clock.token, MultiWriteResponse(ReplicaCode.OK, revision, 1, b"")),
+            harness.now,
+        )
     before = core.ring.revision
 
     harness.propose("ade")
@@ -616,7 +650,7 @@ def test_batch_collected_before_the_slot_changed_falls_back(kind: str) -> None:
     if kind == "get":
         answer_read(harness, entry(5))
     else:
-        answer_write(harness, Code.OK)
+        answer_write(harness, ReplicaCode.OK)
     assert harness.done == {}
     assert {"Read", "Write"} & {*kinds(harness)}
 
@@ -632,7 +666,7 @@ def test_cancelled_operation_is_forgotten(kind: str) -> None:
     if kind == "get":
         answer_read(harness, entry(5))
     else:
-        answer_write(harness, Code.OK)
+        answer_write(harness, ReplicaCode.OK)
     assert harness.done == {}
 
 
@@ -645,18 +679,18 @@ def test_heads_are_returned_only_where_the_copy_has_a_vote() -> None:
     replica, revision = harness.core.replica, harness.core.ring.revision
 
     def heads(asked: int) -> tuple[int, tuple[bytes, ...]]:
-        answer = replica.serve(ReadMany(1, asked, 1, names), harness.now)
-        assert isinstance(answer, Found)
+        answer = replica.serve(MultiReadRequest(1, asked, 1, names), harness.now)
+        assert isinstance(answer, MultiReadResponse)
         assert answer.entries == ()
         return answer.code, answer.heads
 
-    assert heads(revision) == (Code.OK, (head_of(entry(5)), head_of(None)))
-    assert heads(revision + 1) == (Code.BEHIND, (b"", b""))
+    assert heads(revision) == (ReplicaCode.OK, (head_of(entry(5)), head_of(None)))
+    assert heads(revision + 1) == (ReplicaCode.BEHIND, (b"", b""))
     del replica.synced[harness.slot]
-    assert heads(revision) == (Code.OK, (b"", b""))
+    assert heads(revision) == (ReplicaCode.OK, (b"", b""))
     replica.synced[harness.slot] = None
     harness.propose("abd")
-    assert heads(revision) == (Code.OK, (b"", b""))
+    assert heads(revision) == (ReplicaCode.OK, (b"", b""))
 
 
 def test_entries_are_returned_up_to_one_page() -> None:
@@ -669,9 +703,11 @@ def test_entries_are_returned_up_to_one_page() -> None:
             store.apply(harness.slot, name, entry(5, bytes(limits.KV_PAGE_BYTES // 2)))
     revision = harness.core.ring.revision
 
-    answer = harness.core.replica.serve(ReadMany(1, revision, 1, tuple(names), 4), harness.now)
+    answer = harness.core.replica.serve(
+        MultiReadRequest(1, revision, 1, tuple(names), 4), harness.now
+    )
 
-    assert isinstance(answer, Found)
+    assert isinstance(answer, MultiReadResponse)
     assert len(answer.heads) == 4
     assert [data is not None for data in answer.entries] == [True, False]
 
@@ -682,27 +718,36 @@ def test_each_write_of_a_batch_has_its_own_code() -> None:
 
     def codes(asked: int, *names: bytes) -> tuple[int, list[int]]:
         entries = tuple((harness.slot, name, entry(4)) for name in names)
-        answer = replica.serve(WriteMany(1, asked, 1, entries), harness.now)
-        assert isinstance(answer, Kept)
+        answer = replica.serve(MultiWriteRequest(1, asked, 1, entries), harness.now)
+        assert isinstance(answer, MultiWriteResponse)
         return answer.code, [*answer.codes]
 
     new = b"b\0new"
-    assert codes(revision, NAME, new) == (Code.OK, [Code.NEWER_VERSION, Code.OK])
+    assert codes(revision, NAME, new) == (
+        ReplicaCode.OK,
+        [ReplicaCode.NEWER_VERSION, ReplicaCode.OK],
+    )
     assert replica.store.get(harness.slot, new, 0) == entry(4)
-    assert codes(revision + 1, NAME, new) == (Code.BEHIND, [Code.NEWER_VERSION, Code.OK])
+    assert codes(revision + 1, NAME, new) == (
+        ReplicaCode.BEHIND,
+        [ReplicaCode.NEWER_VERSION, ReplicaCode.OK],
+    )
     replica.store.size_max = 0
-    assert codes(revision, b"b\0more") == (Code.OK, [Code.FULL])
-    assert codes(revision) == (Code.OK, [])
+    assert codes(revision, b"b\0more") == (ReplicaCode.OK, [ReplicaCode.FULL])
+    assert codes(revision) == (ReplicaCode.OK, [])
     del replica.synced[harness.slot]
-    assert codes(revision) == (Code.UNSYNCED, [])
-    replica.mark_whole(harness.slot)
+    assert codes(revision) == (ReplicaCode.UNSYNCED, [])
+    replica.mark_in_sync(harness.slot)
     harness.propose("abd")
-    assert codes(revision, b"b\0more") == (Code.OK, [Code.NEWER_SLOT | Code.FULL])
+    assert codes(revision, b"b\0more") == (
+        ReplicaCode.OK,
+        [ReplicaCode.NEWER_SLOT | ReplicaCode.FULL],
+    )
 
 
 def test_heads_differ_for_value_tombstone_and_no_entry() -> None:
     value = entry(5, b"v", left=10)
     dead = entry(5, b"", flags=TOMBSTONE)
 
-    assert head_of(value) == head_of(entry(5, b"w" * HEAD))
+    assert head_of(value) == head_of(entry(5, b"w" * HEADER_SIZE))
     assert len({head_of(value), head_of(dead), head_of(entry(6)), head_of(None)}) == 4

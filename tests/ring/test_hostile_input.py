@@ -10,21 +10,21 @@ import pytest
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos.errors import MicroosError, RemoteProtocolError
-from microos.ring.core import AnswerMissing, AnswerReceived, StoreCore
-from microos.ring.entry import pack, version_bytes
+from microos.ring.core import RingRequestFailed, RingResponseReceived, StoreCore
+from microos.ring.entry import pack_entry, version_bytes
 from microos.ring.messages import (
-    Answer,
-    AnyAnswer,
-    AnyRequest,
-    Entries,
-    Kept,
-    List,
-    Listing,
-    Many,
-    Write,
-    WriteMany,
-    decode_answer,
-    decode_requests,
+    AnyRingRequest,
+    AnyRingResponse,
+    FetchKeysResponse,
+    KeyWriteRequest,
+    ListSlotRequest,
+    ListSlotResponse,
+    MultiWriteRequest,
+    MultiWriteResponse,
+    ReplicaResponse,
+    RingRequestBatch,
+    decode_request,
+    decode_response,
 )
 from microos.ring.version_clock import STAMP_MAX, STEP, VersionClock
 from tests.ring.harness import NAME, Harness, entry
@@ -44,19 +44,19 @@ def test_no_request_or_answer_stops_the_core(seed: int) -> None:
     for _ in range(60):
         _use(rng, harness)
         try:
-            request = decode_requests(encode(nonsense.of(AnyRequest)))
-            assert not isinstance(request, Many)
+            request = decode_request(encode(nonsense.of(AnyRingRequest)))
+            assert not isinstance(request, RingRequestBatch)
             core.serve(request, NodeId(rng.choice("bcz")), harness.now, 1)
         except RemoteProtocolError:
             pass
         harness.perform()
         for ask in harness.asks:
             try:
-                answer = decode_answer(encode(nonsense.of(AnyAnswer)))
+                answer = decode_response(encode(nonsense.of(AnyRingResponse)))
             except RemoteProtocolError:
-                core.receive(AnswerMissing(ask.token, True), harness.now)
+                core.receive(RingRequestFailed(ask.token, True), harness.now)
             else:
-                core.receive(AnswerReceived(ask.token, answer), harness.now)
+                core.receive(RingResponseReceived(ask.token, answer), harness.now)
         harness.asks.clear()
         harness.perform()
         harness.wait(rng.choice([0.0, 0.1, 6.0]))
@@ -67,11 +67,15 @@ def test_no_request_or_answer_stops_the_core(seed: int) -> None:
     harness.asks.clear()
     number = harness.put(b"honest")
     for ask in harness.asks:
-        if isinstance(ask.request, Write | WriteMany):
+        if isinstance(ask.request, KeyWriteRequest | MultiWriteRequest):
             stamp, revision = core.stamp(), core.ring.revision
-            is_single = isinstance(ask.request, Write)
-            answer = Answer(0, revision, stamp) if is_single else Kept(0, revision, stamp, b"\0")
-            core.receive(AnswerReceived(ask.token, answer), harness.now)
+            is_single = isinstance(ask.request, KeyWriteRequest)
+            answer = (
+                ReplicaResponse(0, revision, stamp)
+                if is_single
+                else MultiWriteResponse(0, revision, stamp, b"\0")
+            )
+            core.receive(RingResponseReceived(ask.token, answer), harness.now)
     harness.perform()
     assert isinstance(harness.done[number], int)
     StoreCore.check(core)
@@ -97,12 +101,12 @@ def _use(rng: random.Random, harness: Harness) -> None:
 
 def test_a_version_above_the_clock_of_its_sender_is_refused() -> None:
     harness = Harness()
-    invented = pack(b"\xff" * 16, end=0, flags=0, value=b"v")
-    request = WriteMany(
+    invented = pack_entry(b"\xff" * 16, end=0, flags=0, value=b"v")
+    request = MultiWriteRequest(
         harness.core.me.boot, 1, harness.core.stamp(), ((harness.slot, NAME, invented),)
     )
     with pytest.raises(RemoteProtocolError, match="clock"):
-        decode_requests(encode(request))
+        decode_request(encode(request))
 
 
 def test_clocks_that_one_message_has_advanced_to_the_maximum_still_follow_each_other() -> None:
@@ -136,7 +140,9 @@ def test_a_repair_ends_after_an_answer_that_breaks_the_protocol(kind: str) -> No
     core.anti_entropy.pull_different(owner("b"), [slot])
     for _ in range(4):
         harness.perform()
-        listing = next((ask for ask in harness.asks if isinstance(ask.request, List)), None)
+        listing = next(
+            (ask for ask in harness.asks if isinstance(ask.request, ListSlotRequest)), None
+        )
         if listing is None:
             break
         harness.asks.remove(listing)
@@ -144,8 +150,8 @@ def test_a_repair_ends_after_an_answer_that_breaks_the_protocol(kind: str) -> No
         names = ((NAME, version_bytes(0, 0)),) if kind == "repeated" else ()
         harness.tell(
             listing,
-            Entries(0, revision, stamp, ((NAME, entry(1)),))
+            FetchKeysResponse(0, revision, stamp, ((NAME, entry(1)),))
             if kind == "entries"
-            else Listing(0, revision, stamp, False, names, False),
+            else ListSlotResponse(0, revision, stamp, False, names, False),
         )
     assert not core.anti_entropy._busy_slots

@@ -7,7 +7,7 @@ import pytest
 from microos._base.types import Version
 from microos.errors import UncertainError
 from microos.ring.entry import version_bytes
-from microos.ring.messages import Code, Prepare
+from microos.ring.messages import PaxosPrepare, ReplicaCode
 from tests.ring.harness import Harness, entry
 
 
@@ -17,9 +17,9 @@ def test_repair_refused_as_too_old_is_decided_by_a_ballot() -> None:
     number = harness.get()
     harness.answer(harness.asks[0].owner.node, entry=None)
 
-    harness.answer(harness.asks[0].owner.node, Code.TOO_OLD)
+    harness.answer(harness.asks[0].owner.node, ReplicaCode.TOO_OLD)
 
-    assert {type(ask.request) for ask in harness.asks[-2:]} == {Prepare}
+    assert {type(ask.request) for ask in harness.asks[-2:]} == {PaxosPrepare}
     assert number not in harness.done
 
 
@@ -34,7 +34,7 @@ def test_write_repeated_after_its_key_may_have_been_deleted_is_uncertain(refusal
         harness.answer(harness.asks[0].owner.node)
     for _ in range(refusals):
         if harness.asks:
-            harness.answer(harness.asks[0].owner.node, Code.TOO_OLD)
+            harness.answer(harness.asks[0].owner.node, ReplicaCode.TOO_OLD)
 
     error = harness.done[number]
     assert isinstance(error, UncertainError)

@@ -8,7 +8,7 @@ import pytest
 
 from microos._base.codec import encode
 from microos._base.types import BootId, NodeId
-from microos.ring.core import AnswerReceived, MembersUp, RingChanged, StoreCore
+from microos.ring.core import LiveMembersChanged, RingChanged, RingResponseReceived, StoreCore
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.store import name_of
 from microos.settings import KvSettings
@@ -37,7 +37,7 @@ class Group:
             for name in NAMES
         }
         for core in self.cores.values():
-            core.receive(MembersUp({NodeId(name): BootId(1) for name in NAMES}), 0.0)
+            core.receive(LiveMembersChanged({NodeId(name): BootId(1) for name in NAMES}), 0.0)
             core.receive(RingChanged(state.ring()), 0.0)
 
     def write(self, number: int, value: str | None, *, ttl: float = 0.0) -> None:
@@ -72,7 +72,7 @@ class Group:
                     other = self.cores[ask.owner.node]
                     answer = other.serve(ask.request, NodeId(name), self.now, 0)
                     assert answer is not None
-                    core.receive(AnswerReceived(ask.token, answer), self.now)
+                    core.receive(RingResponseReceived(ask.token, answer), self.now)
 
 
 @pytest.mark.slow

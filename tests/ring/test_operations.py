@@ -15,26 +15,36 @@ from microos._base.codec import encode
 from microos._base.types import Version
 from microos.errors import ConflictError, NoQuorumError, OverloadedError, UncertainError
 from microos.ring.conditional_write import UPDATE_HOLD
-from microos.ring.core import AnswerMissing
+from microos.ring.core import RingRequestFailed
 from microos.ring.entry import (
     CONDITIONAL,
-    HEAD,
+    HEADER_SIZE,
     NO_VERSION,
     TOMBSTONE,
-    end_of,
+    expiry_of,
     is_tombstone,
-    number_of,
-    pack,
-    renewed,
-    shown_version_of,
+    pack_entry,
+    renew_entry,
     stamp_of,
     tombstone,
     value_of,
     version_bytes,
     version_of,
+    version_to_int,
+    visible_version_of,
 )
-from microos.ring.messages import Accept, Answer, Code, Did, Do, Forward, Prepare, Read, Write
-from microos.ring.operation import Operation
+from microos.ring.messages import (
+    CoordinateRequest,
+    CoordinateResponse,
+    ForwardToCoordinator,
+    KeyReadRequest,
+    KeyWriteRequest,
+    PaxosAccept,
+    PaxosPrepare,
+    ReplicaCode,
+    ReplicaResponse,
+)
+from microos.ring.operation import RingOperation
 from microos.ring.ring import SLOTS
 from tests.ring.harness import NAME, Harness, asks_for_clock, entry, moved
 from tests.ring.log import owner
@@ -54,7 +64,7 @@ def test_write_goes_to_all_owners_and_is_done_at_two_of_three() -> None:
     harness.answer("c")
 
     kept = harness.core.replica.store.get(harness.slot, NAME, 0)
-    assert harness.done == {number: number_of(version_of(kept))}
+    assert harness.done == {number: version_to_int(version_of(kept))}
 
 
 def test_write_at_level_one_ends_with_this_nodes_copy_and_goes_to_all() -> None:
@@ -71,11 +81,13 @@ def test_write_learns_the_clocks_of_a_quorum_before_it_chooses_its_version() -> 
     number = harness.put(clocks=False)
 
     assert all(asks_for_clock(ask) for ask in harness.asks)
-    harness.tell(harness.take("b"), Answer(Code.UNSYNCED, 1, FUTURE + 10))
+    harness.tell(harness.take("b"), ReplicaResponse(ReplicaCode.UNSYNCED, 1, FUTURE + 10))
     assert all(asks_for_clock(ask) for ask in harness.asks), "an incomplete copy does not count"
-    harness.tell(harness.take("c"), Answer(Code.OK, harness.core.ring.revision, FUTURE))
+    harness.tell(
+        harness.take("c"), ReplicaResponse(ReplicaCode.OK, harness.core.ring.revision, FUTURE)
+    )
 
-    written = [ask.request for ask in harness.asks if isinstance(ask.request, Write)]
+    written = [ask.request for ask in harness.asks if isinstance(ask.request, KeyWriteRequest)]
     assert len(written) == 2
     assert {stamp_of(request.entry) > FUTURE for request in written} == {True}
     harness.answer("b")
@@ -86,9 +98,9 @@ def test_write_below_a_newer_version_is_acknowledged_and_never_written_again() -
     """A higher version would let the write take effect a second time."""
     harness = Harness()
     number = harness.put()
-    version = number_of(version_of(harness.core.replica.store.get(harness.slot, NAME, 0)))
+    version = version_to_int(version_of(harness.core.replica.store.get(harness.slot, NAME, 0)))
 
-    harness.answer("b", Code.NEWER_VERSION, entry(FUTURE)[:HEAD])
+    harness.answer("b", ReplicaCode.NEWER_VERSION, entry(FUTURE)[:HEADER_SIZE])
 
     assert harness.done == {number: version}
     assert harness.asked == ["c"]
@@ -99,7 +111,7 @@ def test_repeated_version_replaces_no_newer_one() -> None:
     known = Version(5 << 64 | 1)
     number = harness.put(version=known)
 
-    harness.answer("b", Code.NEWER_VERSION, entry(FUTURE)[:HEAD])
+    harness.answer("b", ReplicaCode.NEWER_VERSION, entry(FUTURE)[:HEADER_SIZE])
 
     assert harness.done == {number: known}
 
@@ -135,8 +147,8 @@ def test_unacknowledged_write_is_uncertain_and_reports_its_version() -> None:
     error = harness.done[number]
     assert isinstance(error, UncertainError)
     request = harness.asks[0].request
-    assert isinstance(request, Write)
-    assert error.facts == {"acks": 1, "version": number_of(version_of(request.entry))}
+    assert isinstance(request, KeyWriteRequest)
+    assert error.facts == {"acks": 1, "version": version_to_int(version_of(request.entry))}
 
 
 def test_write_that_all_owners_refused_after_a_restart_had_no_effect() -> None:
@@ -145,7 +157,7 @@ def test_write_that_all_owners_refused_after_a_restart_had_no_effect() -> None:
     number = harness.put(one=True)
 
     for name in list(harness.asked):
-        harness.answer(name, Code.WRONG_BOOT)
+        harness.answer(name, ReplicaCode.WRONG_BOOT)
 
     assert isinstance(harness.done[number], NoQuorumError)
     assert "try again soon" in str(harness.done[number])
@@ -159,7 +171,7 @@ def test_write_stored_by_an_owner_of_a_changed_slot_is_uncertain(end: str) -> No
     number = harness.put()
     names = list(harness.asked)
     for name in names:
-        harness.answer(name, Code.NEWER_SLOT, revision=2)
+        harness.answer(name, ReplicaCode.NEWER_SLOT, revision=2)
     assert harness.done == {}
 
     if end == "down":
@@ -193,15 +205,15 @@ def test_retry_has_a_shorter_time_to_live() -> None:
 
     again = harness.take("b").request
 
-    assert isinstance(first, Write)
-    assert isinstance(again, Write)
-    assert end_of(first.entry) == 1000
-    assert end_of(again.entry) <= 980
+    assert isinstance(first, KeyWriteRequest)
+    assert isinstance(again, KeyWriteRequest)
+    assert expiry_of(first.entry) == 1000
+    assert expiry_of(again.entry) <= 980
     harness.wait(0.5)
     harness.silent("c")
     harness.wait(0.1)
     late = harness.take("c").request
-    assert isinstance(late, Write)
+    assert isinstance(late, KeyWriteRequest)
     assert is_tombstone(late.entry)
 
 
@@ -217,7 +229,7 @@ def test_read_asks_the_fewest_owners_first() -> None:
     harness.answer(ask.owner.node, entry=entry(5))
 
     assert harness.done == {number: entry(5)}
-    assert isinstance(ask.request, Read)
+    assert isinstance(ask.request, KeyReadRequest)
 
 
 def test_slow_read_asks_the_other_owners() -> None:
@@ -252,7 +264,7 @@ def test_value_that_has_expired_at_one_owner_expires_at_a_quorum_before_the_answ
     harness.answer(ask.owner.node, entry=entry(5, left=1))
 
     assert harness.done == {}
-    written = [ask.request for ask in harness.asks if isinstance(ask.request, Write)]
+    written = [ask.request for ask in harness.asks if isinstance(ask.request, KeyWriteRequest)]
     assert written
     assert all(is_tombstone(request.entry) for request in written)
     harness.answer(ask.owner.node)
@@ -278,31 +290,33 @@ def test_repair_refused_for_a_promise_is_finally_decided_by_a_ballot() -> None:
     number = harness.get()
     started = harness.now
     reads = 0
-    while not any(isinstance(ask.request, Prepare) for ask in harness.asks):
+    while not any(isinstance(ask.request, PaxosPrepare) for ask in harness.asks):
         if not harness.asks:
             harness.wait(0.005)
-        elif isinstance(harness.asks[0].request, Read):
+        elif isinstance(harness.asks[0].request, KeyReadRequest):
             reads += 1
             harness.answer(harness.asks[0].owner.node, entry=None)
         else:
             repair = harness.asks[0].request
-            assert isinstance(repair, Write)
+            assert isinstance(repair, KeyWriteRequest)
             assert repair.repair
-            harness.answer(harness.asks[0].owner.node, Code.REFUSED, promised=version_bytes(9, 2))
+            harness.answer(
+                harness.asks[0].owner.node, ReplicaCode.REFUSED, promised=version_bytes(9, 2)
+            )
     assert reads == 5
     assert harness.now - started < 0.2
 
-    prepares = [ask for ask in harness.asks if isinstance(ask.request, Prepare)]
+    prepares = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
     assert [ask.owner.node for ask in prepares] == ["b", "c"]
     harness.asks = prepares
     harness.answer("b")
-    accepts = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+    accepts = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     harness.asks = accepts
     harness.answer("b")
     result = harness.done[number]
     assert isinstance(result, bytes)
     assert version_of(result) > version_of(atomic)
-    assert (shown_version_of(result), value_of(result)) == (version_of(atomic), b"v")
+    assert (visible_version_of(result), value_of(result)) == (version_of(atomic), b"v")
 
 
 def test_read_does_not_return_a_conditional_write_that_a_newer_one_has_replaced() -> None:
@@ -313,7 +327,7 @@ def test_read_does_not_return_a_conditional_write_that_a_newer_one_has_replaced(
     harness.answer(harness.asks[0].owner.node, entry=None)
 
     newer = entry(7, flags=CONDITIONAL)
-    harness.answer(harness.asks[0].owner.node, Code.NEWER_VERSION, newer)
+    harness.answer(harness.asks[0].owner.node, ReplicaCode.NEWER_VERSION, newer)
     assert number not in harness.done
 
     harness.core.replica.store.apply(harness.slot, NAME, newer)
@@ -328,7 +342,7 @@ def test_copy_that_is_not_whole_has_no_vote_and_is_asked_again() -> None:
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get()
     first, second = harness.asked
-    harness.answer(first, Code.UNSYNCED)
+    harness.answer(first, ReplicaCode.UNSYNCED)
     [third] = [o.node for o in harness.order(harness.slot) if o.node not in (first, second)]
     harness.answer(second, entry=entry(5))
     assert harness.done == {}
@@ -348,16 +362,16 @@ def test_entries_only_on_a_copy_that_is_not_whole_are_ignored() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get()
-    harness.answer(harness.asked[0], Code.UNSYNCED, entry(5))
+    harness.answer(harness.asked[0], ReplicaCode.UNSYNCED, entry(5))
     while harness.asks:
         harness.answer(harness.asked[0])
     assert harness.done == {number: None}
 
     harness = Harness()
     number = harness.write_if()
-    harness.answer("b", Code.UNSYNCED, entry(5))
+    harness.answer("b", ReplicaCode.UNSYNCED, entry(5))
     harness.answer("c")
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     harness.answer("c")
     assert isinstance(harness.done[number], int)
 
@@ -366,7 +380,7 @@ def test_read_at_level_one_uses_an_unsynced_copy_at_its_deadline() -> None:
     harness = Harness(me="d", names="abcd")
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get(one=True)
-    harness.answer(harness.asked[0], Code.UNSYNCED, entry(5))
+    harness.answer(harness.asked[0], ReplicaCode.UNSYNCED, entry(5))
 
     harness.wait(2.1)
 
@@ -378,7 +392,7 @@ def test_read_at_level_one_uses_an_unsynced_copy_if_the_others_fail() -> None:
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get(one=True)
     [first] = harness.asked
-    harness.answer(first, Code.UNSYNCED, entry(5))
+    harness.answer(first, ReplicaCode.UNSYNCED, entry(5))
     harness.up(first + "d")
     for _ in range(2):
         [other] = harness.asked
@@ -392,12 +406,12 @@ def test_read_waits_for_the_ring_in_which_its_slot_has_changed() -> None:
     harness.slot = next(s for s in range(SLOTS) if owner("d") not in harness.order(s))
     number = harness.get()
     name = harness.asked[0]
-    harness.answer(name, Code.NEWER_SLOT, revision=2)
+    harness.answer(name, ReplicaCode.NEWER_SLOT, revision=2)
     harness.asks.clear()
 
     harness.propose("abc")
 
-    assert all(isinstance(ask.request, Read) for ask in harness.asks)
+    assert all(isinstance(ask.request, KeyReadRequest) for ask in harness.asks)
     for name in harness.asked:
         harness.answer(name, entry=entry(5))
     assert harness.done == {number: entry(5)}
@@ -409,35 +423,35 @@ def test_read_waits_for_the_ring_in_which_its_slot_has_changed() -> None:
 def test_absent_key_is_written_by_prepare_and_accept() -> None:
     harness = Harness()
     number = harness.write_if()
-    assert [type(ask.request) for ask in harness.asks] == [Prepare, Prepare]
+    assert [type(ask.request) for ask in harness.asks] == [PaxosPrepare, PaxosPrepare]
     harness.answer("b")
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     assert harness.asked == ["b", "c"]
 
     harness.answer("c")
 
     kept = harness.core.replica.store.get(harness.slot, NAME, 0)
-    assert harness.done == {number: number_of(version_of(kept))}
+    assert harness.done == {number: version_to_int(version_of(kept))}
 
 
 def test_write_renewed_by_another_coordinator_succeeds_with_its_own_version() -> None:
     harness = Harness()
     number = harness.write_if()
     harness.answer("b")
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     tried = harness.asks[0].request
-    assert isinstance(tried, Accept)
+    assert isinstance(tried, PaxosAccept)
     ballot = version_bytes(stamp_of(tried.entry) + 1000, 2)
     for name in ("b", "c"):
-        harness.answer(name, Code.REFUSED, promised=ballot)
-    again = renewed(tried.entry, ballot)
+        harness.answer(name, ReplicaCode.REFUSED, promised=ballot)
+    again = renew_entry(tried.entry, ballot)
     harness.core.replica.store.apply(harness.slot, NAME, again)
 
     harness.wait(0.3)
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Prepare)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
     harness.answer("b", entry=again)
 
-    assert harness.done == {number: number_of(version_of(tried.entry))}
+    assert harness.done == {number: version_to_int(version_of(tried.entry))}
 
 
 def test_value_without_a_quorum_is_renewed_before_it_is_a_conflict() -> None:
@@ -445,7 +459,7 @@ def test_value_without_a_quorum_is_renewed_before_it_is_a_conflict() -> None:
     number = harness.write_if()
     harness.answer("b", entry=entry(5))
     assert harness.done == {}
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
 
     harness.answer("b")
 
@@ -462,11 +476,11 @@ def test_conditional_writes_of_one_key_are_queued() -> None:
     first, second = harness.write_if(), harness.write_if()
     assert len(harness.asks) == 2
     harness.answer("b")
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     harness.answer("b")
     assert isinstance(harness.done[first], int)
 
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Prepare)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
     kept = harness.core.replica.store.get(harness.slot, NAME, 0)
     harness.answer("b", entry=kept)
 
@@ -493,7 +507,7 @@ def test_cancelling_the_first_in_the_queue_begins_the_next() -> None:
     harness.core.cancel(first, harness.now)
     harness.perform()
 
-    assert [type(ask.request) for ask in harness.asks] == [Prepare, Prepare]
+    assert [type(ask.request) for ask in harness.asks] == [PaxosPrepare, PaxosPrepare]
     harness.core.cancel(second, harness.now)
     harness.perform()
     assert harness.core.in_flight == 0
@@ -503,13 +517,16 @@ def test_other_nodes_relay_to_the_first_owner_and_return_its_answer() -> None:
     harness = Harness(me="b")
     number = harness.write_if(left=500)
     [ask] = harness.asks
-    assert isinstance(ask.request, Do)
+    assert isinstance(ask.request, CoordinateRequest)
     assert (ask.owner.node, ask.request.budget_ms) == ("a", 2000)
     assert ask.request.entry is not None
-    assert end_of(ask.request.entry) == 500
+    assert expiry_of(ask.request.entry) == 500
 
     version = (7 << 64).to_bytes(16, "big")
-    harness.tell(harness.take("a"), Did(0, 1, 1, version, "ConflictError", "exists", "it is there"))
+    harness.tell(
+        harness.take("a"),
+        CoordinateResponse(0, 1, 1, version, "ConflictError", "exists", "it is there"),
+    )
 
     error = harness.done[number]
     assert isinstance(error, ConflictError)
@@ -532,13 +549,13 @@ def test_relay_asks_the_next_owner_if_the_first_was_not_reached() -> None:
 
     next_first = next(o.node for o in harness.order(harness.slot) if o.node != "a")
     if next_first == "b":
-        assert all(isinstance(ask.request, Prepare) for ask in harness.asks)
+        assert all(isinstance(ask.request, PaxosPrepare) for ask in harness.asks)
         harness.answer(third)
-        harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+        harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
         harness.answer(third)
         assert isinstance(harness.done[number], int)
     else:
-        assert isinstance(harness.take(third).request, Do)
+        assert isinstance(harness.take(third).request, CoordinateRequest)
 
 
 def test_relay_is_uncertain_if_the_first_owner_dies_after_the_request() -> None:
@@ -554,13 +571,13 @@ def test_relay_is_uncertain_if_the_first_owner_dies_after_the_request() -> None:
 def test_conditional_write_for_another_node_is_answered_by_its_handle() -> None:
     harness = Harness()
     now = harness.now
-    request = Do(
+    request = CoordinateRequest(
         1,
         1,
         1,
         harness.slot,
         NAME,
-        pack(NO_VERSION, end=0, flags=CONDITIONAL, value=b"v"),
+        pack_entry(NO_VERSION, end=0, flags=CONDITIONAL, value=b"v"),
         NO_VERSION,
         500,
     )
@@ -568,7 +585,7 @@ def test_conditional_write_for_another_node_is_answered_by_its_handle() -> None:
     assert harness.core.serve(request, owner("b").node, now, 77) is None
     harness.perform()
     harness.answer("b")
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     harness.answer("b")
 
     [(handle, did)] = harness.answers
@@ -579,19 +596,19 @@ def test_conditional_write_for_another_node_is_answered_by_its_handle() -> None:
 def test_conditional_writes_for_other_nodes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KV_RELAYED_MAX", 0)
     harness = Harness()
-    request = Do(
+    request = CoordinateRequest(
         1,
         1,
         1,
         harness.slot,
         NAME,
-        pack(NO_VERSION, end=0, flags=CONDITIONAL, value=b"v"),
+        pack_entry(NO_VERSION, end=0, flags=CONDITIONAL, value=b"v"),
         NO_VERSION,
         500,
     )
     did = harness.core.serve(request, owner("b").node, harness.now, 77)
 
-    assert isinstance(did, Did)
+    assert isinstance(did, CoordinateResponse)
     assert did.error == "OverloadedError"
 
 
@@ -603,13 +620,15 @@ def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
     harness = Harness(names="a")
     origin = owner("b").node
 
-    def send(number: int, flags: int, condition: bytes) -> Did:
-        entry = pack(NO_VERSION, end=0, flags=CONDITIONAL | flags, value=b"")
-        request = Do(1, 1, 1, harness.slot, NAME, entry, condition, 500, id=(origin, 1, number))
+    def send(number: int, flags: int, condition: bytes) -> CoordinateResponse:
+        entry = pack_entry(NO_VERSION, end=0, flags=CONDITIONAL | flags, value=b"")
+        request = CoordinateRequest(
+            1, 1, 1, harness.slot, NAME, entry, condition, 500, id=(origin, 1, number)
+        )
         response = harness.core.serve(request, origin, harness.now, number)
         harness.perform()
         response = response or harness.answers.pop()[1]
-        assert isinstance(response, Did)
+        assert isinstance(response, CoordinateResponse)
         return response
 
     monkeypatch.setattr(limits, "KV_OUTCOMES_KEPT", 1 + kept)
@@ -625,7 +644,7 @@ def test_late_duplicate_of_a_conditional_write_is_never_applied_again(
 def test_rejected_ballot_does_not_wait_for_a_silent_owner() -> None:
     harness = Harness()
     number = harness.write_if()
-    harness.answer("b", Code.REFUSED)
+    harness.answer("b", ReplicaCode.REFUSED)
     harness.asks.clear()
 
     harness.wait(0.3)
@@ -639,9 +658,9 @@ def test_rejected_ballot_does_not_wait_for_a_silent_owner() -> None:
 
 
 def do(harness: Harness, name: str, *, write: bool = True, is_update: bool = False) -> None:
-    """Let another node send a `Do` request. The handle is the number of its letter."""
-    entry = pack(NO_VERSION, end=0, flags=CONDITIONAL, value=b"w") if write else None
-    request = Do(1, 1, 1, harness.slot, NAME, entry, NO_VERSION, 2000, is_update)
+    """Let another node send a `CoordinateRequest` request. The handle is the number of its letter."""
+    entry = pack_entry(NO_VERSION, end=0, flags=CONDITIONAL, value=b"w") if write else None
+    request = CoordinateRequest(1, 1, 1, harness.slot, NAME, entry, NO_VERSION, 2000, is_update)
     assert harness.core.serve(request, owner(name).node, harness.now, ord(name)) is None
     harness.perform()
 
@@ -663,12 +682,12 @@ def test_write_that_completes_an_update_comes_first_and_needs_no_second_prepare(
 
     write = harness.write_if(is_update=True)
 
-    assert phases(harness) == {Accept}
+    assert phases(harness) == {PaxosAccept}
     harness.answer("c")
     assert isinstance(harness.done[write], int)
     assert harness.answers == []
     kept = harness.core.replica.store.get(harness.slot, NAME, 0)
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Prepare)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
     harness.answer("c", entry=kept)
     [(handle, did)] = harness.answers
     assert (handle, did.error) == (ord("b"), "ConflictError")
@@ -687,7 +706,7 @@ def test_another_node_updates_in_two_requests() -> None:
 
     do(harness, "b", is_update=True)
 
-    assert phases(harness) == {Accept}
+    assert phases(harness) == {PaxosAccept}
 
 
 @pytest.mark.parametrize("how", ["late", "released", "cancelled"])
@@ -709,9 +728,9 @@ def test_held_queue_is_released_without_a_write(how: str) -> None:
             harness.core.cancel(read, harness.now)
             harness.perform()
 
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Prepare)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosPrepare)]
     harness.answer("b")
-    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+    harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     harness.answer("b")
     [(handle, did)] = harness.answers
     assert (handle, did.error) == (ord("b"), "")
@@ -728,7 +747,7 @@ def test_ballot_of_the_read_is_reused_only_while_its_answers_are_valid(why: str)
     if why == "accepted":
         # One copy has a value without a quorum. The read has used its ballot to renew it.
         harness.answer("b", entry=entry(5))
-        harness.asks = [ask for ask in harness.asks if isinstance(ask.request, Accept)]
+        harness.asks = [ask for ask in harness.asks if isinstance(ask.request, PaxosAccept)]
     harness.answer("b")
     assert read in harness.done
     if why == "ring":
@@ -739,7 +758,7 @@ def test_ballot_of_the_read_is_reused_only_while_its_answers_are_valid(why: str)
         {"condition": 7 << 64, "ring": 0, "accepted": 5 << 64 | 1}[why], is_update=True
     )
 
-    assert phases(harness) == {Prepare}
+    assert phases(harness) == {PaxosPrepare}
 
 
 def test_write_queued_until_its_deadline_is_overloaded() -> None:
@@ -756,12 +775,12 @@ def test_relayed_read_is_repeated_and_never_uncertain() -> None:
     harness = Harness(me="b")
     number = harness.begin_update()
     harness.silent("a", sent=True)
-    assert phases(harness) == {Forward}
+    assert phases(harness) == {ForwardToCoordinator}
     harness.silent("c", sent=True)
 
     harness.wait(0.15)
 
-    assert phases(harness) == {Do}
+    assert phases(harness) == {CoordinateRequest}
     harness.wait(2.0)
     assert isinstance(harness.done[number], NoQuorumError)
 
@@ -769,14 +788,14 @@ def test_relayed_read_is_repeated_and_never_uncertain() -> None:
 def test_answer_of_the_wrong_type_counts_as_no_answer() -> None:
     harness = Harness(me="b")
     number = harness.write_if()
-    harness.tell(harness.take("a"), Answer(0, 1, 1))
+    harness.tell(harness.take("a"), ReplicaResponse(0, 1, 1))
     harness.wait(2.1)
     assert isinstance(harness.done[number], UncertainError)
     harness.asks.clear()
 
     read = harness.get()
     [ask] = harness.asks
-    harness.tell(harness.take(ask.owner.node), Did(0, 1, 1))
+    harness.tell(harness.take(ask.owner.node), CoordinateResponse(0, 1, 1))
     assert read not in harness.done
 
 
@@ -829,18 +848,24 @@ def test_no_state_remains_of_ended_and_cancelled_operations(
         elif what in ("answer", "refuse", "silent") and harness.asks:
             ask = harness.asks.pop(chosen % len(harness.asks))
             if what == "silent":
-                harness.core.receive(AnswerMissing(ask.token, chosen % 2 == 0), harness.now)
+                harness.core.receive(RingRequestFailed(ask.token, chosen % 2 == 0), harness.now)
                 harness.perform()
-            elif isinstance(ask.request, Do):
-                harness.tell(ask, Did(0, 1, 1, version_bytes(5, 1)))
+            elif isinstance(ask.request, CoordinateRequest):
+                harness.tell(ask, CoordinateResponse(0, 1, 1, version_bytes(5, 1)))
             elif what == "refuse":
-                code = [Code.REFUSED, Code.FULL, Code.UNSYNCED, Code.BEHIND, Code.WRONG_BOOT][
-                    chosen % 5
-                ]
-                harness.tell(ask, Answer(int(code), 1, 1, None, version_bytes(FUTURE, chosen)))
+                code = [
+                    ReplicaCode.REFUSED,
+                    ReplicaCode.FULL,
+                    ReplicaCode.UNSYNCED,
+                    ReplicaCode.BEHIND,
+                    ReplicaCode.WRONG_BOOT,
+                ][chosen % 5]
+                harness.tell(
+                    ask, ReplicaResponse(int(code), 1, 1, None, version_bytes(FUTURE, chosen))
+                )
             else:
                 found = None if chosen % 2 else tombstone(version_bytes(5, 1), flags=CONDITIONAL)
-                harness.tell(ask, Answer(0, harness.core.ring.revision, 1, found))
+                harness.tell(ask, ReplicaResponse(0, harness.core.ring.revision, 1, found))
         elif what == "wait":
             harness.wait(0.02 * chosen)
         elif what == "up":
@@ -851,12 +876,12 @@ def test_no_state_remains_of_ended_and_cancelled_operations(
     # In the end, the driver has answered every request.
     harness.wait(2.1)
     for ask in harness.asks:
-        harness.core.receive(AnswerMissing(ask.token, True), harness.now)
+        harness.core.receive(RingRequestFailed(ask.token, True), harness.now)
     harness.asks.clear()
     harness.perform()
     core = harness.core
     assert core.in_flight == 0
-    assert not any(isinstance(target, Operation) for target, _, _ in core._asked.values())
+    assert not any(isinstance(target, RingOperation) for target, _, _ in core._asked.values())
     for left in (core._queues, core._queued, core._handles, core._armed):
         assert not left
 

@@ -15,33 +15,33 @@ from microos._base.hashing import xxh3
 from microos._base.types import BootId, NodeId, region_of
 from microos.ring.placement import (
     SEED,
-    Scores,
-    Table,
+    PlacementCache,
+    PlacementTable,
     digest,
-    divide,
+    placement_table,
+    replica_quotas,
     scores,
-    share,
-    table,
+    split_by_weight,
 )
-from microos.ring.ring import SLOTS, Member, seed_of, slot_of
+from microos.ring.ring import SLOTS, RingMember, seed_of, slot_of
 
 CHECKSUM = 0x3521589E81F81EFD
 
 
-def members(names: str, zones: str = "", weights: str = "") -> list[Member]:
+def members(names: str, zones: str = "", weights: str = "") -> list[RingMember]:
     return [
-        Member(NodeId(name), BootId(1), int(weight), zone)
+        RingMember(NodeId(name), BootId(1), int(weight), zone)
         for name, zone, weight in zip(
             names, zones or [""] * len(names), weights or "1" * len(names), strict=True
         )
     ]
 
 
-def cluster(chance: Random, count: int) -> list[Member]:
-    return [Member(NodeId(f"{chance.getrandbits(128):032x}"), BootId(1)) for _ in range(count)]
+def cluster(chance: Random, count: int) -> list[RingMember]:
+    return [RingMember(NodeId(f"{chance.getrandbits(128):032x}"), BootId(1)) for _ in range(count)]
 
 
-def owned(found: Table) -> Counter[int]:
+def owned(found: PlacementTable) -> Counter[int]:
     return Counter(index for row in found for index in row)
 
 
@@ -68,9 +68,9 @@ def owned(found: Table) -> Counter[int]:
     ],
 )
 def test_tables_match_the_vectors(
-    of: list[Member], replicas: int, rows: str, copies: str, checksum: int
+    of: list[RingMember], replicas: int, rows: str, copies: str, checksum: int
 ) -> None:
-    found = table(of, replicas)
+    found = placement_table(of, replicas)
 
     named = [[of[index].node for index in row] for row in found]
     assert ["".join(named[slot]) for slot in (0, 1, 2, 3, 1023)] == rows.split()
@@ -93,7 +93,7 @@ def test_slots_of_keys_match_the_vectors() -> None:
 def test_tables_without_regions_are_those_of_earlier_versions() -> None:
     """Versions without regions computed this checksum. A cluster may contain both."""
 
-    def drawn(number: int) -> list[Member]:
+    def drawn(number: int) -> list[RingMember]:
         chance = Random(number)
         return [
             msgspec.structs.replace(
@@ -102,20 +102,20 @@ def test_tables_without_regions_are_those_of_earlier_versions() -> None:
             for member in cluster(chance, number % 9 + 1)
         ]
 
-    found = "".join(f"{table(of, 3)}{digest(of, 3)}" for of in map(drawn, range(60)))
+    found = "".join(f"{placement_table(of, 3)}{digest(of, 3)}" for of in map(drawn, range(60)))
 
     assert xxh3(found.encode()) == CHECKSUM
 
 
 def test_quota_is_at_most_one_copy_of_each_slot() -> None:
-    quota, _ = divide(members("abcde", weights="11124"), 3)
+    quota, _ = replica_quotas(members("abcde", weights="11124"), 3)
 
     found = [quota["", "", name] for name in "abcde"]
     assert found == [Fraction(4096, 10)] * 3 + [Fraction(8192, 10), Fraction(1024)]
 
 
 def test_no_members_own_nothing() -> None:
-    assert table([], 3) == ((),) * SLOTS
+    assert placement_table([], 3) == ((),) * SLOTS
 
 
 @pytest.mark.slow
@@ -124,7 +124,7 @@ def test_keys_are_spread_evenly_in_the_worst_of_twenty_clusters() -> None:
     keys = Counter(slot_of(seed, b"key:%d" % number) for number in range(100_000))
 
     for number in range(20):
-        found = table(cluster(Random(number), 10), 3)
+        found = placement_table(cluster(Random(number), 10), 3)
         for rank in ((0,), (0, 1, 2)):
             load = Counter[int]()
             for slot, row in enumerate(found):
@@ -136,7 +136,7 @@ def test_keys_are_spread_evenly_in_the_worst_of_twenty_clusters() -> None:
 def test_caps_are_reached_and_never_exceeded() -> None:
     primaries, copies = [], []
     for number in range(20):
-        found = table(cluster(Random(number), 10), 3)
+        found = placement_table(cluster(Random(number), 10), 3)
         primaries.append(max(Counter(row[0] for row in found).values()))
         copies.append(max(owned(found).values()))
 
@@ -153,10 +153,10 @@ def test_twice_the_weight_gets_twice_the_keys() -> None:
         of = cluster(Random(number), 10)
         heavy, *others = of
         of = sorted(
-            [Member(heavy.node, heavy.boot, weight=2), *others], key=lambda member: member.node
+            [RingMember(heavy.node, heavy.boot, weight=2), *others], key=lambda member: member.node
         )
         load = Counter[NodeId]()
-        for slot, row in enumerate(table(of, 3)):
+        for slot, row in enumerate(placement_table(of, 3)):
             load.update({of[index].node: keys[slot] for index in row})
         single = sum(load[member.node] for member in others) / 9
         assert 1.6 <= load[heavy.node] / single <= 2.4
@@ -165,13 +165,13 @@ def test_twice_the_weight_gets_twice_the_keys() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [5, 10])
 def test_joining_and_leaving_move_little_more_than_they_must(count: int) -> None:
-    kept = Scores()
+    kept = PlacementCache()
     for number in range(20):
         large = sorted(cluster(Random(number), count + 1), key=lambda member: member.node)
         small = large[: number % count] + large[number % count + 1 :]
 
         before, after = (
-            [{of[index].node for index in row} for row in table(of, 3, kept)]
+            [{of[index].node for index in row} for row in placement_table(of, 3, kept)]
             for of in (small, large)
         )
 
@@ -182,7 +182,7 @@ def test_joining_and_leaving_move_little_more_than_they_must(count: int) -> None
 
 GROUPS = st.lists(
     st.builds(
-        Member,
+        RingMember,
         node=st.sampled_from([NodeId(letter) for letter in "abcdefgh"]),
         boot=st.integers(1, 3).map(BootId),
         weight=st.integers(1, 4),
@@ -197,22 +197,22 @@ GROUPS = st.lists(
 @given(GROUPS, st.integers(1, 3), st.randoms(use_true_random=False))
 @settings(max_examples=40, deadline=None)
 def test_table_depends_on_the_members_alone(
-    of: list[Member], replicas: int, chance: Random
+    of: list[RingMember], replicas: int, chance: Random
 ) -> None:
-    kept = Scores()
-    table(members("abcd", weights="1234"), replicas, kept)
+    kept = PlacementCache()
+    placement_table(members("abcd", weights="1234"), replicas, kept)
     shuffled = chance.sample(of, len(of))
 
-    found = table(of, replicas)
+    found = placement_table(of, replicas)
 
-    assert table(shuffled, replicas, kept) == table(of, replicas, kept) == found
+    assert placement_table(shuffled, replicas, kept) == placement_table(of, replicas, kept) == found
     assert digest(shuffled, replicas) == digest(of, replicas)
 
 
 @given(GROUPS, st.integers(1, 3))
 @settings(max_examples=60, deadline=None)
 def test_rows_contain_each_owner_once_and_spread_zones_as_far_as_possible(
-    of: list[Member], replicas: int
+    of: list[RingMember], replicas: int
 ) -> None:
     ordered = sorted(of, key=lambda member: member.node)
     zones = Counter(member.zone for member in of)
@@ -221,16 +221,18 @@ def test_rows_contain_each_owner_once_and_spread_zones_as_far_as_possible(
     most = -(-wanted // len(zones))
     tight = any(size < most for size in zones.values())
 
-    for row in table(of, replicas):
+    for row in placement_table(of, replicas):
         assert len(row) == len({*row}) == wanted
         in_zone = Counter(ordered[index].zone for index in row)
         assert tight or max(in_zone.values()) <= most
 
 
-def in_regions(*zones: str) -> list[Member]:
+def in_regions(*zones: str) -> list[RingMember]:
     """Return members with ids in an order that has nothing to do with their zones."""
     return [
-        Member(NodeId(f"{xxh3(b'%d' % number):x}"), BootId(1), zone=zone, region=region_of(zone))
+        RingMember(
+            NodeId(f"{xxh3(b'%d' % number):x}"), BootId(1), zone=zone, region=region_of(zone)
+        )
         for number, zone in enumerate(zones)
     ]
 
@@ -251,7 +253,7 @@ def test_copies_are_spread_over_regions_first_then_over_their_zones(
     of = sorted(in_regions(*zones.split()), key=lambda member: member.node)
     regions = list(dict.fromkeys(region_of(zone) for zone in zones.split()))
 
-    rows = [[of[index] for index in row] for row in table(of, 3)]
+    rows = [[of[index] for index in row] for row in placement_table(of, 3)]
 
     counts = [Counter(member.region for member in row) for row in rows]
     assert tuple({count[region] for count in counts} for region in regions) == of_region
@@ -266,7 +268,7 @@ WEIGHTS = st.dictionaries(st.integers(0, 9), st.integers(1, 16), min_size=1, max
 def test_shares_are_by_weight_below_the_ceiling(
     weights: dict[int, int], total: int, ceiling: int
 ) -> None:
-    parts = share(weights, Fraction(total), Fraction(ceiling))
+    parts = split_by_weight(weights, Fraction(total), Fraction(ceiling))
 
     assert sum(parts.values()) == min(total, ceiling * len(weights))
     below = {parts[key] / weights[key] for key in weights if parts[key] < ceiling}
@@ -279,11 +281,11 @@ def test_shares_are_by_weight_below_the_ceiling(
 
 def test_digest_covers_everything_that_changes_the_table() -> None:
     plain = members("abc")
-    heavy = [*plain[:2], Member(NodeId("c"), BootId(1), weight=2)]
-    zoned = [*plain[:2], Member(NodeId("c"), BootId(1), zone="x")]
-    opaque = [*plain[:2], Member(NodeId("c"), BootId(1), zone="x/1")]
-    regional = [*plain[:2], Member(NodeId("c"), BootId(1), zone="x/1", region="x")]
-    restarted = [*plain[:2], Member(NodeId("c"), BootId(2))]
+    heavy = [*plain[:2], RingMember(NodeId("c"), BootId(1), weight=2)]
+    zoned = [*plain[:2], RingMember(NodeId("c"), BootId(1), zone="x")]
+    opaque = [*plain[:2], RingMember(NodeId("c"), BootId(1), zone="x/1")]
+    regional = [*plain[:2], RingMember(NodeId("c"), BootId(1), zone="x/1", region="x")]
+    restarted = [*plain[:2], RingMember(NodeId("c"), BootId(2))]
 
     assert digest(restarted, 3) == digest(plain, 3)
     different = (plain, heavy, zoned, opaque, regional, plain[:2])
@@ -291,13 +293,15 @@ def test_digest_covers_everything_that_changes_the_table() -> None:
 
 
 def test_digest_has_the_documented_format() -> None:
-    found = digest([Member(NodeId("b"), BootId(9), 2, "zø"), Member(NodeId("a"), BootId(7))], 3)
+    found = digest(
+        [RingMember(NodeId("b"), BootId(9), 2, "zø"), RingMember(NodeId("a"), BootId(7))], 3
+    )
 
     assert found == xxh3(b"\x31\x73\x6f\x6d\x00\x04\x03\x0a" + b"a\x01\x00" + b"b\x02\x03z\xc3\xb8")
 
 
 def test_scores_of_former_members_are_dropped() -> None:
-    kept = Scores()
+    kept = PlacementCache()
     first = kept.of(members("abc"))
 
     again = kept.of(members("bc"))

@@ -13,30 +13,30 @@ import pytest
 
 from microos._base.types import BootId, Incarnation, NodeId, Revision
 from microos.ring.epochs import (
-    Applied,
-    Command,
-    Done,
-    Gone,
-    Pause,
-    Propose,
-    Resume,
+    DecommissionOwners,
+    PauseRing,
+    ProposeRingEpoch,
+    ResumeRing,
+    RingCommand,
+    RingCommandResult,
     RingState,
-    Settle,
+    RingTransition,
+    SettleSlots,
 )
-from microos.ring.notes import CopiesLost, PlannerNote, RemovalsHeld
+from microos.ring.notes import PlannerDiagnostic, ReplicasLost, RingRemovalsHeld
 from microos.ring.planner import (
     PROBATION,
     REMOVAL_WINDOW,
     REMOVALS,
-    SETTLE_GAP,
-    Answered,
-    MemberTable,
-    Planner,
-    Report,
-    View,
+    SETTLE_INTERVAL,
+    InSyncReport,
+    RingCommandFinished,
+    RingMemberTable,
+    RingMemberView,
+    RingPlanner,
 )
-from microos.ring.quorum import wanted
-from microos.ring.ring import SET_BYTES, SLOTS, Owner, slot_set, slots_in
+from microos.ring.quorum import quorum_size
+from microos.ring.ring import SLOT_SET_BYTES, SLOTS, ReplicaOwner, slot_set, slots_in
 from microos.settings import RingSettings
 from tests.ring.log import Log, owner
 
@@ -50,12 +50,12 @@ class Leader:
     def __init__(self, names: str = "", settings: RingSettings = SETTINGS) -> None:
         self.log = Log()
         self.settings = settings
-        self.planner = Planner(settings)
+        self.planner = RingPlanner(settings)
         self.now = 100.0
-        self.views: dict[str, View] = {}
+        self.views: dict[str, RingMemberView] = {}
         self.score = 0
-        self.commands: list[tuple[float, Command]] = []
-        self.notes: list[PlannerNote] = []
+        self.commands: list[tuple[float, RingCommand]] = []
+        self.notes: list[PlannerDiagnostic] = []
         self.answering = True
         for name in names:
             self.see(name)
@@ -77,7 +77,7 @@ class Leader:
     ) -> None:
         view = self.views.get(name)
         since = view.since if view and (view.state, view.boot) == (state, boot) else self.now
-        self.views[name] = View(
+        self.views[name] = RingMemberView(
             NodeId(name),
             BootId(boot),
             Incarnation(boot if incarnation is None else incarnation),
@@ -91,15 +91,17 @@ class Leader:
 
     def tell(self) -> None:
         views = tuple(self.views.values())
-        self.planner.receive(MemberTable(views, self.score), self.now)
+        self.planner.receive(RingMemberTable(views, self.score), self.now)
         self.step()
 
-    def report(self, of: Owner, slots: bytes | None = None, revision: int | None = None) -> None:
+    def report(
+        self, of: ReplicaOwner, slots: bytes | None = None, revision: int | None = None
+    ) -> None:
         if slots is None:
             mine = [slot for slot in range(SLOTS) if of in self.state.next[slot]]
             slots = slot_set(mine)
         known = Revision(self.state.revision if revision is None else revision)
-        self.planner.receive(Report(of, known, slots), self.now)
+        self.planner.receive(InSyncReport(of, known, slots), self.now)
         self.step()
 
     def report_all(self) -> None:
@@ -108,7 +110,7 @@ class Leader:
             if view and view.boot == of.boot and view.state in ("alive", "suspect"):
                 self.report(of)
 
-    def apply(self, command: Command) -> Applied:
+    def apply(self, command: RingCommand) -> RingTransition:
         applied = self.log.do(command)
         self.planner.receive(self.state, self.now)
         return applied
@@ -122,10 +124,12 @@ class Leader:
             self.commands.append((self.now, effects.command))
             if self.answering:
                 result = self.apply(effects.command).result
-                self.planner.receive(Answered(isinstance(result, Done)), self.now)
+                self.planner.receive(
+                    RingCommandFinished(isinstance(result, RingCommandResult)), self.now
+                )
                 self.step()
 
-    def run(self, seconds: float) -> list[Command]:
+    def run(self, seconds: float) -> list[RingCommand]:
         """Let time pass; return the commands submitted meanwhile."""
         before, end = len(self.commands), self.now + seconds
         while self.planner.deadline <= end:
@@ -165,7 +169,7 @@ def test_nodes_that_start_together_make_one_epoch() -> None:
     assert leader.commands == []
     leader.run(10.0)
 
-    assert [type(command) for _, command in leader.commands] == [Propose]
+    assert [type(command) for _, command in leader.commands] == [ProposeRingEpoch]
     assert leader.members() == "abc"
     assert leader.commands[0][0] == pytest.approx(102.0)
 
@@ -175,7 +179,7 @@ def test_one_change_waits_a_second_for_others() -> None:
     leader.see("c")
 
     assert leader.run(0.99) == []
-    assert [type(command) for command in leader.run(0.02)] == [Propose]
+    assert [type(command) for command in leader.run(0.02)] == [ProposeRingEpoch]
 
 
 def test_epochs_are_two_seconds_apart() -> None:
@@ -185,7 +189,7 @@ def test_epochs_are_two_seconds_apart() -> None:
     leader.see("d")
     leader.run(5.0)
 
-    times = [time for time, command in leader.commands if isinstance(command, Propose)]
+    times = [time for time, command in leader.commands if isinstance(command, ProposeRingEpoch)]
     assert times[1] - times[0] == pytest.approx(2.0)
 
 
@@ -236,10 +240,10 @@ def test_next_command_waits_for_the_answer_and_longer_after_a_failure() -> None:
     leader.see("c")
     assert len(leader.run(60.0)) == 1 and leader.planner.deadline == inf
 
-    leader.planner.receive(Answered(False), leader.now)
+    leader.planner.receive(RingCommandFinished(False), leader.now)
     leader.step()
-    assert leader.run(SETTLE_GAP - 0.01) == []
-    assert [type(command) for command in leader.run(0.02)] == [Propose]
+    assert leader.run(SETTLE_INTERVAL - 0.01) == []
+    assert [type(command) for command in leader.run(0.02)] == [ProposeRingEpoch]
 
 
 # Members.
@@ -318,7 +322,7 @@ def test_member_that_left_is_removed_at_once_and_gone() -> None:
     leader.see("d", "left")
     (command,) = leader.run(1.0)
 
-    assert isinstance(command, Propose) and command.gone == (owner("d"),)
+    assert isinstance(command, ProposeRingEpoch) and command.gone == (owner("d"),)
     assert leader.members() == "abc"
 
 
@@ -409,9 +413,9 @@ def test_majority_is_not_removed_at_once() -> None:
         leader.see(name, "dead")
         leader.run(3.0)
 
-    assert leader.run(60.0) == [Pause(REMOVALS)]
+    assert leader.run(60.0) == [PauseRing(REMOVALS)]
     assert leader.members() == "abcde"
-    assert leader.notes == [RemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
+    assert leader.notes == [RingRemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
     assert leader.run(600.0) == []
 
 
@@ -423,7 +427,7 @@ def test_removal_limit_counts_earlier_removals() -> None:
     assert leader.members() == "abe"
     leader.see("e", "dead")
 
-    assert leader.run(20.0) == [Pause(REMOVALS)]
+    assert leader.run(20.0) == [PauseRing(REMOVALS)]
 
 
 def test_two_of_five_may_be_removed_one_after_the_other() -> None:
@@ -460,7 +464,7 @@ def test_pause_by_the_planner_ends_when_no_member_is_dead() -> None:
     leader.see("e", boot=2)
     leader.run(5.0)
 
-    assert [type(command) for _, command in leader.commands] == [Resume, Propose]
+    assert [type(command) for _, command in leader.commands] == [ResumeRing, ProposeRingEpoch]
     assert leader.members() == "abcde2"
 
 
@@ -482,7 +486,7 @@ def test_pause_by_the_planner_ends_after_a_minute_if_a_minority_is_dead() -> Non
 
 def test_new_leader_waits_a_minute_before_it_resumes_the_ring() -> None:
     leader = ring_of("abcde")
-    leader.apply(Pause(REMOVALS))
+    leader.apply(PauseRing(REMOVALS))
     leader.see("e", "dead")
 
     assert leader.run(REMOVAL_WINDOW - 1.0) == []
@@ -493,11 +497,11 @@ def test_new_leader_waits_a_minute_before_it_resumes_the_ring() -> None:
 
 def test_pause_by_an_operator_ends_only_by_an_operator() -> None:
     leader = ring_of("abc")
-    leader.apply(Pause("operator"))
+    leader.apply(PauseRing("operator"))
     leader.see("d")
     assert leader.run(60.0) == []
 
-    leader.apply(Resume())
+    leader.apply(ResumeRing())
     leader.run(2.0)
 
     assert leader.members() == "abcd"
@@ -505,7 +509,7 @@ def test_pause_by_an_operator_ends_only_by_an_operator() -> None:
 
 def test_member_declared_gone_is_removed_at_once_and_may_return() -> None:
     leader = ring_of("abcd")
-    leader.apply(Gone((owner("d"),)))
+    leader.apply(DecommissionOwners((owner("d"),)))
     leader.run(2.0)
     assert leader.members() == "abc"
     leader.report_all()
@@ -518,7 +522,7 @@ def test_member_declared_gone_is_removed_at_once_and_may_return() -> None:
 def test_gone_member_is_removed_although_gossip_only_suspects_it() -> None:
     leader = ring_of("abcd")
     leader.see("d", "suspect")
-    leader.apply(Gone((owner("d"),)))
+    leader.apply(DecommissionOwners((owner("d"),)))
     leader.run(2.0)
 
     assert leader.members() == "abc"
@@ -565,7 +569,7 @@ def test_settling_waits_for_a_quorum_and_not_for_dead_owners() -> None:
 
     for slot in leader.state.joint():
         living = [o for o in leader.state.next[slot] if o.node in ("c", "d")]
-        assert len(living) < wanted(3)
+        assert len(living) < quorum_size(3)
 
 
 def test_settling_waits_for_an_owner_newer_than_in_gossip() -> None:
@@ -587,7 +591,7 @@ def test_settling_waits_for_an_owner_newer_than_in_gossip() -> None:
 def test_report_counts_only_for_positions_its_sender_knew() -> None:
     leader = joining()
     joint = len(leader.state.joint())
-    everything = b"\xff" * SET_BYTES
+    everything = b"\xff" * SLOT_SET_BYTES
     for name in "abcd":
         leader.report(owner(name), everything, revision=leader.state.revision - 1)
     leader.run(5.0)
@@ -604,8 +608,8 @@ def test_newest_report_of_an_owner_counts() -> None:
     leader = joining()
     joint, revision = len(leader.state.joint()), leader.state.revision
     for name in "abcd":
-        leader.report(owner(name), bytes(SET_BYTES), revision + 1)
-        leader.report(owner(name), b"\xff" * SET_BYTES, revision)
+        leader.report(owner(name), bytes(SLOT_SET_BYTES), revision + 1)
+        leader.report(owner(name), b"\xff" * SLOT_SET_BYTES, revision)
         leader.report(owner(name), b"\xff", revision + 2)
 
     leader.run(5.0)
@@ -622,9 +626,9 @@ def test_settle_commands_are_batched() -> None:
         leader.run(0.1)
     leader.run(1.0)
 
-    times = [time for time, command in leader.commands if isinstance(command, Settle)]
+    times = [time for time, command in leader.commands if isinstance(command, SettleSlots)]
     assert len(times) >= 2
-    assert all(later - earlier >= SETTLE_GAP for earlier, later in pairwise(times))
+    assert all(later - earlier >= SETTLE_INTERVAL for earlier, later in pairwise(times))
     assert len(leader.state.joint()) == len(joint) - 50
 
 
@@ -640,7 +644,7 @@ def test_slot_that_has_lost_most_owners_settles_as_lossy() -> None:
     leader.run(1.0)
 
     assert leader.state.joint() == ()
-    lost = [note for note in leader.log.notes if isinstance(note, CopiesLost)]
+    lost = [note for note in leader.log.notes if isinstance(note, ReplicasLost)]
     assert all(note.owners == (owner("a"), owner("b")) for note in lost)
     assert sorted(slot for note in lost for slot in note.slots) == both
 
@@ -653,7 +657,7 @@ def test_one_survivor_of_two_has_every_acknowledged_write() -> None:
     leader.run(1.0)
 
     assert leader.state.joint() == ()
-    assert not [note for note in leader.log.notes if isinstance(note, CopiesLost)]
+    assert not [note for note in leader.log.notes if isinstance(note, ReplicasLost)]
 
 
 # Random schedules.
@@ -691,9 +695,11 @@ class Schedule:
         if chance.random() < 0.5:
             leader.report_all()
 
-    def judge(self, before: RingState, views: dict[str, View], command: Command) -> None:
+    def judge(
+        self, before: RingState, views: dict[str, RingMemberView], command: RingCommand
+    ) -> None:
         leader = self.leader
-        if isinstance(command, Propose):
+        if isinstance(command, ProposeRingEpoch):
             old = {member.node: member for member in before.members}
             new = {member.node: member for member in command.members}
             for name, view in views.items():
@@ -711,7 +717,7 @@ class Schedule:
             if self.removed:
                 most = max(size for _, _, size in self.removed) + sum(n for _, n, _ in self.removed)
                 assert sum(count for _, count, _ in self.removed) <= max(1, (most - 1) // 2)
-        if isinstance(command, Settle):
+        if isinstance(command, SettleSlots):
             lossy = {*slots_in(command.lossy)}
             for slot in slots_in(command.slots):
                 row = before.next[slot]
@@ -721,7 +727,7 @@ class Schedule:
                     for o in row
                     if views[o.node].boot == o.boot and views[o.node].state in ("alive", "suspect")
                 ]
-                assert len(living) >= wanted(len(row))
+                assert len(living) >= quorum_size(len(row))
                 former = before.current[slot]
                 survivors = [o for o in former if o not in before.gone]
                 assert (slot in lossy) == (len(survivors) < {1: 1, 2: 1, 3: 2}[len(former)])
@@ -734,7 +740,7 @@ def test_random_schedules_follow_the_rules_and_settle_in_the_end(seed: int) -> N
     leader = schedule.leader
     judged = leader.apply
 
-    def apply(command: Command) -> Applied:
+    def apply(command: RingCommand) -> RingTransition:
         schedule.judge(leader.state, dict(leader.views), command)
         return judged(command)
 

@@ -9,20 +9,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.types import BootId, NodeId
-from microos.ring.quorum import Votes, sources_needed, wanted
-from microos.ring.ring import Chain, Owner, Row
+from microos.ring.quorum import QuorumTracker, quorum_size, sources_needed
+from microos.ring.ring import ReplicaOwner, ReplicaSet, ReplicaSets
 
-A, B, C, D = OWNERS = [Owner(NodeId(letter), BootId(1)) for letter in "abcd"]
+A, B, C, D = OWNERS = [ReplicaOwner(NodeId(letter), BootId(1)) for letter in "abcd"]
 
 rows = st.lists(st.sampled_from(OWNERS), unique=True, min_size=1, max_size=3).map(tuple)
-chains = st.lists(rows, max_size=2).map(tuple)
+replica_sets = st.lists(rows, max_size=2).map(tuple)
 answers_given = st.lists(
     st.tuples(st.sampled_from(OWNERS), st.sampled_from(["yes", "unsynced", "failed"]))
 )
 
 
-def votes(chain: Chain, *owners: Owner) -> Votes:
-    made = Votes(chain)
+def votes(chain: ReplicaSets, *owners: ReplicaOwner) -> QuorumTracker:
+    made = QuorumTracker(chain)
     for owner in owners:
         made.add(owner)
     made.check()
@@ -30,12 +30,12 @@ def votes(chain: Chain, *owners: Owner) -> Votes:
 
 
 def test_quorum_is_a_majority() -> None:
-    assert [wanted(count) for count in (1, 2, 3, 5)] == [1, 2, 2, 3]
+    assert [quorum_size(count) for count in (1, 2, 3, 5)] == [1, 2, 2, 3]
 
 
 @pytest.mark.parametrize("count", range(1, 6))
 def test_quorums_intersect_each_other_and_enough_sources(count: int) -> None:
-    quorums = [{*chosen} for chosen in combinations(range(count), wanted(count))]
+    quorums = [{*chosen} for chosen in combinations(range(count), quorum_size(count))]
     asked = [{*chosen} for chosen in combinations(range(count), sources_needed(count))]
 
     assert all(one & other for one in quorums for other in [*quorums, *asked])
@@ -71,15 +71,17 @@ def test_no_quorum_before_the_first_epoch() -> None:
     assert not none.done and not none.possible and none.owners == ()
 
 
-def count(row: Row, answers: dict[Owner, set[str]], counting: set[str]) -> int:
+def count(row: ReplicaSet, answers: dict[ReplicaOwner, set[str]], counting: set[str]) -> int:
     return sum(bool(answers[owner] & counting) for owner in row)
 
 
-@given(chains, answers_given)
+@given(replica_sets, answers_given)
 @settings(max_examples=200, deadline=None)
-def test_votes_equal_a_plain_count(chain: Chain, answers_given: list[tuple[Owner, str]]) -> None:
-    made = Votes(chain)
-    answers: dict[Owner, set[str]] = {owner: set() for owner in OWNERS}
+def test_votes_equal_a_plain_count(
+    chain: ReplicaSets, answers_given: list[tuple[ReplicaOwner, str]]
+) -> None:
+    made = QuorumTracker(chain)
+    answers: dict[ReplicaOwner, set[str]] = {owner: set() for owner in OWNERS}
     for owner, how in answers_given:
         answers[owner].add(how)
         if how == "failed":

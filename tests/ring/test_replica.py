@@ -11,36 +11,36 @@ from hypothesis import strategies as st
 from microos._base import limits
 from microos.ring.entry import (
     CONDITIONAL,
-    HEAD,
+    HEADER_SIZE,
     NO_VERSION,
     TOMBSTONE,
-    incoming,
+    from_wire,
     is_tombstone,
-    pack,
+    pack_entry,
     tombstone,
     value_of,
     version_bytes,
     version_of,
 )
 from microos.ring.messages import (
-    Accept,
-    Answer,
-    Code,
-    Compare,
-    Entries,
-    Fetch,
-    Keep,
-    List,
-    Listing,
-    Prepare,
-    Purge,
-    Read,
-    Write,
-    WriteMany,
+    CompareDigestsRequest,
+    FetchKeysRequest,
+    FetchKeysResponse,
+    KeyReadRequest,
+    KeyWriteRequest,
+    ListSlotRequest,
+    ListSlotResponse,
+    MultiWriteRequest,
+    PaxosAccept,
+    PaxosPrepare,
+    PurgeTombstonesRequest,
+    ReplicaCode,
+    ReplicaResponse,
+    StoreTombstonesRequest,
 )
 from microos.ring.replica import Replica
 from microos.ring.ring import SLOTS
-from microos.ring.store import Store
+from microos.ring.store import EntryStore
 from microos.ring.version_clock import VersionClock
 from tests.ring.log import Log, owner
 
@@ -53,7 +53,7 @@ def ballot(stamp: int, writer: int = 1) -> bytes:
 
 
 def entry(stamp: int, data: bytes = b"v", *, left: int = 0, flags: int = 0) -> bytes:
-    return pack(ballot(stamp), end=left, flags=flags, value=data)
+    return pack_entry(ballot(stamp), end=left, flags=flags, value=data)
 
 
 class Copy:
@@ -61,7 +61,7 @@ class Copy:
 
     def __init__(self, names: str = "abcd") -> None:
         self.log = Log().propose(names)
-        self.replica = Replica(owner("a"), Store(1 << 20), VersionClock(1000.0, NOW))
+        self.replica = Replica(owner("a"), EntryStore(1 << 20), VersionClock(1000.0, NOW))
         self.change_ring()
         self.slot = next(s for s in range(SLOTS) if self.is_owner(s))
         self.now = NOW
@@ -79,10 +79,10 @@ class Copy:
         return answer
 
     def read(self, **how: Any) -> Any:
-        return self.ask(Read, self.slot, NAME, **how)
+        return self.ask(KeyReadRequest, self.slot, NAME, **how)
 
     def write(self, what: bytes, repair: bool = False, **how: Any) -> Any:
-        return self.ask(Write, self.slot, NAME, what, repair, **how)
+        return self.ask(KeyWriteRequest, self.slot, NAME, what, repair, **how)
 
     def pull(self, what: bytes, *, honors_promise: bool) -> tuple[int, bytes | None, bytes] | None:
         return self.replica.write_entry(
@@ -90,28 +90,28 @@ class Copy:
         )
 
     def prepare(self, number: int, **how: Any) -> Any:
-        return self.ask(Prepare, self.slot, NAME, ballot(number), **how)
+        return self.ask(PaxosPrepare, self.slot, NAME, ballot(number), **how)
 
     def accept(self, what: bytes, **how: Any) -> Any:
-        return self.ask(Accept, self.slot, NAME, what, **how)
+        return self.ask(PaxosAccept, self.slot, NAME, what, **how)
 
 
 def test_newest_entry_is_stored_and_returned() -> None:
     copy = Copy()
 
-    assert copy.write(entry(5)).code == Code.OK
+    assert copy.write(entry(5)).code == ReplicaCode.OK
     older = copy.write(entry(4))
     again = copy.write(entry(5))
 
-    assert (older.code, older.entry) == (Code.NEWER_VERSION, entry(5)[:HEAD])
-    assert again.code == Code.OK
+    assert (older.code, older.entry) == (ReplicaCode.NEWER_VERSION, entry(5)[:HEADER_SIZE])
+    assert again.code == ReplicaCode.OK
     assert copy.read().entry == entry(5)
 
 
 def test_request_for_another_boot_has_no_effect() -> None:
     copy = Copy()
 
-    assert copy.write(entry(5), boot=2).code == Code.WRONG_BOOT
+    assert copy.write(entry(5), boot=2).code == ReplicaCode.WRONG_BOOT
     assert copy.read().entry is None
 
 
@@ -124,7 +124,7 @@ def test_plain_write_is_stored_whatever_ring_the_writer_has() -> None:
     old = copy.write(entry(5), revision=1)
     ahead = copy.write(entry(6), revision=9)
 
-    assert (old.code, ahead.code) == (Code.NEWER_SLOT, Code.BEHIND)
+    assert (old.code, ahead.code) == (ReplicaCode.NEWER_SLOT, ReplicaCode.BEHIND)
     assert copy.read().entry == entry(6)
 
 
@@ -142,8 +142,8 @@ def test_write_without_room_is_refused() -> None:
     copy = Copy()
     copy.replica.store.size_max = 0
 
-    assert copy.write(entry(5)).code == Code.FULL
-    assert copy.accept(entry(6, flags=CONDITIONAL)).code == Code.FULL
+    assert copy.write(entry(5)).code == ReplicaCode.FULL
+    assert copy.accept(entry(6, flags=CONDITIONAL)).code == ReplicaCode.FULL
     assert copy.read().entry is None
 
 
@@ -153,13 +153,13 @@ def test_write_without_room_is_refused() -> None:
 def test_ballot_is_promised_once_and_older_ones_are_refused() -> None:
     copy = Copy()
 
-    assert copy.prepare(10).code == Code.OK
+    assert copy.prepare(10).code == ReplicaCode.OK
     for number in (9, 10):
         refused = copy.prepare(number)
-        assert (refused.code, refused.promised) == (Code.REFUSED, ballot(10))
-    assert copy.accept(entry(9, flags=CONDITIONAL)).code == Code.REFUSED
+        assert (refused.code, refused.promised) == (ReplicaCode.REFUSED, ballot(10))
+    assert copy.accept(entry(9, flags=CONDITIONAL)).code == ReplicaCode.REFUSED
     assert copy.read().entry is None
-    assert copy.accept(entry(10, flags=CONDITIONAL)).code == Code.OK
+    assert copy.accept(entry(10, flags=CONDITIONAL)).code == ReplicaCode.OK
     assert copy.prepare(11).entry == entry(10, flags=CONDITIONAL)
 
 
@@ -169,8 +169,8 @@ def test_ballot_must_be_above_the_stored_version() -> None:
 
     refused = copy.prepare(15)
 
-    assert (refused.code, refused.promised) == (Code.REFUSED, ballot(20))
-    assert copy.prepare(21).code == Code.OK
+    assert (refused.code, refused.promised) == (ReplicaCode.REFUSED, ballot(20))
+    assert copy.prepare(21).code == ReplicaCode.OK
 
 
 def test_late_accept_does_not_replace_a_newer_conditional_write() -> None:
@@ -181,7 +181,7 @@ def test_late_accept_does_not_replace_a_newer_conditional_write() -> None:
 
     late = copy.accept(entry(10, flags=CONDITIONAL))
 
-    assert (late.code, late.promised) == (Code.REFUSED, ballot(12))
+    assert (late.code, late.promised) == (ReplicaCode.REFUSED, ballot(12))
     assert copy.read().entry == entry(12, flags=CONDITIONAL)
 
 
@@ -190,7 +190,7 @@ def test_plain_write_that_is_newer_hides_an_accept() -> None:
     copy.prepare(10)
     copy.write(entry(15))
 
-    assert copy.accept(entry(10, flags=CONDITIONAL)).code == Code.OK
+    assert copy.accept(entry(10, flags=CONDITIONAL)).code == ReplicaCode.OK
     assert copy.read().entry == entry(15)
 
 
@@ -201,10 +201,10 @@ def test_repair_of_a_conditional_entry_honors_a_promise() -> None:
     refused = copy.write(entry(8, flags=CONDITIONAL), repair=True)
     plain = copy.write(entry(7), repair=True)
 
-    assert (refused.code, refused.promised) == (Code.REFUSED, ballot(10))
-    assert plain.code == Code.OK
+    assert (refused.code, refused.promised) == (ReplicaCode.REFUSED, ballot(10))
+    assert plain.code == ReplicaCode.OK
     pulled = entry(8, flags=CONDITIONAL)
-    assert copy.pull(pulled, honors_promise=True) == (Code.REFUSED, None, ballot(10))
+    assert copy.pull(pulled, honors_promise=True) == (ReplicaCode.REFUSED, None, ballot(10))
     assert copy.pull(pulled, honors_promise=False) is None
 
 
@@ -218,9 +218,9 @@ def test_slot_that_has_changed_refuses_ballots_and_forgets_its_promises() -> Non
     copy.change_ring()
 
     for stale in (copy.prepare(20, revision=1), copy.accept(entry(10), revision=1)):
-        assert stale.code == Code.NEWER_SLOT
-    assert copy.prepare(20, revision=9).code == Code.BEHIND
-    assert copy.prepare(5).code == Code.OK
+        assert stale.code == ReplicaCode.NEWER_SLOT
+    assert copy.prepare(20, revision=9).code == ReplicaCode.BEHIND
+    assert copy.prepare(5).code == ReplicaCode.OK
 
 
 def test_dropped_promises_leave_a_floor(
@@ -229,14 +229,15 @@ def test_dropped_promises_leave_a_floor(
     monkeypatch.setattr(limits, "KV_PROMISES_MAX", 3)
     copy = Copy()
     for n, number in enumerate((30, 10, 20, 40, 50)):
-        copy.ask(Prepare, copy.slot, b"b\0%d" % n, ballot(number))
+        copy.ask(PaxosPrepare, copy.slot, b"b\0%d" % n, ballot(number))
 
     # The promises 30 and 10 are dropped. Ballots up to 30 are now refused for every key.
-    assert copy.ask(Prepare, copy.slot, b"b\0new", ballot(30)).code == Code.REFUSED
+    assert copy.ask(PaxosPrepare, copy.slot, b"b\0new", ballot(30)).code == ReplicaCode.REFUSED
     assert (
-        copy.ask(Accept, copy.slot, b"b\0%d" % 1, entry(10, flags=CONDITIONAL)).code == Code.REFUSED
+        copy.ask(PaxosAccept, copy.slot, b"b\0%d" % 1, entry(10, flags=CONDITIONAL)).code
+        == ReplicaCode.REFUSED
     )
-    assert copy.ask(Prepare, copy.slot, b"b\0new", ballot(31)).code == Code.OK
+    assert copy.ask(PaxosPrepare, copy.slot, b"b\0new", ballot(31)).code == ReplicaCode.OK
 
 
 ATTEMPTS = st.lists(
@@ -255,13 +256,13 @@ def test_nothing_accepted_is_older_than_a_promise_given_before(
     for what, number in attempts:
         before = copy.read().entry
         if what == "prepare":
-            if copy.prepare(number).code == Code.OK:
+            if copy.prepare(number).code == ReplicaCode.OK:
                 assert number > promised
                 promised = number
             continue
         if what == "accept":
             code = copy.accept(entry(number, b"atomic", flags=CONDITIONAL)).code
-            assert number >= promised or code == Code.REFUSED
+            assert number >= promised or code == ReplicaCode.REFUSED
         elif what == "repair":
             copy.write(entry(number, b"repair", flags=CONDITIONAL), repair=True)
         else:
@@ -278,16 +279,16 @@ def test_nothing_accepted_is_older_than_a_promise_given_before(
 def test_copies_are_whole_in_the_first_epoch_and_later_owners_are_filled() -> None:
     copy = Copy("abcd")
     assert all(copy.replica.is_whole(s) for s in range(SLOTS) if copy.is_owner(s))
-    late = Replica(owner("e"), Store(1 << 20), VersionClock(1000.0, NOW))
+    late = Replica(owner("e"), EntryStore(1 << 20), VersionClock(1000.0, NOW))
     late.change_ring(copy.log.state.ring())
     copy.log.propose("abcde")
     late.change_ring(copy.log.state.ring())
     slot = next(s for s in copy.log.state.joint() if owner("e") in late.ring.next(s))
 
-    unsynced = late.serve(Read(1, late.ring.revision, 1, slot, NAME), NOW)
-    assert isinstance(unsynced, Answer)
-    assert unsynced.code == Code.UNSYNCED
-    late.mark_whole(slot)
+    unsynced = late.serve(KeyReadRequest(1, late.ring.revision, 1, slot, NAME), NOW)
+    assert isinstance(unsynced, ReplicaResponse)
+    assert unsynced.code == ReplicaCode.UNSYNCED
+    late.mark_in_sync(slot)
     assert (slot in late.ready, slot in late.synced) == (True, False)
     copy.log.settle([slot])
     late.change_ring(copy.log.state.ring())
@@ -306,7 +307,7 @@ def test_copy_that_missed_an_epoch_is_not_whole_even_in_an_equal_row() -> None:
 
     assert owner("a") in copy.replica.ring.current(slot)
     assert slot not in copy.replica.synced
-    assert copy.read().code == Code.UNSYNCED
+    assert copy.read().code == ReplicaCode.UNSYNCED
 
 
 def test_settled_copy_that_was_not_ready_is_not_whole() -> None:
@@ -327,13 +328,13 @@ def test_comparison_leaves_out_slots_that_have_changed() -> None:
     digest = copy.replica.store.digest(copy.slot)
     other = next(s for s in range(SLOTS) if copy.is_owner(s) and s != copy.slot)
 
-    compared = copy.ask(Compare, ((copy.slot, digest), (other, 7)))
+    compared = copy.ask(CompareDigestsRequest, ((copy.slot, digest), (other, 7)))
     assert (compared.equal, compared.different, compared.unsynced) == ((copy.slot,), (other,), ())
 
     copy.log.propose("abce")
     copy.change_ring()
     joint = copy.log.state.joint()[0]
-    stale = copy.ask(Compare, ((joint, 0),), revision=1)
+    stale = copy.ask(CompareDigestsRequest, ((joint, 0),), revision=1)
     assert stale.equal == stale.different == ()
 
 
@@ -341,18 +342,18 @@ def test_slot_is_listed_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KV_PAGE_NAMES", 2)
     copy = Copy()
     for n in range(5):
-        copy.ask(Write, copy.slot, b"b\0%d" % n, entry(n + 1))
+        copy.ask(KeyWriteRequest, copy.slot, b"b\0%d" % n, entry(n + 1))
 
     found: list[tuple[bytes, bytes]] = []
     after, last = b"", False
     while not last:
-        page = copy.ask(List, copy.slot, 0, after)
-        assert isinstance(page, Listing)
+        page = copy.ask(ListSlotRequest, copy.slot, 0, after)
+        assert isinstance(page, ListSlotResponse)
         found += page.names
         after, last = page.names[-1][0] if page.names else after, page.last
 
     assert found == [(b"b\0%d" % n, ballot(n + 1)) for n in range(5)]
-    same = copy.ask(List, copy.slot, copy.replica.store.digest(copy.slot), b"")
+    same = copy.ask(ListSlotRequest, copy.slot, copy.replica.store.digest(copy.slot), b"")
     assert (same.equal, same.names) == (True, ())
 
 
@@ -361,13 +362,13 @@ def test_entries_are_fetched_up_to_a_page_and_at_least_one(monkeypatch: pytest.M
     copy = Copy()
     names = [b"b\0%d" % n for n in range(4)]
     for name in names:
-        copy.ask(Write, copy.slot, name, entry(1, bytes(100)))
-    copy.ask(Write, copy.slot, names[3], entry(2, bytes(1000)))
+        copy.ask(KeyWriteRequest, copy.slot, name, entry(1, bytes(100)))
+    copy.ask(KeyWriteRequest, copy.slot, names[3], entry(2, bytes(1000)))
 
-    some = copy.ask(Fetch, copy.slot, (b"b\0none", *names))
-    large = copy.ask(Fetch, copy.slot, (names[3],))
+    some = copy.ask(FetchKeysRequest, copy.slot, (b"b\0none", *names))
+    large = copy.ask(FetchKeysRequest, copy.slot, (names[3],))
 
-    assert isinstance(some, Entries)
+    assert isinstance(some, FetchKeysResponse)
     assert [name for name, _ in some.entries] == names[:2]
     assert [name for name, _ in large.entries] == names[3:]
 
@@ -377,10 +378,16 @@ def test_tombstones_to_be_purged_are_stored_where_they_are_newer() -> None:
     copy.write(entry(5))
     copy.prepare(20)
 
-    old = copy.ask(Keep, copy.slot, ((NAME, tombstone(ballot(4))), (b"b\0x", tombstone(ballot(3)))))
-    barred = copy.ask(Keep, copy.slot, ((NAME, tombstone(ballot(8), flags=CONDITIONAL)),))
+    old = copy.ask(
+        StoreTombstonesRequest,
+        copy.slot,
+        ((NAME, tombstone(ballot(4))), (b"b\0x", tombstone(ballot(3)))),
+    )
+    barred = copy.ask(
+        StoreTombstonesRequest, copy.slot, ((NAME, tombstone(ballot(8), flags=CONDITIONAL)),)
+    )
 
-    assert (old.code, barred.code) == (Code.OK, Code.REFUSED)
+    assert (old.code, barred.code) == (ReplicaCode.OK, ReplicaCode.REFUSED)
     assert copy.read().entry == entry(5)
     kept = copy.replica.store.get(copy.slot, b"b\0x", 0)
     assert kept is not None
@@ -391,45 +398,51 @@ def test_only_a_tombstone_of_the_same_version_is_purged() -> None:
     copy = Copy()
     copy.write(tombstone(ballot(5)))
 
-    copy.ask(Purge, copy.slot, ((NAME, ballot(4)),))
+    copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(4)),))
     assert copy.read().entry is not None
-    copy.ask(Purge, copy.slot, ((NAME, ballot(5)),))
+    copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),))
     assert copy.read().entry is None
 
     copy.write(entry(6))
-    copy.ask(Purge, copy.slot, ((NAME, ballot(6)),))
+    copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(6)),))
     assert copy.read().entry == entry(6)
 
 
 def test_older_value_is_refused_after_a_purge() -> None:
     copy = Copy()
     copy.write(tombstone(ballot(5)))
-    copy.ask(Purge, copy.slot, ((NAME, ballot(5)),))
+    copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),))
 
-    assert copy.write(entry(4)).code == Code.TOO_OLD
-    assert copy.write(entry(5), repair=True).code == Code.TOO_OLD
-    assert copy.ask(WriteMany, ((copy.slot, NAME, entry(4)),)).codes == bytes((Code.TOO_OLD,))
+    assert copy.write(entry(4)).code == ReplicaCode.TOO_OLD
+    assert copy.write(entry(5), repair=True).code == ReplicaCode.TOO_OLD
+    assert copy.ask(MultiWriteRequest, ((copy.slot, NAME, entry(4)),)).codes == bytes(
+        (ReplicaCode.TOO_OLD,)
+    )
     refused = copy.prepare(4), copy.accept(entry(5, flags=CONDITIONAL))
-    assert [(each.code, each.promised) for each in refused] == [(Code.REFUSED, ballot(5))] * 2
+    assert [(each.code, each.promised) for each in refused] == [
+        (ReplicaCode.REFUSED, ballot(5))
+    ] * 2
     assert copy.read().entry is None
 
     # A newer value is stored. So is a tombstone, which can restore nothing.
-    assert copy.write(entry(6)).code == Code.OK
-    assert copy.ask(Write, copy.slot, b"b\0x", tombstone(ballot(3))).code == Code.OK
+    assert copy.write(entry(6)).code == ReplicaCode.OK
+    assert (
+        copy.ask(KeyWriteRequest, copy.slot, b"b\0x", tombstone(ballot(3))).code == ReplicaCode.OK
+    )
 
 
 def test_older_value_is_refused_only_where_its_key_has_no_entry() -> None:
     copy = Copy()
     copy.write(entry(2))
-    copy.ask(Purge, copy.slot, ((b"b\0other", ballot(5)),))
+    copy.ask(PurgeTombstonesRequest, copy.slot, ((b"b\0other", ballot(5)),))
 
-    assert copy.write(entry(3)).code == Code.OK
+    assert copy.write(entry(3)).code == ReplicaCode.OK
     assert copy.read().entry == entry(3)
 
 
 def test_entry_pulled_from_a_whole_copy_is_stored_however_old() -> None:
     copy = Copy()
-    copy.ask(Purge, copy.slot, ((b"b\0other", ballot(5)),))
+    copy.ask(PurgeTombstonesRequest, copy.slot, ((b"b\0other", ballot(5)),))
 
     assert copy.pull(entry(2), honors_promise=True) is None
 
@@ -440,8 +453,11 @@ def test_no_tombstone_is_purged_while_owners_change_or_the_copy_is_not_whole() -
     copy = Copy()
     copy.write(tombstone(ballot(5)))
     del copy.replica.synced[copy.slot]
-    assert copy.ask(Keep, copy.slot, ()).code == Code.UNSYNCED
-    assert copy.ask(Purge, copy.slot, ((NAME, ballot(5)),)).code == Code.UNSYNCED
+    assert copy.ask(StoreTombstonesRequest, copy.slot, ()).code == ReplicaCode.UNSYNCED
+    assert (
+        copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),)).code
+        == ReplicaCode.UNSYNCED
+    )
 
     copy.replica.synced[copy.slot] = None
     revision = copy.replica.ring.revision
@@ -449,8 +465,8 @@ def test_no_tombstone_is_purged_while_owners_change_or_the_copy_is_not_whole() -
     copy.change_ring()
     copy.slot = next(s for s in range(SLOTS) if s in copy.replica.synced and copy.log.state.next[s])
     copy.write(tombstone(ballot(5)))
-    late = copy.ask(Purge, copy.slot, ((NAME, ballot(5)),), revision=revision)
-    assert late.code == Code.NEWER_SLOT
+    late = copy.ask(PurgeTombstonesRequest, copy.slot, ((NAME, ballot(5)),), revision=revision)
+    assert late.code == ReplicaCode.NEWER_SLOT
     assert copy.replica.store.floor(copy.slot) == NO_VERSION
     assert copy.read().entry is not None
 
@@ -460,5 +476,7 @@ def test_expired_entry_behaves_like_a_tombstone() -> None:
     copy.write(entry(5, left=10, flags=CONDITIONAL))
     copy.now += 1.0
 
-    assert copy.read().entry == pack(ballot(5), end=0, flags=CONDITIONAL | TOMBSTONE, value=b"")
-    assert copy.write(incoming(entry(4), 0)).code == Code.NEWER_VERSION
+    assert copy.read().entry == pack_entry(
+        ballot(5), end=0, flags=CONDITIONAL | TOMBSTONE, value=b""
+    )
+    assert copy.write(from_wire(entry(4), 0)).code == ReplicaCode.NEWER_VERSION

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos.ring.epochs import RingState
-from microos.ring.ring import SET_BYTES, SLOTS, Ring, slot_set, slots_in
+from microos.ring.ring import SLOT_SET_BYTES, SLOTS, Ring, slot_set, slots_in
 from tests.ring.log import Log, owner
 
 
@@ -15,7 +15,7 @@ def test_no_owners_before_the_first_epoch() -> None:
     ring.check()
 
     assert ring == RingState().ring()
-    assert ring.chains[7] == ()
+    assert ring.replica_sets[7] == ()
     assert ring.current(7) == ring.next(7) == ring.all_owners[7] == ()
     assert ring.positions[7] == 0
     assert ring.slots_of(owner("a")) == ()
@@ -27,9 +27,9 @@ def test_settled_slot_has_one_row_and_a_joint_one_two() -> None:
     joint, settled = log.state.joint()[0], min({*range(SLOTS)} - {*log.state.joint()})
     ring.check()
 
-    assert ring.chains[settled] == (ring.current(settled),) == (ring.all_owners[settled],)
+    assert ring.replica_sets[settled] == (ring.current(settled),) == (ring.all_owners[settled],)
     assert ring.next(settled) == ()
-    assert ring.chains[joint] == (ring.current(joint), ring.next(joint))
+    assert ring.replica_sets[joint] == (ring.current(joint), ring.next(joint))
     assert ring.all_owners[joint][:3] == ring.current(joint)
     assert {*ring.all_owners[joint]} == {*ring.current(joint), *ring.next(joint)}
     assert (ring.positions[settled], ring.positions[joint]) == (1, 2)
@@ -54,7 +54,8 @@ def test_snapshots_share_the_chains_that_did_not_change() -> None:
     assert after == log.state.ring()
     joint = {*log.state.joint()}
     assert all(
-        (after.chains[slot] is before.chains[slot]) == (slot not in joint) for slot in range(SLOTS)
+        (after.replica_sets[slot] is before.replica_sets[slot]) == (slot not in joint)
+        for slot in range(SLOTS)
     )
 
 
@@ -62,6 +63,6 @@ def test_snapshots_share_the_chains_that_did_not_change() -> None:
 def test_slot_sets_round_trip_in_ascending_order(slots: set[int]) -> None:
     found = slot_set(slots)
 
-    assert len(found) == SET_BYTES
+    assert len(found) == SLOT_SET_BYTES
     assert list(slots_in(found)) == sorted(slots)
     assert all(bool(found[slot // 8] >> slot % 8 & 1) == (slot in slots) for slot in range(SLOTS))

@@ -12,29 +12,29 @@ from hypothesis import strategies as st
 from microos._base import limits
 from microos._base.codec import encode
 from microos.errors import RemoteProtocolError
-from microos.ring.entry import HEAD, VERSION
+from microos.ring.entry import HEADER_SIZE, VERSION_SIZE
 from microos.ring.messages import (
-    Answer,
-    AnyAnswer,
-    AnyRequest,
-    Compare,
-    Did,
-    Do,
-    Fetch,
-    Found,
-    Kept,
-    Prepare,
-    Purge,
-    Read,
-    ReadMany,
-    Write,
-    WriteMany,
-    decode_answer,
-    decode_requests,
+    AnyRingRequest,
+    AnyRingResponse,
+    CompareDigestsRequest,
+    CoordinateRequest,
+    CoordinateResponse,
+    FetchKeysRequest,
+    KeyReadRequest,
+    KeyWriteRequest,
+    MultiReadRequest,
+    MultiReadResponse,
+    MultiWriteRequest,
+    MultiWriteResponse,
+    PaxosPrepare,
+    PurgeTombstonesRequest,
+    ReplicaResponse,
+    decode_request,
+    decode_response,
 )
 
-REQUESTS = get_args(AnyRequest)
-ANSWERS = get_args(AnyAnswer)
+REQUESTS = get_args(AnyRingRequest)
+ANSWERS = get_args(AnyRingResponse)
 
 u64 = st.integers(0, (1 << 64) - 1)
 stamps = st.just((1 << 63) - 1)  # No version may be above it.
@@ -42,7 +42,9 @@ slots = st.integers(0, limits.RING_SLOTS - 1)
 names = st.binary(min_size=2, max_size=40)
 first_bytes = st.integers(0, 127).map(lambda first: bytes((first,)))
 versions = st.builds(bytes.__add__, first_bytes, st.binary(min_size=15, max_size=15))
-entries = st.builds(bytes.__add__, first_bytes, st.binary(min_size=HEAD - 1, max_size=HEAD + 39))
+entries = st.builds(
+    bytes.__add__, first_bytes, st.binary(min_size=HEADER_SIZE - 1, max_size=HEADER_SIZE + 39)
+)
 
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "boot": u64,
@@ -108,7 +110,7 @@ def made(kind: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct]:
 
 FIELDS["coordinator"] = st.text(max_size=32)
 FIELDS["id"] = st.none() | st.tuples(FIELDS["coordinator"], u64, u64)
-FIELDS["request"] = made(Do)
+FIELDS["request"] = made(CoordinateRequest)
 
 
 def oracle(message: msgspec.Struct) -> bytes:
@@ -122,13 +124,13 @@ def oracle(message: msgspec.Struct) -> bytes:
 @given(st.one_of([made(kind) for kind in REQUESTS]))
 def test_requests_round_trip_as_plain_messagepack(message: Any) -> None:
     assert encode(message) == oracle(message)
-    assert decode_requests(encode(message)) == message
+    assert decode_request(encode(message)) == message
 
 
 @given(st.one_of([made(kind) for kind in ANSWERS]))
 def test_answers_round_trip_as_plain_messagepack(message: Any) -> None:
     assert encode(message) == oracle(message)
-    assert decode_answer(encode(message)) == message
+    assert decode_response(encode(message)) == message
 
 
 def test_kinds_are_numbered_as_documented() -> None:
@@ -140,7 +142,7 @@ def test_kinds_are_numbered_as_documented() -> None:
 
 
 def attempt(data: bytes) -> None:
-    for decode in (decode_requests, decode_answer):
+    for decode in (decode_request, decode_response):
         try:
             decode(data)
         except RemoteProtocolError:
@@ -165,45 +167,47 @@ def test_damaged_bytes_are_a_message_or_a_protocol_error(message: Any, data: st.
 @pytest.mark.parametrize(
     "message",
     [
-        Read(1, 1, 1, limits.RING_SLOTS, b"b\0k"),
-        Read(1, 1, 1, -1, b"b\0k"),
-        Read(1, 1, 1, 0, b"k"),
-        Read(1, 1, 1, 0, bytes(limits.KV_NAME_MAX + 1)),
-        Read(1, 1, 1 << 63, 0, b"b\0k"),
-        Write(1, 1, 1, 0, b"b\0k", bytes(HEAD - 1)),
-        Write(1, 1, 1, 0, b"b\0k", bytes(HEAD + VERSION + limits.KV_VALUE_MAX + 1)),
-        Prepare(1, 1, 1, 0, b"b\0k", bytes(15)),
-        Do(1, 1, 1, 0, b"b\0k", bytes(HEAD), bytes(17), 1),
-        Compare(1, 1, 1, ((0, 0),) * (limits.RING_SLOTS + 1)),
-        Fetch(1, 1, 1, 0, (b"b\0k",) * (limits.KV_PAGE_NAMES + 1)),
-        Purge(1, 1, 1, 0, ((b"b\0k", bytes(15)),)),
-        ReadMany(1, 1, 1, ()),
-        ReadMany(1, 1, 1, ((limits.RING_SLOTS, b"b\0k"),)),
-        ReadMany(1, 1, 1, ((0, b"k"),)),
-        ReadMany(1, 1, 1, ((0, b"b\0k"),) * (limits.KV_BATCH_MAX + 1)),
-        WriteMany(1, 1, 1, ((0, b"b\0k", bytes(HEAD - 1)),)),
-        WriteMany(1, 1, 1, ((0, b"b\0k", bytes(HEAD)),) * (limits.KV_BATCH_MAX + 1)),
+        KeyReadRequest(1, 1, 1, limits.RING_SLOTS, b"b\0k"),
+        KeyReadRequest(1, 1, 1, -1, b"b\0k"),
+        KeyReadRequest(1, 1, 1, 0, b"k"),
+        KeyReadRequest(1, 1, 1, 0, bytes(limits.KV_NAME_MAX + 1)),
+        KeyReadRequest(1, 1, 1 << 63, 0, b"b\0k"),
+        KeyWriteRequest(1, 1, 1, 0, b"b\0k", bytes(HEADER_SIZE - 1)),
+        KeyWriteRequest(
+            1, 1, 1, 0, b"b\0k", bytes(HEADER_SIZE + VERSION_SIZE + limits.KV_VALUE_MAX + 1)
+        ),
+        PaxosPrepare(1, 1, 1, 0, b"b\0k", bytes(15)),
+        CoordinateRequest(1, 1, 1, 0, b"b\0k", bytes(HEADER_SIZE), bytes(17), 1),
+        CompareDigestsRequest(1, 1, 1, ((0, 0),) * (limits.RING_SLOTS + 1)),
+        FetchKeysRequest(1, 1, 1, 0, (b"b\0k",) * (limits.KV_PAGE_NAMES + 1)),
+        PurgeTombstonesRequest(1, 1, 1, 0, ((b"b\0k", bytes(15)),)),
+        MultiReadRequest(1, 1, 1, ()),
+        MultiReadRequest(1, 1, 1, ((limits.RING_SLOTS, b"b\0k"),)),
+        MultiReadRequest(1, 1, 1, ((0, b"k"),)),
+        MultiReadRequest(1, 1, 1, ((0, b"b\0k"),) * (limits.KV_BATCH_MAX + 1)),
+        MultiWriteRequest(1, 1, 1, ((0, b"b\0k", bytes(HEADER_SIZE - 1)),)),
+        MultiWriteRequest(1, 1, 1, ((0, b"b\0k", bytes(HEADER_SIZE)),) * (limits.KV_BATCH_MAX + 1)),
     ],
     ids=lambda message: type(message).__name__,
 )
 def test_request_out_of_bounds_is_refused(message: Any) -> None:
     with pytest.raises(RemoteProtocolError):
-        decode_requests(encode(message))
+        decode_request(encode(message))
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        Answer(0, 1, 1, bytes(HEAD - 1)),
-        Answer(0, 1, 1, None, bytes(17)),
-        Did(0, 1, 1, bytes(17)),
-        Did(0, 1, 1 << 63),
-        Found(0, 1, 1, (bytes(18),)),
-        Found(0, 1, 1, (b"",) * (limits.KV_BATCH_MAX + 1)),
-        Found(0, 1, 1, (b"",), (bytes(HEAD - 1),)),
-        Kept(0, 1, 1, bytes(limits.KV_BATCH_MAX + 1)),
+        ReplicaResponse(0, 1, 1, bytes(HEADER_SIZE - 1)),
+        ReplicaResponse(0, 1, 1, None, bytes(17)),
+        CoordinateResponse(0, 1, 1, bytes(17)),
+        CoordinateResponse(0, 1, 1 << 63),
+        MultiReadResponse(0, 1, 1, (bytes(18),)),
+        MultiReadResponse(0, 1, 1, (b"",) * (limits.KV_BATCH_MAX + 1)),
+        MultiReadResponse(0, 1, 1, (b"",), (bytes(HEADER_SIZE - 1),)),
+        MultiWriteResponse(0, 1, 1, bytes(limits.KV_BATCH_MAX + 1)),
     ],
 )
 def test_answer_out_of_bounds_is_refused(message: Any) -> None:
     with pytest.raises(RemoteProtocolError):
-        decode_answer(encode(message))
+        decode_response(encode(message))

@@ -13,16 +13,16 @@ from microos.ring.entry import (
     CONDITIONAL,
     EVICTABLE,
     NO_VERSION,
-    end_of,
     expire_if_due,
+    expiry_of,
     is_newer,
     is_tombstone,
-    pack,
+    pack_entry,
     tombstone,
     version_bytes,
     version_of,
 )
-from microos.ring.store import ENTRY_OVERHEAD, TOMBSTONE_SHARE, Store, cost_of, name_of
+from microos.ring.store import ENTRY_OVERHEAD, TOMBSTONE_SHARE, EntryStore, cost_of, name_of
 
 slots = st.integers(0, 2)
 names = st.sampled_from([b"b\0k%d" % n for n in range(4)])
@@ -30,7 +30,7 @@ moments = st.integers(0, 50)
 
 
 def value(stamp: int, data: bytes = b"v", *, end: int = 0, flags: int = 0) -> bytes:
-    return pack(version_bytes(stamp, 1), end=end, flags=flags, value=data)
+    return pack_entry(version_bytes(stamp, 1), end=end, flags=flags, value=data)
 
 
 class StoreMachine(RuleBasedStateMachine):
@@ -38,7 +38,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.store = Store(1 << 20)
+        self.store = EntryStore(1 << 20)
         self.kept: dict[tuple[int, bytes], bytes] = {}
         self.floors = dict.fromkeys(range(3), NO_VERSION)
         self.now = 0
@@ -66,7 +66,7 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(passed=st.integers(0, 300))
     def expire(self, passed: int) -> None:
         self.now += passed
-        over = {at: e for at, e in self.kept.items() if end_of(e) and end_of(e) <= self.now}
+        over = {at: e for at, e in self.kept.items() if expiry_of(e) and expiry_of(e) <= self.now}
 
         count = self.store.expire(self.now / 1000.0)
 
@@ -109,7 +109,7 @@ class StoreMachine(RuleBasedStateMachine):
             assert store.names(slot, b"", 100) == mine
             assert store.names(slot, b"b\0k1", 2) == [name for name in mine if name > b"b\0k1"][:2]
         assert store.get(7, b"b\0k1", self.now) is None
-        ends = [end_of(entry) for entry in self.kept.values() if end_of(entry)]
+        ends = [expiry_of(entry) for entry in self.kept.values() if expiry_of(entry)]
         if ends:
             assert min(ends) / 1000.0 <= store.deadline <= min(ends) / 1000.0 + 0.0101
         else:
@@ -122,7 +122,7 @@ TestStoreMachine.settings = settings(max_examples=60, stateful_step_count=30, de
 
 @given(st.permutations(range(6)))
 def test_equal_copies_have_equal_digests_in_any_order(order: list[int]) -> None:
-    one, other = Store(1 << 20), Store(1 << 20)
+    one, other = EntryStore(1 << 20), EntryStore(1 << 20)
     entries = [(b"b\0k%d" % (n // 2), value(n + 1, b"%d" % n)) for n in range(6)]
     for name, entry in entries:
         one.apply(1, name, entry)
@@ -137,7 +137,7 @@ def test_digest_depends_on_name_and_version() -> None:
     digests = set()
     for name in (b"b\0a", b"b\0b"):
         for stamp in (1, 2):
-            store = Store(1 << 20)
+            store = EntryStore(1 << 20)
             store.apply(0, name, value(stamp))
             digests.add(store.digest(0))
 
@@ -145,7 +145,7 @@ def test_digest_depends_on_name_and_version() -> None:
 
 
 def test_expiry_changes_no_digest() -> None:
-    store = Store(1 << 20)
+    store = EntryStore(1 << 20)
     store.apply(0, b"b\0a", value(1, end=500))
     before = store.digest(0)
 
@@ -158,7 +158,7 @@ def test_expiry_changes_no_digest() -> None:
 @pytest.mark.parametrize("tick", [803, 811, 1606, 3201])
 def test_expiry_at_an_inexact_float_happens_once(tick: int) -> None:
     """8.03 * 1000 is 8029.999…: an entry that is due must not be scheduled again."""
-    store = Store(1 << 20)
+    store = EntryStore(1 << 20)
     store.apply(0, b"b\0a", value(1, end=tick * 10))
 
     assert store.expire(store.deadline) == 1
@@ -166,7 +166,7 @@ def test_expiry_at_an_inexact_float_happens_once(tick: int) -> None:
 
 
 def test_expired_conditional_value_stays_conditional() -> None:
-    store = Store(1 << 20)
+    store = EntryStore(1 << 20)
     store.apply(0, b"b\0a", value(1, end=10, flags=CONDITIONAL))
 
     store.expire(1.0)
@@ -177,7 +177,7 @@ def test_expired_conditional_value_stays_conditional() -> None:
 
 def test_full_store_refuses_growth_and_allows_shrinking() -> None:
     name = b"b\0a"
-    store = Store(2 * cost_of(name, value(1, bytes(100))))
+    store = EntryStore(2 * cost_of(name, value(1, bytes(100))))
     store.apply(0, name, value(1, bytes(100)))
     store.apply(0, b"b\0b", value(1, bytes(100)))
 
@@ -190,7 +190,7 @@ def test_full_store_refuses_growth_and_allows_shrinking() -> None:
 
 def test_full_store_has_room_for_deletes_of_keys_it_lacks() -> None:
     cost = cost_of(b"b\0%03d" % 0, tombstone(version_bytes(1, 1)))
-    store = Store(10 * TOMBSTONE_SHARE * cost)
+    store = EntryStore(10 * TOMBSTONE_SHARE * cost)
     store.apply(0, b"b\0x", value(1, bytes(store.size_max - cost_of(b"b\0x", value(1, b"")))))
     assert not store.has_room(0, b"b\0y", value(1, bytes(200)))
 
@@ -206,7 +206,7 @@ def test_full_store_has_room_for_deletes_of_keys_it_lacks() -> None:
 def test_short_memory_evicts_the_least_recently_used_value() -> None:
     names = [name_of("b", b"%03d" % number) for number in range(30)]
     entry = value(1, bytes(1000), flags=EVICTABLE)
-    store = Store(20 * cost_of(names[0], entry))
+    store = EntryStore(20 * cost_of(names[0], entry))
     kept = name_of("b", b"kept")
     store.apply(0, kept, value(1, bytes(1000)))
 
@@ -224,7 +224,7 @@ def test_short_memory_evicts_the_least_recently_used_value() -> None:
 
 
 def test_old_tombstones_are_those_below_a_version() -> None:
-    store = Store(1 << 20)
+    store = EntryStore(1 << 20)
     for n in range(5):
         store.apply(0, b"b\0%d" % n, tombstone(version_bytes(n, 1)))
     store.apply(0, b"b\0v", value(1))
@@ -235,13 +235,13 @@ def test_old_tombstones_are_those_below_a_version() -> None:
 
 
 def test_copies_whose_floors_differ_have_different_digests() -> None:
-    one, other = Store(1 << 20), Store(1 << 20)
+    one, other = EntryStore(1 << 20), EntryStore(1 << 20)
     one.purge(0, [(b"b\0k", version_bytes(5, 1))])
     assert one.digest(0) != other.digest(0)
 
-    assert other.raise_floor(0, one.floor(0))
+    assert other.raise_gc_watermark(0, one.floor(0))
     assert one.digest(0) == other.digest(0)
-    assert not other.raise_floor(0, version_bytes(4, 1))
+    assert not other.raise_gc_watermark(0, version_bytes(4, 1))
 
 
 def test_names_of_different_buckets_never_clash() -> None:
@@ -260,8 +260,8 @@ def test_charge_covers_both_objects(name: bytes, data: bytes) -> None:
 @example(16310)
 def test_rounding_to_milliseconds_does_not_delay_expiry(end: int) -> None:
     """16.31 s are 16309.999999999998 ms: an entry put back would be due again, for ever."""
-    store, name = Store(1 << 20), name_of("b", b"k")
-    store.apply(1, name, pack(version_bytes(5, 1), end=end, flags=0, value=b"x"))
+    store, name = EntryStore(1 << 20), name_of("b", b"k")
+    store.apply(1, name, pack_entry(version_bytes(5, 1), end=end, flags=0, value=b"x"))
 
     assert store.expire(store.deadline) == 1
 

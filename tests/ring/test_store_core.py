@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from microos._base.types import BootId, NodeId, Version
 from microos.errors import ConflictError, MicroosError, NoQuorumError, UncertainError
-from microos.ring.core import AnswerReceived, MembersUp, RingChanged, StoreCore
+from microos.ring.core import LiveMembersChanged, RingChanged, RingResponseReceived, StoreCore
 from microos.ring.entry import is_tombstone
-from microos.ring.messages import Answer, Code, Kept, Write
-from microos.ring.ring import Owner
+from microos.ring.messages import KeyWriteRequest, MultiWriteResponse, ReplicaCode, ReplicaResponse
+from microos.ring.ring import ReplicaOwner
 from tests.ring.log import Log
 from tests.ring.simulation import (
     SETTINGS,
@@ -209,7 +209,7 @@ def test_joining_node_takes_its_share_and_nothing_is_lost() -> None:
     # Nodes have dropped the slots that they no longer own.
     cores = [node.core for node in sim.nodes if node.core is not None]
     assert len(cores) == 6
-    assert all(core.whole_epoch and not core.anti_entropy.foreign for core in cores)
+    assert all(core.in_sync_epoch and not core.anti_entropy.foreign for core in cores)
     sim.check()
 
 
@@ -276,27 +276,36 @@ def test_write_stored_before_a_ring_change_is_uncertain_if_its_owners_are_gone()
     """Found by world moving/1: the write was reported as failed, and then read."""
     log = Log().propose("bcd")
     core = StoreCore(
-        Owner(NodeId("000000000000000a"), BootId(1)),
+        ReplicaOwner(NodeId("000000000000000a"), BootId(1)),
         SETTINGS,
         random=random.Random(1),
         now=0.0,
         wall=1e9,
     )
     core.receive(RingChanged(log.state.ring()), 0.0)
-    core.receive(MembersUp({NodeId(name): BootId(1) for name in "abcd"}), 0.0)
+    core.receive(LiveMembersChanged({NodeId(name): BootId(1) for name in "abcd"}), 0.0)
     core.put(7, b"k", b"v", left=0, one=False, version=None, deadline=1.0, now=0.0)
     clocks = core.take().asks
     for asked in clocks:
-        core.receive(AnswerReceived(asked.token, Kept(Code.OK, log.state.revision, 1, b"")), 0.0)
+        core.receive(
+            RingResponseReceived(
+                asked.token, MultiWriteResponse(ReplicaCode.OK, log.state.revision, 1, b"")
+            ),
+            0.0,
+        )
     ask = core.take().asks[0]
     log.propose("be")
     assert log.state.next[7]
 
-    newer, codes = log.state.revision, bytes((Code.NEWER_SLOT,))
-    core.receive(AnswerReceived(ask.token, Kept(Code.OK, newer, 1, codes)), 0.1)
-    again = next(ask for ask in core.take().asks if isinstance(ask.request, Write))
-    core.receive(AnswerReceived(again.token, Answer(Code.NEWER_SLOT, newer, 1)), 0.1)
-    core.receive(MembersUp({NodeId("a"): BootId(1)}), 0.1)
+    newer, codes = log.state.revision, bytes((ReplicaCode.NEWER_SLOT,))
+    core.receive(
+        RingResponseReceived(ask.token, MultiWriteResponse(ReplicaCode.OK, newer, 1, codes)), 0.1
+    )
+    again = next(ask for ask in core.take().asks if isinstance(ask.request, KeyWriteRequest))
+    core.receive(
+        RingResponseReceived(again.token, ReplicaResponse(ReplicaCode.NEWER_SLOT, newer, 1)), 0.1
+    )
+    core.receive(LiveMembersChanged({NodeId("a"): BootId(1)}), 0.1)
     core.receive(RingChanged(log.state.ring()), 0.1)
 
     ((_, result),) = core.take().done

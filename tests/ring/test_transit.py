@@ -8,8 +8,17 @@ from typing import Any
 import pytest
 
 from microos._base.types import NodeId
-from microos.ring.entry import end_of, pack, version_bytes
-from microos.ring.messages import Accept, Answer, Did, Entries, Found, Listing, Write, WriteMany
+from microos.ring.entry import expiry_of, pack_entry, version_bytes
+from microos.ring.messages import (
+    CoordinateResponse,
+    FetchKeysResponse,
+    KeyWriteRequest,
+    ListSlotResponse,
+    MultiReadResponse,
+    MultiWriteRequest,
+    PaxosAccept,
+    ReplicaResponse,
+)
 from microos.ring.transit import TransitClock
 from microos.ring.version_clock import VersionClock
 from tests.ring.harness import Harness
@@ -18,20 +27,20 @@ from tests.ring.log import owner
 Build = Callable[[int, bytes], Any]
 
 MESSAGES: dict[str, Build] = {
-    "write": lambda stamp, entry: Write(1, 1, stamp, 0, b"b\0k", entry),
-    "batch": lambda stamp, entry: WriteMany(1, 1, stamp, ((0, b"b\0k", entry),)),
-    "conditional": lambda stamp, entry: Accept(1, 1, stamp, 0, b"b\0k", entry),
-    "read": lambda stamp, entry: Answer(0, 1, stamp, entry),
-    "relayed_read": lambda stamp, entry: Did(0, 1, stamp, entry=entry),
-    "batch_read": lambda stamp, entry: Found(0, 1, stamp, (), (None, entry)),
-    "transfer": lambda stamp, entry: Entries(0, 1, stamp, ((b"b\0k", entry),)),
+    "write": lambda stamp, entry: KeyWriteRequest(1, 1, stamp, 0, b"b\0k", entry),
+    "batch": lambda stamp, entry: MultiWriteRequest(1, 1, stamp, ((0, b"b\0k", entry),)),
+    "conditional": lambda stamp, entry: PaxosAccept(1, 1, stamp, 0, b"b\0k", entry),
+    "read": lambda stamp, entry: ReplicaResponse(0, 1, stamp, entry),
+    "relayed_read": lambda stamp, entry: CoordinateResponse(0, 1, stamp, entry=entry),
+    "batch_read": lambda stamp, entry: MultiReadResponse(0, 1, stamp, (), (None, entry)),
+    "transfer": lambda stamp, entry: FetchKeysResponse(0, 1, stamp, ((b"b\0k", entry),)),
 }
 WRITE = MESSAGES["write"]
 DAY = 86_400.0
 
 
 def value(ttl: int) -> bytes:
-    return pack(version_bytes(1, 1), end=ttl * 1000, flags=0, value=b"")
+    return pack_entry(version_bytes(1, 1), end=ttl * 1000, flags=0, value=b"")
 
 
 class Peer:
@@ -85,12 +94,12 @@ def test_a_repair_or_transfer_stores_the_ttl_that_remains_on_arrival() -> None:
         head = (0, core.ring.revision, core.stamp())
         sent = int(harness.now * 1000.0)
         harness.tell(
-            harness.asks.pop(), Listing(*head, False, ((name, value(60)[:16]),), sent=sent)
+            harness.asks.pop(), ListSlotResponse(*head, False, ((name, value(60)[:16]),), sent=sent)
         )
         harness.now += delay
-        harness.tell(harness.asks.pop(), Entries(*head, ((name, value(60)),), sent=sent))
+        harness.tell(harness.asks.pop(), FetchKeysResponse(*head, ((name, value(60)),), sent=sent))
         entry = core.replica.store.get(harness.slot, name, 0)
         assert entry is not None
-        ends.append(end_of(entry) / 1000.0 - harness.now)
+        ends.append(expiry_of(entry) / 1000.0 - harness.now)
 
     assert ends == pytest.approx([60.0, 30.0], abs=0.002)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import random
 
 from microos._base.types import BootId, Incarnation, NodeId
-from microos.ring.core import MembersUp, RingChanged, StoreCore
-from microos.ring.planner import View
-from microos.ring.ring import SLOTS, Owner
+from microos.ring.core import LiveMembersChanged, RingChanged, StoreCore
+from microos.ring.planner import RingMemberView
+from microos.ring.ring import SLOTS, ReplicaOwner
 from tests.ring.log import Log, owner
 from tests.ring.simulation import SETTINGS
 
 
-def whole(names: str, epoch: int) -> dict[Owner, int]:
+def whole(names: str, epoch: int) -> dict[ReplicaOwner, int]:
     return {owner(name): epoch for name in names}
 
 
@@ -48,11 +48,13 @@ def test_suspect_and_restarted_owners_do_not_count() -> None:
 
     def look(state: str, boot: int) -> int:
         views = [
-            View(NodeId(name), BootId(1), Incarnation(1), "alive", 0.0, whole_epoch=1)
+            RingMemberView(NodeId(name), BootId(1), Incarnation(1), "alive", 0.0, in_sync_epoch=1)
             for name in "ab"
         ]
-        views.append(View(NodeId("c"), BootId(boot), Incarnation(1), state, 0.0, whole_epoch=1))  # type: ignore[arg-type]
-        core.receive(MembersUp.of(views), 0.0)
+        views.append(
+            RingMemberView(NodeId("c"), BootId(boot), Incarnation(1), state, 0.0, in_sync_epoch=1)
+        )  # type: ignore[arg-type]
+        core.receive(LiveMembersChanged.of(views), 0.0)
         core.check()
         return core.under_replicated
 

@@ -16,7 +16,7 @@ import trio
 
 import microos
 from microos.errors import MicroosError
-from microos.ring.placement import Scores
+from microos.ring.placement import PlacementCache
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -126,7 +126,7 @@ async def disturb(cluster: Cluster, chance: Random) -> None:
 def measure(nodes: int, *, seed: int = 0, settings: Settings | None = None) -> Outcome:
     """Run a world of whole nodes; fail if it does not recover, or if something is lost."""
     outcome, chance = Outcome(nodes), Random(seed)
-    scores = Scores()
+    scores = PlacementCache()
 
     async def scenario(cluster: Cluster) -> None:
         for machine in cluster.machines:

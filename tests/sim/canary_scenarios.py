@@ -21,8 +21,8 @@ from microos.raft.composite import ApplyResult
 from microos.raft.core import Raft
 from microos.raft.election import ElectionRole
 from microos.raft.entry import ConfigurationChange, RaftEntry
-from microos.ring.placement import table
-from microos.ring.ring import Row
+from microos.ring.placement import placement_table
+from microos.ring.ring import ReplicaSet
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
 from microos.testing._sim.network import FaultProfile
 from microos.testing._sim.simulation import MILLISECOND, SECOND
@@ -703,7 +703,7 @@ class _Bridged(_Staged):
             owners = _numbers(state.current[place_of(key)[0]])
             for a in owners:
                 members = tuple(m for m in state.members if m.node != node_id(a))
-                row = table(members, 3)[place_of(key)[0]]
+                row = placement_table(members, 3)[place_of(key)[0]]
                 after = _numbers(tuple(members[index].owner for index in row))
                 d = [n for n in after if n not in owners]
                 b, c = [n for n in owners if n != a]
@@ -728,7 +728,7 @@ class _Bridged(_Staged):
                 self.act = 0
 
 
-def _numbers(row: Row) -> list[int]:
+def _numbers(row: ReplicaSet) -> list[int]:
     return [int(owner.node, 16) for owner in row]
 
 

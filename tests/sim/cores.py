@@ -25,8 +25,8 @@ from microos.raft.effects import ProposalAppended
 from microos.raft.entry import Configuration, ConfigurationChange, RaftEntry, SnapshotMark
 from microos.raft.messages import InstallSnapshot
 from microos.ring.core import StoreCore
-from microos.ring.planner import View
-from microos.ring.ring import Owner
+from microos.ring.planner import RingMemberView
+from microos.ring.ring import ReplicaOwner
 from microos.sync._machine import LockMachine
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.machine import SimulatedMachine
@@ -87,7 +87,7 @@ class CoresSimulation(Layer):
         oracle = CompositeMachine(EPOCH, machines)
         self._checker = RaftChecker(self.sim, oracle, self._committed)
         self._calls: list[HeapCalls | None] = [None] * config.nodes
-        self._store_drivers: dict[Owner, HeapStoreDriver] = {}
+        self._store_drivers: dict[ReplicaOwner, HeapStoreDriver] = {}
         """Of the running processes."""
         self._fake_membership: FakeMembership | None = None
         if config.store is not None and config.members < config.nodes:
@@ -266,7 +266,7 @@ class CoresSimulation(Layer):
 
     # For calls and the store.
 
-    def _store_cores(self) -> dict[Owner, StoreCore]:
+    def _store_cores(self) -> dict[ReplicaOwner, StoreCore]:
         return {owner: driver.core for owner, driver in self._store_drivers.items()}
 
     def calls_of(self, node: NodeId) -> HeapCalls | None:
@@ -276,7 +276,7 @@ class CoresSimulation(Layer):
     def is_silent_node(self, node: NodeId) -> bool:
         return self.machines[self._number[node]].silent
 
-    def _views(self, number: int) -> tuple[View, ...]:
+    def _views(self, number: int) -> tuple[RingMemberView, ...]:
         """Return the members as node `number` sees them."""
         if self._fake_membership is not None:
             return self._fake_membership.views(number)
@@ -284,24 +284,24 @@ class CoresSimulation(Layer):
         if gossip is None:
             return ()
         return tuple(
-            View(
+            RingMemberView(
                 m.node,
                 m.boot,
                 m.incarnation,
                 STATES[m.state],
                 m.since,
                 zone=self.config.zone(self._number[m.node]),
-                whole_epoch=int.from_bytes(dict(m.states).get(STATE_RING, b"")),
+                in_sync_epoch=int.from_bytes(dict(m.states).get(STATE_RING, b"")),
             )
             for m in gossip.gossip.members()
             if self._number.get(m.node, self.config.nodes) < self.config.nodes
         )
 
-    def _announce_whole(self, host: Host, epoch: int) -> None:
+    def _announce_in_sync(self, host: Host, epoch: int) -> None:
         """Announce to all nodes that all copies of a process are whole in a ring epoch."""
         gossip = self._gossips[host.number]
         if self._fake_membership is not None:
-            self._fake_membership.report_whole(host, epoch)
+            self._fake_membership.report_in_sync(host, epoch)
         elif gossip is not None:
             gossip.ask(lambda core, now: core.set_state(STATE_RING, epoch.to_bytes(8), now))
 
@@ -387,7 +387,7 @@ class CoresSimulation(Layer):
             self._rings,
             store.kv,
             views=lambda: self._views(number),
-            report_whole=lambda epoch: self._announce_whole(host, epoch),
+            report_in_sync=lambda epoch: self._announce_in_sync(host, epoch),
         )
         self._store_drivers[driver.core.me] = driver
         driver.proposer = HeapProposer(agent, machine, store.ring, lambda: self._views(number))
@@ -407,7 +407,7 @@ class CoresSimulation(Layer):
             elif channel is Channel.RPC and calls is not None:
                 calls._send_frames(to, [body])
 
-        driver = self._store_drivers.get(Owner(host.id, host.boot_id))
+        driver = self._store_drivers.get(ReplicaOwner(host.id, host.boot_id))
         return FaultyMember(
             host.random("nonsense"),
             [node_id(n) for n in range(self.config.nodes) if n != node],
@@ -435,7 +435,7 @@ class CoresSimulation(Layer):
         calls, self._calls[host.number] = self._calls[host.number], None
         if calls is not None and self.kv is not None:
             calls.end(silent=silent)
-            owner = Owner(host.id, host.boot_id)
+            owner = ReplicaOwner(host.id, host.boot_id)
             del self._store_drivers[owner]
             self.kv.crashed(owner)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from microos._base.types import BootId, Incarnation
-from microos.ring.planner import View
+from microos.ring.planner import RingMemberView
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.host import Host
 from tests.sim.swarm import Store
@@ -20,14 +20,14 @@ PPM = 1_000_000
 
 
 class _Belief:
-    __slots__ = ("boot", "reached_ns", "since", "state", "whole_epoch")
+    __slots__ = ("boot", "reached_ns", "since", "state", "in_sync_epoch")
 
     def __init__(self) -> None:
         self.boot = 0
         self.state = ""
         self.since = 0.0
         self.reached_ns = 0
-        self.whole_epoch = 0
+        self.in_sync_epoch = 0
 
 
 class FakeMembership:
@@ -56,11 +56,11 @@ class FakeMembership:
             self._beliefs[number, other.number] = _Belief()
             self._check(self._hosts[number], other)
 
-    def report_whole(self, host: Host, epoch: int) -> None:
+    def report_in_sync(self, host: Host, epoch: int) -> None:
         """Record that a node's copies are complete. Other nodes learn it at their next check."""
         self._whole[host.boot_id] = epoch
 
-    def views(self, number: int) -> tuple[View, ...]:
+    def views(self, number: int) -> tuple[RingMemberView, ...]:
         """Return the state of all nodes that one observer has ever seen."""
         found = []
         for host in self._hosts:
@@ -68,14 +68,14 @@ class FakeMembership:
             if belief is not None and belief.state:
                 boot, incarnation = BootId(belief.boot), Incarnation(belief.boot & 0xFFFF)
                 found.append(
-                    View(
+                    RingMemberView(
                         host.id,
                         boot,
                         incarnation,
                         belief.state,  # type: ignore[arg-type]
                         belief.since,
                         zone=host.cluster.config.zone(host.number),
-                        whole_epoch=belief.whole_epoch,
+                        in_sync_epoch=belief.in_sync_epoch,
                     )
                 )
         return tuple(found)
@@ -92,7 +92,7 @@ class FakeMembership:
         if self._can_reach(observer, other):
             belief.reached_ns = self._sim.now
             belief.boot = other.boot_id
-            belief.whole_epoch = self._whole.get(belief.boot, 0)
+            belief.in_sync_epoch = self._whole.get(belief.boot, 0)
             state = "alive"
             if observer is not other and self._wrong and self._sim.now < self._tail:
                 state = "dead" if self._chance.randrange(PPM) < self._wrong else "alive"

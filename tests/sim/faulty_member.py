@@ -33,8 +33,8 @@ from microos.raft.entry import LogCommand
 from microos.raft.messages import Message, pack_for_epoch
 from microos.raft.sessions import SystemCommand
 from microos.ring.core import StoreCore
-from microos.ring.messages import AnyAnswer, AnyRequest, Many
-from microos.ring.planner import Report
+from microos.ring.messages import AnyRingRequest, AnyRingResponse, RingRequestBatch
+from microos.ring.planner import InSyncReport
 from microos.rpc.messages import Frame
 from tests.sim.nonsense import Nonsense, store_fields
 
@@ -52,9 +52,9 @@ CHANNELS: dict[Channel, Any] = {
     Channel.RPC: Frame,
 }
 BODIES: Sequence[Any] = (
-    AnyRequest,
-    Many,
-    Report,
+    AnyRingRequest,
+    RingRequestBatch,
+    InSyncReport,
     PullRequest,
     list[MessageEnvelope],
     list[str],
@@ -158,7 +158,7 @@ class FaultyMember:
             right = answer(body, sender, later)
             if right is None or not self.is_active or self._random.random() < 0.7:
                 return right
-            wrong = encode(self._about_store.of(AnyAnswer))
+            wrong = encode(self._about_store.of(AnyRingResponse))
             # The second byte is the kind. An answer of the right kind could confirm a write that
             # did not happen.
             return right if wrong[1:2] == right[1:2] else wrong

@@ -7,7 +7,7 @@ from typing import Any
 
 from microos._base.types import Index
 from microos.ring.core import StoreCore
-from microos.ring.ring import Owner
+from microos.ring.ring import ReplicaOwner
 from microos.testing._sim.machine import SimulatedMachine
 from microos.testing._sim.network import SimulatedNetwork
 from microos.testing._sim.simulation import FAULT, SECOND, Simulation, exponential
@@ -64,7 +64,7 @@ class Layer:
         """Run to the end or to the first failure, which is then in `sim.failure`."""
         raise NotImplementedError
 
-    def _store_cores(self) -> Mapping[Owner, StoreCore]:
+    def _store_cores(self) -> Mapping[ReplicaOwner, StoreCore]:
         """Return the store cores of all running processes."""
         raise NotImplementedError
 

@@ -22,7 +22,7 @@ from microos.errors import StorageError
 from microos.gossip.members import MemberState
 from microos.raft.election import ElectionRole
 from microos.ring.core import StoreCore
-from microos.ring.ring import Owner
+from microos.ring.ring import ReplicaOwner
 from microos.service._service import Service
 from microos.settings import EventSettings, Settings, ShutdownSettings, SyncSettings
 from microos.testing._sim.clock import MachineClock
@@ -108,7 +108,7 @@ class NodesSimulation(Layer):
             self._checker.final(self.history)
             self._durable.check()
 
-    def _store_cores(self) -> dict[Owner, StoreCore]:
+    def _store_cores(self) -> dict[ReplicaOwner, StoreCore]:
         found = {}
         for machine in self.machines:
             core = core_of(machine.node) if machine.node is not None else None

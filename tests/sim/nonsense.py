@@ -16,7 +16,7 @@ import msgspec
 from msgspec import inspect
 
 from microos.ring.core import StoreCore
-from microos.ring.entry import pack, version_bytes
+from microos.ring.entry import pack_entry, version_bytes
 from microos.ring.version_clock import STAMP_MAX
 
 T = TypeVar("T")
@@ -126,7 +126,9 @@ def store_fields(
         return version_bytes(core.stamp() - rng.choice([0, 1, 1 << 30]), rng.randrange(3))
 
     def entry() -> bytes:
-        return pack(version(), end=rng.choice([0, 5]), flags=rng.randrange(32), value=b"v" * 16)
+        return pack_entry(
+            version(), end=rng.choice([0, 5]), flags=rng.randrange(32), value=b"v" * 16
+        )
 
     def some() -> Sequence[bytes]:
         return names[: rng.randrange(4)]

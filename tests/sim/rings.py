@@ -13,8 +13,15 @@ from collections.abc import Callable
 from microos._base.types import Revision
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos.ring.core import RingChanged
-from microos.ring.epochs import Applied, Command, RingState, apply, decode_state, encode_state
-from microos.ring.placement import Scores
+from microos.ring.epochs import (
+    RingCommand,
+    RingState,
+    RingTransition,
+    apply,
+    decode_state,
+    encode_state,
+)
+from microos.ring.placement import PlacementCache
 from microos.ring.ring import Ring
 
 
@@ -22,13 +29,13 @@ class Rings:
     """All ring states of one world, and the values derived from them."""
 
     def __init__(self) -> None:
-        self._scores = Scores()
-        self._applied: dict[tuple[Revision, Revision, Command], Applied] = {}
+        self._scores = PlacementCache()
+        self._applied: dict[tuple[Revision, Revision, RingCommand], RingTransition] = {}
         self._moved: dict[Revision, tuple[RingChanged, bytes]] = {}
         self._states: dict[bytes, RingState] = {}
         self._newest = Ring()
 
-    def apply(self, state: RingState, command: Command, revision: Revision) -> Applied:
+    def apply(self, state: RingState, command: RingCommand, revision: Revision) -> RingTransition:
         """Apply a command, or return the result if another member has applied it already.
 
         All states of a world come from this method, so the revision identifies a state.
@@ -71,7 +78,7 @@ class SharingMachine(OwnershipMachine):
         """The message that announces the current ring to a store core."""
         return self._rings.moved(self.state)[0]
 
-    def _apply(self, state: RingState, command: Command, revision: Revision) -> Applied:
+    def _apply(self, state: RingState, command: RingCommand, revision: Revision) -> RingTransition:
         return self._rings.apply(state, command, revision)
 
     def restore(self, data: bytes) -> None:

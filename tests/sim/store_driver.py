@@ -23,10 +23,10 @@ from microos._cluster.membership.ring_ownership import NUMBER, REPORT, Ownership
 from microos._telemetry.metric_registry import Registry
 from microos.kv._driver import StoreDriver
 from microos.ring.core import StoreCore
-from microos.ring.epochs import Command, Done
-from microos.ring.messages import AnyAnswer, Code, Request
-from microos.ring.planner import MemberTable, Planner, Report, View
-from microos.ring.ring import Owner
+from microos.ring.epochs import RingCommand, RingCommandResult
+from microos.ring.messages import AnyRingResponse, ReplicaCode, RingRequest
+from microos.ring.planner import InSyncReport, RingMemberTable, RingMemberView, RingPlanner
+from microos.ring.ring import ReplicaOwner
 from microos.settings import KvSettings, RingSettings
 from microos.testing._sim.simulation import SECOND
 from tests.sim.heap_clock import HeapAlarm
@@ -38,7 +38,7 @@ UP_EVERY = SECOND // 4
 LOOK_EVERY = SECOND // 20
 """Time between two runs of the planner on the leader [ns]."""
 
-Views = Callable[[], tuple[View, ...]]
+Views = Callable[[], tuple[RingMemberView, ...]]
 
 
 class _HeapKernel:
@@ -49,25 +49,25 @@ class _HeapKernel:
         member: Member,
         calls: CallDriver,
         views: Views,
-        copies_are_whole: Callable[[int], None],
+        set_in_sync_epoch: Callable[[int], None],
     ) -> None:
         host = member.host
         self.runtime = host.runtime
-        self.owner = Owner(host.id, host.boot_id)
+        self.owner = ReplicaOwner(host.id, host.boot_id)
         self.calls = calls
         # This object plays all the other parts of the kernel.
         self.members = self.adverts = self.ring = self.machines = self
         self.tasks = self.telemetry = self.readiness = self.shutdown = self
         self.views = views
         self.metrics = Registry()
-        self.copies_are_whole = copies_are_whole
+        self.set_in_sync_epoch = set_in_sync_epoch
         self.spawn = self.on_change = self.on_start = _ignore
         self.add_condition = self.add_handover = self.set_fill_progress = _ignore
         self.add_queues = self.on_cluster_replaced = _ignore
         self.all = tuple  # Without names, errors contain the ids of nodes.
         self._member = member
 
-    def report(self, report: Report) -> None:
+    def report(self, report: InSyncReport) -> None:
         leader = self._member.leader
         if leader is not None:
             self.calls.post(leader, REPORT, encode(report), self.runtime.clock.now() + 1.0, _ignore)
@@ -93,10 +93,10 @@ class HeapStoreDriver(StoreDriver):
         settings: KvSettings,
         *,
         views: Views,
-        report_whole: Callable[[int], None],
+        report_in_sync: Callable[[int], None],
     ) -> None:
         host = member.host
-        kernel = _HeapKernel(member, calls, views, report_whole)
+        kernel = _HeapKernel(member, calls, views, report_in_sync)
         super().__init__(cast(Kernel, kernel), settings, participates=True)
         self._alarm = HeapAlarm(host.clock, self._deadline, self._wake)
         self.proposer: OwnershipProposer | None = None
@@ -105,7 +105,7 @@ class HeapStoreDriver(StoreDriver):
         self._machine = machine
         self._rings = rings
         self._views = views
-        self._seen: tuple[View, ...] = ()
+        self._seen: tuple[RingMemberView, ...] = ()
         self._turn_ns = host.cluster.config.turn_ns
         self._turns = host.random("turns")
         self._callbacks: dict[int, Callable[[object], None]] = {}
@@ -120,9 +120,13 @@ class HeapStoreDriver(StoreDriver):
         """Check that no request to an earlier process of the node is answered."""
         serve = core.serve
 
-        def watched(request: Request, sender: NodeId, now: float, handle: int) -> AnyAnswer | None:
+        def watched(
+            request: RingRequest, sender: NodeId, now: float, handle: int
+        ) -> AnyRingResponse | None:
             answer = serve(request, sender, now, handle)
-            if request.boot != core.me.boot and not (answer and answer.code & Code.WRONG_BOOT):
+            if request.boot != core.me.boot and not (
+                answer and answer.code & ReplicaCode.WRONG_BOOT
+            ):
                 self._sim.fail("safety", "kv.boot", f"{core.me} answers {request}")
             return answer
 
@@ -196,20 +200,20 @@ class HeapProposer(OwnershipProposer):
         self._views = views
         agent.member.nursery.start_soon(self.run)
 
-    async def _execute(self, command: Command) -> Done:
+    async def _execute(self, command: RingCommand) -> RingCommandResult:
         return SharingMachine.unwrap(await self._agent.submit(NUMBER, encode(command)))
 
-    def _members(self) -> MemberTable:
+    def _members(self) -> RingMemberTable:
         inside = self._agent.member.machines.configuration.members()
         views = (msgspec.structs.replace(v, participate=v.node in inside) for v in self._views())
-        return MemberTable(tuple(views), 0)
+        return RingMemberTable(tuple(views), 0)
 
     async def run(self) -> None:
         while True:
             if not self.leads():
                 self._planner = None
             elif self._planner is None:
-                self._planner = Planner(self.settings)
+                self._planner = RingPlanner(self.settings)
             if self._planner is None or not await self._plan(self._planner):
                 await self._agent.host.wait(LOOK_EVERY)
 

@@ -29,7 +29,7 @@ from microos.raft.entry import EntryKind, LogCommand, RaftEntry
 from microos.raft.sessions import OpenSession, SystemCommand
 from microos.ring import epochs
 from microos.ring.placement import digest
-from microos.ring.ring import Member, Owner
+from microos.ring.ring import ReplicaOwner, RingMember
 from microos.sync import _messages as locks
 from microos.sync._machine import LockMachine
 from tests.sim.nonsense import Nonsense
@@ -40,11 +40,11 @@ COMMANDS: dict[int, Any] = {
     2: config.ConfigCommand,
     3: events.Command,
     4: groups.Command,
-    5: epochs.Command,
+    5: epochs.RingCommand,
     6: accounts.AuthCommand,
     7: registry.RegistryCommand,
     8: durable.Command,
-    9: durable.Declare,
+    9: durable.DeclareDurableBucket,
     10: losses.Command,
 }
 """The commands of each machine, by its number."""
@@ -63,7 +63,7 @@ def new_machines() -> CompositeMachine:
             registry.MemberRegistry(),
             durable.DurableMachine(),
             durable.DurableNames(),
-            losses.LossMachine(),
+            losses.DataLossMachine(),
         ),
     )
 
@@ -76,7 +76,7 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
         return rng.choice([0, 5, *machines.sessions()])
 
     members = tuple(
-        Member(NodeId(node), BootId(1), 1, "", Incarnation(1)) for node in ("a", "b", "c")
+        RingMember(NodeId(node), BootId(1), 1, "", Incarnation(1)) for node in ("a", "b", "c")
     )
     ring, auth = machines._machines[5], machines._machines[6]
     assert isinstance(ring, OwnershipMachine) and isinstance(auth, AuthMachine)
@@ -104,8 +104,8 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
             "Propose.members": one_of(members, members[:2], ()),
             "Propose.number": lambda: ring.state.number + 1,
             "Propose.digest": lambda: digest(members[: rng.choice([2, 3])], 3),
-            "Propose.gone": one_of((), (), (Owner(NodeId("d"), BootId(1)),)),
-            "owners": one_of((), (members[0].owner,), (Owner(NodeId("d"), BootId(2)),)),
+            "Propose.gone": one_of((), (), (ReplicaOwner(NodeId("d"), BootId(1)),)),
+            "owners": one_of((), (members[0].owner,), (ReplicaOwner(NodeId("d"), BootId(2)),)),
             "slots": lambda: rng.randbytes(rng.choice([0, 128, 128, 5])),
             "seen": lambda: ring.state.revision,
             "id": one_of("a", "b", "c"),

@@ -6,8 +6,8 @@ from microos._base.types import BootId, NodeId, Revision
 from microos._telemetry.log_record import record_of
 from microos.raft.entry import Configuration
 from microos.raft.notes import ConfigurationChanged
-from microos.ring.notes import CopiesLost
-from microos.ring.ring import Owner
+from microos.ring.notes import ReplicasLost
+from microos.ring.ring import ReplicaOwner
 
 
 def test_parts_of_a_note_are_written_as_fields() -> None:
@@ -19,7 +19,7 @@ def test_parts_of_a_note_are_written_as_fields() -> None:
 
 
 def test_long_lists_are_cut_and_owners_are_written_as_nodes() -> None:
-    note = CopiesLost(Revision(7), tuple(range(1024)), (Owner(NodeId("a"), BootId(1)),))
+    note = ReplicasLost(Revision(7), tuple(range(1024)), (ReplicaOwner(NodeId("a"), BootId(1)),))
 
     line = str(record_of("ring", note))
 

@@ -13,7 +13,7 @@ from microos._admin.registry import GROUPS, Arguments, operation
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.ring.ring import Owner
+    from microos.ring.ring import ReplicaOwner
 
 GROUPS["ring"] = "Show which nodes own the keys of the store, and give up a dead node."
 
@@ -83,16 +83,18 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
     Example:
         microos ring show --json
     """
-    from microos.ring.epochs import Proof
+    from microos.ring.epochs import DecommissionReason
 
     ring, names = node.kv._ring(), {member.node: member.name for member in node.members()}
     members = {member.owner: member for member in ring.members}
-    first = Counter(row[0] for chain in ring.chains for row in chain[:1])
+    first = Counter(row[0] for chain in ring.replica_sets for row in chain[:1])
     proofs = {
-        owner: proof.name.lower() for owner, proof in ring.gone.items() if isinstance(proof, Proof)
+        owner: proof.name.lower()
+        for owner, proof in ring.gone.items()
+        if isinstance(proof, DecommissionReason)
     }
 
-    def name(owner: Owner) -> str:
+    def name(owner: ReplicaOwner) -> str:
         return names.get(owner.node, owner.node)
 
     return RingStatus(
@@ -100,7 +102,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
         revision=ring.revision,
         paused=ring.paused,
         under_replicated=node.kv.statistics().under_replicated,
-        joint=sum(len(chain) == 2 for chain in ring.chains),
+        joint=sum(len(chain) == 2 for chain in ring.replica_sets),
         members=[
             project(
                 RingMemberStatus,
@@ -116,7 +118,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
             for owner, held in ring.holdings.items()
             if owner not in members or owner in ring.gone
         ],
-        slots=[[list(map(name, row)) for row in chain] for chain in ring.chains]
+        slots=[[list(map(name, row)) for row in chain] for chain in ring.replica_sets]
         if slots
         else UNSET,
     )

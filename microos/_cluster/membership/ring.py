@@ -16,9 +16,9 @@ from microos._cluster.telemetry import NodeTelemetry
 from microos.raft.composite import MachineRestored
 from microos.raft.notes import BecameLeader, LeaderChanged
 from microos.ring.epochs import RingState
-from microos.ring.notes import CopiesLost, OwnersGone
-from microos.ring.planner import Report
-from microos.ring.ring import Owner, Ring
+from microos.ring.notes import OwnersDecommissioned, ReplicasLost
+from microos.ring.planner import InSyncReport
+from microos.ring.ring import ReplicaOwner, Ring
 
 TIMEOUT = 5.0
 """Seconds allowed for a command that changes the ring, and for a report to the leader."""
@@ -40,9 +40,11 @@ class RingOwnership:
         self._members = members
         self._log = log
         self._callbacks: list[Callable[[], None]] = []
-        self.owner = Owner(local.node_id, local.boot)
+        self.owner = ReplicaOwner(local.node_id, local.boot)
         """This process, as the ring identifies it."""
-        self.has_application_data: Callable[[tuple[Owner, ...]], bool] = lambda departed: True
+        self.has_application_data: Callable[[tuple[ReplicaOwner, ...]], bool] = lambda departed: (
+            True
+        )
         """Returns whether a current owner or one of `departed` has reported application data."""
         self.machine = OwnershipMachine(self._changed)
         self.proposer = OwnershipProposer(
@@ -67,7 +69,7 @@ class RingOwnership:
         """Call `callback` after each change of `current()`."""
         self._callbacks.append(callback)
 
-    def report(self, report: Report) -> None:
+    def report(self, report: InSyncReport) -> None:
         """Tell the leader which replicas on this node are in sync."""
         leader = self._log.leader
         if leader == self.owner.node:
@@ -81,9 +83,9 @@ class RingOwnership:
         """Log an event of the machine or the planner, unless it is old news."""
         members = self._members
         # A single node loses its in-memory store at every restart, which is not a fault.
-        if isinstance(event, CopiesLost) and len(members.all()) == 1 and not members.former:
+        if isinstance(event, ReplicasLost) and len(members.all()) == 1 and not members.former:
             return
-        if isinstance(event, CopiesLost | OwnersGone):
+        if isinstance(event, ReplicasLost | OwnersDecommissioned):
             has_data = self.has_application_data(event.owners)
             event = msgspec.structs.replace(event, application_data=has_data)
         # A node that is catching up applies old entries, whose events other nodes have logged.

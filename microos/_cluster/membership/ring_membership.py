@@ -26,7 +26,7 @@ from microos.errors import RemoteProtocolError
 from microos.gossip.members import OBSERVER, GossipMember, MemberState
 from microos.raft.autopilot import MemberHealth
 from microos.raft.sessions import CLUSTER_VERSION
-from microos.ring.planner import MemberTable, View
+from microos.ring.planner import RingMemberTable, RingMemberView
 from microos.settings import RingSettings
 
 STATE_RING = 2
@@ -43,7 +43,7 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     """Whether it owns slots of the ring."""
     weight: Annotated[int, msgspec.Meta(ge=1, le=limits.RING_WEIGHT_MAX)] = 1
     zone: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
-    whole_epoch: Annotated[int, msgspec.Meta(ge=0)] = 0
+    in_sync_epoch: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The newest ring epoch in which all copies on the node were complete."""
     durable: bool = False
     """Whether it has a data directory."""
@@ -116,9 +116,9 @@ class RingMembership:
         """Announce that this node gives up its slots, and how it leaves the Raft group."""
         self._announce(participate=False, departure=departure)
 
-    def copies_are_whole(self, epoch: int) -> None:
+    def set_in_sync_epoch(self, epoch: int) -> None:
         """Announce that all copies on this node are complete in a ring epoch."""
-        self._announce(whole_epoch=epoch)
+        self._announce(in_sync_epoch=epoch)
 
     def set_fill_progress(self, entries: int, is_full: bool) -> None:
         """Announce how far this node has filled its replicas, for owners that are draining."""
@@ -183,11 +183,11 @@ class RingMembership:
             health_of(member).phase == "draining",
         )
 
-    def table(self) -> MemberTable:
+    def table(self) -> RingMemberTable:
         """Return the members and this node's own health score, for the planner of the ring."""
-        return MemberTable(self.views(), self._membership.core.score)
+        return RingMemberTable(self.views(), self._membership.core.score)
 
-    def views(self) -> tuple[View, ...]:
+    def views(self) -> tuple[RingMemberView, ...]:
         """Return all members as the planner of the ring sees them.
 
         A dead member counts as left if a newer one has its name and its address. Only one process
@@ -208,7 +208,7 @@ class RingMembership:
                 and newest.get((member.name, member.address), 0) > member.incarnation
             )
             views.append(
-                View(
+                RingMemberView(
                     member.node,
                     member.boot,
                     member.incarnation,
@@ -217,7 +217,7 @@ class RingMembership:
                     advert.participate,
                     advert.weight,
                     advert.zone,
-                    advert.whole_epoch,
+                    advert.in_sync_epoch,
                     max(names[member.name], addresses[member.address]),
                     advert.entries_filled,
                     advert.is_full,

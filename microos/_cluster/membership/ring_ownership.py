@@ -29,18 +29,18 @@ from microos.errors import MicroosError
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.ring.epochs import (
-    Applied,
-    Command,
-    Denied,
-    Done,
+    RingCommand,
+    RingCommandRejected,
+    RingCommandResult,
     RingState,
+    RingTransition,
     apply,
     decode_state,
     encode_state,
 )
-from microos.ring.notes import PlannerNote
-from microos.ring.placement import Scores
-from microos.ring.planner import Answered, MemberTable, Planner, Report
+from microos.ring.notes import PlannerDiagnostic
+from microos.ring.placement import PlacementCache
+from microos.ring.planner import InSyncReport, RingCommandFinished, RingMemberTable, RingPlanner
 from microos.ring.ring import Ring
 from microos.settings import RingSettings
 
@@ -49,10 +49,10 @@ NUMBER = 5
 REPORT = "microos.ring.report"
 """Endpoint on the leader that receives the reports of owners."""
 
-decode_report: Decoder[Report] = Decoder(Report)
+decode_report: Decoder[InSyncReport] = Decoder(InSyncReport)
 
 
-class OwnershipMachine(TypedMachine[Command, Done, msgspec.Raw]):
+class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]):
     """The owners of each slot, replicated on every member of the Raft group."""
 
     number = NUMBER
@@ -65,7 +65,7 @@ class OwnershipMachine(TypedMachine[Command, Done, msgspec.Raw]):
             on_change: Called with each new snapshot, in the turn that applies the command.
         """
         self._on_change = on_change
-        self._scores = Scores()
+        self._scores = PlacementCache()
         self.state = RingState()
         """The whole state, which is immutable."""
         self.ring = Ring()
@@ -73,22 +73,22 @@ class OwnershipMachine(TypedMachine[Command, Done, msgspec.Raw]):
         self._frozen = b""
 
     def execute(
-        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
-    ) -> Done:
+        self, command: RingCommand, session: SessionId, stamp: CommandStamp, events: list[object]
+    ) -> RingCommandResult:
         """Apply one command. Cost: 5 to 20 ms for `Propose`, 2 ms for others."""
         applied = self._apply(
             self.state, command, Revision(pack_position(stamp.epoch, stamp.index))
         )
         if applied.state is not self.state:
             self._become(applied.state)
-        if isinstance(applied.result, Denied):
+        if isinstance(applied.result, RingCommandRejected):
             raise error_from_name(
                 applied.result.error, applied.result.message, applied.result.reason
             )
         events += applied.notes
         return applied.result
 
-    def _apply(self, state: RingState, command: Command, revision: Revision) -> Applied:
+    def _apply(self, state: RingState, command: RingCommand, revision: Revision) -> RingTransition:
         return apply(state, command, revision, self._scores)
 
     # Snapshots and invariants.
@@ -133,20 +133,20 @@ class OwnershipProposer:
     clock: Clock
     settings: RingSettings
     state: Callable[[], RingState]
-    seen: Callable[[], MemberTable]
+    seen: Callable[[], RingMemberTable]
     leads: Callable[[], bool]
-    submit: Callable[[Command], Awaitable[Done]]
-    observe: Callable[[PlannerNote], None]
+    submit: Callable[[RingCommand], Awaitable[RingCommandResult]]
+    observe: Callable[[PlannerDiagnostic], None]
 
     def __post_init__(self) -> None:
-        self._planner: Planner | None = None
+        self._planner: RingPlanner | None = None
         self._notified = trio.Event()
 
     def notify(self) -> None:
         """Run the planner now, because leader, members or ring have changed."""
         self._notified.set()
 
-    def report(self, report: Report) -> None:
+    def report(self, report: InSyncReport) -> None:
         """Process an owner's report of its copies; ignored unless this node leads.
 
         Owners repeat their reports while one of their slots is joint, so a new leader gets them.
@@ -175,13 +175,13 @@ class OwnershipProposer:
                 await self._notified.wait()
                 continue
             if self._planner is None:
-                self._planner = Planner(self.settings)
+                self._planner = RingPlanner(self.settings)
             if not await self._plan(self._planner):
                 pause = min(self._planner.deadline, next_second(self.clock.now()))
                 with self.clock.timeout_at(pause):
                     await self._notified.wait()
 
-    async def _plan(self, planner: Planner) -> bool:
+    async def _plan(self, planner: RingPlanner) -> bool:
         """Submit the command that the planner finds due; return whether there was one."""
         now = self.clock.now()
         planner.receive(self.state(), now)
@@ -198,5 +198,5 @@ class OwnershipProposer:
             is_accepted = True
         now = self.clock.now()
         planner.receive(self.state(), now)
-        planner.receive(Answered(is_accepted), now)
+        planner.receive(RingCommandFinished(is_accepted), now)
         return True

@@ -32,7 +32,7 @@ from microos._cluster.workers.siblings import (
 from microos._storage.system import SystemDisk
 from microos.errors import MicroosError, ShutdownError, StorageError
 from microos.gossip.members import MemberState
-from microos.ring.epochs import Gone
+from microos.ring.epochs import DecommissionOwners
 from microos.settings import Settings
 
 POLL_INTERVAL = 0.05
@@ -222,5 +222,7 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
     owners = tuple(each for each in ring.owners() if each.node == node_id and each not in ring.gone)
     if owners and state is None:  # After a full stop, gossip has never heard of the worker.
         with suppress(MicroosError):
-            await member.log.execute(OwnershipMachine, Gone(owners), timeout=RETRY_DELAY)
+            await member.log.execute(
+                OwnershipMachine, DecommissionOwners(owners), timeout=RETRY_DELAY
+            )
     return not owners

@@ -26,7 +26,7 @@ from microos.errors import MicroosError, StorageError
 from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
 from microos.kv._durable_machine import DurableMachine, DurableNames
-from microos.kv._losses import LossMachine
+from microos.kv._losses import DataLossMachine
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import CommandOutcome
 from microos.sync._machine import LockMachine
@@ -59,7 +59,7 @@ async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
     machines = (
         *(LockMachine(), ConfigMachine(), EventMachine()),
         *(GroupMachine(), OwnershipMachine(), AuthMachine()),
-        *(DurableMachine(), DurableNames(), LossMachine()),
+        *(DurableMachine(), DurableNames(), DataLossMachine()),
     )
     try:
         files = await NodeFiles.load(runtime, cluster.settings.cluster)
@@ -118,7 +118,7 @@ def test_survivors_of_a_lost_majority_continue_in_a_new_epoch(seed: int) -> None
         assert await cluster[1].config.set("orders", 2) == 2
         assert await token_of(cluster, 1) > before
         for number in (2, 3, 4):
-            await cluster[0].kv.declare_gone(f"n{number}")
+            await cluster[0].kv.force_remove(f"n{number}")
         await cluster.wait_until(
             lambda: not cluster[1].kv.statistics().under_replicated, 30.0, "all keys had two owners"
         )

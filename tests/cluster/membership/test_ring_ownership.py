@@ -19,9 +19,16 @@ from microos._cluster.membership.ring_ownership import (
 from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, UncertainError
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import CommandRejected
-from microos.ring.epochs import Command, Done, Pause, Resume, RingState, Settle
-from microos.ring.notes import EpochProposed, PlannerNote, RemovalsHeld
-from microos.ring.planner import MemberTable, Report, View
+from microos.ring.epochs import (
+    PauseRing,
+    ResumeRing,
+    RingCommand,
+    RingCommandResult,
+    RingState,
+    SettleSlots,
+)
+from microos.ring.notes import PlannerDiagnostic, RingEpochProposed, RingRemovalsHeld
+from microos.ring.planner import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import SLOTS, Ring, slot_set
 from microos.settings import RingSettings
 from tests.ring.log import owner, proposal
@@ -48,7 +55,7 @@ class Log:
         self.events += outcomes[0].events
         return outcomes[0].result
 
-    def do(self, command: Command) -> Done | CommandRejected:
+    def do(self, command: RingCommand) -> RingCommandResult | CommandRejected:
         return OwnershipMachine.decode_result(self.apply(encode(command)))
 
 
@@ -61,7 +68,7 @@ def test_revisions_contain_the_epoch_of_the_cluster() -> None:
     done = Log(machine, epoch=3).do(proposal(1, "abc"))
 
     revision = pack_position(3, 1)
-    assert done == Done(machine.state.revision, 1, SLOTS)
+    assert done == RingCommandResult(machine.state.revision, 1, SLOTS)
     assert machine.ring.revision == machine.ring.positions[5] == revision
     assert machine.number == 5
 
@@ -72,12 +79,12 @@ def test_each_change_publishes_one_new_snapshot() -> None:
 
     log.do(proposal(1, "abc"))
     log.do(proposal(1, "abc"))
-    log.do(Resume())
-    log.do(Pause("operator"))
+    log.do(ResumeRing())
+    log.do(PauseRing("operator"))
 
     assert [ring.paused for ring in told] == ["", "operator"]
     assert told[-1] is log.machines[0].ring
-    assert isinstance(log.events[0], EpochProposed)
+    assert isinstance(log.events[0], RingEpochProposed)
 
 
 @pytest.mark.parametrize("command", [b"", b"\xc1", b"\x93\x01\x01\x01", encode([9, 1])])
@@ -102,7 +109,7 @@ def test_a_restored_state_behaves_like_the_original() -> None:
     log = Log(machine)
     for names in ("abcd", "abc2d", "abd"):
         log.do(proposal(machine.state.number + 1, names))
-    log.do(Settle(slot_set(range(0, SLOTS, 2)), machine.state.revision))
+    log.do(SettleSlots(slot_set(range(0, SLOTS, 2)), machine.state.revision))
 
     restored.restore(machine.snapshot())
 
@@ -142,7 +149,7 @@ def test_different_states_are_frozen_as_different_bytes() -> None:
     machine = OwnershipMachine()
     log = Log(machine)
     frozen = [machine.snapshot()]
-    for command in (proposal(1, "abc"), Pause("x"), Resume(), proposal(2, "abd")):
+    for command in (proposal(1, "abc"), PauseRing("x"), ResumeRing(), proposal(2, "abd")):
         log.do(command)
         frozen.append(machine.snapshot())
 
@@ -169,11 +176,11 @@ class Group:
         self.stuck: RingState | None = None
         """The state applied here, if it lags behind the log."""
         self.leading = True
-        self.views: dict[str, View] = {}
+        self.views: dict[str, RingMemberView] = {}
         self.failures: list[MicroosError] = []
         self.submitted: list[bytes] = []
         self.looks = 0
-        self.notes: list[PlannerNote] = []
+        self.notes: list[PlannerDiagnostic] = []
         self.proposer = OwnershipProposer(
             clock=SystemClock(),
             settings=RingSettings(),
@@ -186,7 +193,7 @@ class Group:
 
     def see(self, names: str, state: str = "alive") -> None:
         for name in names:
-            self.views[name] = View(
+            self.views[name] = RingMemberView(
                 NodeId(name),
                 BootId(1),
                 Incarnation(1),
@@ -195,11 +202,11 @@ class Group:
             )
         self.proposer.notify()
 
-    def seen(self) -> MemberTable:
+    def seen(self) -> RingMemberTable:
         self.looks += 1
-        return MemberTable(tuple(self.views.values()), 0)
+        return RingMemberTable(tuple(self.views.values()), 0)
 
-    async def submit(self, command: Command) -> Done:
+    async def submit(self, command: RingCommand) -> RingCommandResult:
         self.submitted.append(encode(command))
         await trio.sleep(0.05)
         if self.failures:
@@ -212,7 +219,7 @@ class Group:
     def report_all(self) -> None:
         for name in self.views:
             everything = slot_set(range(SLOTS))
-            self.proposer.report(Report(owner(name), self.machine.state.revision, everything))
+            self.proposer.report(InSyncReport(owner(name), self.machine.state.revision, everything))
 
 
 @asynccontextmanager
@@ -306,7 +313,7 @@ async def test_a_withheld_removal_is_reported(autojump_clock: trio.testing.MockC
 
         await trio.sleep(60.0)
 
-        assert group.notes == [RemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
+        assert group.notes == [RingRemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
         assert group.machine.ring.paused == "removals"
 
 

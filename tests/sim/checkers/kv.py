@@ -32,10 +32,10 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from math import inf
 
 from microos.ring.core import StoreCore
-from microos.ring.entry import is_tombstone, number_of, version_of
+from microos.ring.entry import is_tombstone, version_of, version_to_int
 from microos.ring.epochs import RingState
-from microos.ring.quorum import wanted
-from microos.ring.ring import Owner, Row
+from microos.ring.quorum import quorum_size
+from microos.ring.ring import ReplicaOwner, ReplicaSet
 from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation
 from tests.sim.checkers.linearizability import ANY, Step, first_impossible
 from tests.sim.workloads.store_history import KvOperation, place_of
@@ -62,7 +62,10 @@ class KvChecker:
     """
 
     def __init__(
-        self, sim: Simulation, keys: Sequence[bytes], cores: Callable[[], Mapping[Owner, StoreCore]]
+        self,
+        sim: Simulation,
+        keys: Sequence[bytes],
+        cores: Callable[[], Mapping[ReplicaOwner, StoreCore]],
     ) -> None:
         self._sim = sim
         self._keys = keys
@@ -72,7 +75,7 @@ class KvChecker:
         self._operations: dict[bytes, list[KvOperation]] = {key: [] for key in keys}
         self.state = RingState()
         """The committed state of the ring."""
-        self._gone: dict[Owner, int] = {}
+        self._gone: dict[ReplicaOwner, int] = {}
         """Owners whose process has ended, with the time of its end [ns]."""
         self._epochs: dict[int, int] = {}
         """The commit time of each ring epoch [ns]."""
@@ -113,10 +116,10 @@ class KvChecker:
         partial = [
             owner for owner in row if owner in cores and not cores[owner].replica.is_whole(slot)
         ]
-        if len(row) - len(partial) < wanted(len(row)):
+        if len(row) - len(partial) < quorum_size(len(row)):
             self._fail("settled_early", f"slot {slot}: the copies of {partial} are not complete")
 
-    def crashed(self, owner: Owner) -> None:
+    def crashed(self, owner: ReplicaOwner) -> None:
         self._gone[owner] = self._sim.now
         self._find_losses()
 
@@ -138,7 +141,7 @@ class KvChecker:
                 if other is None:
                     missing = self._gone.get(owner, 0) < self._epochs[epoch]
                 else:
-                    missing = other.ring.number <= epoch and other.whole_epoch < epoch
+                    missing = other.ring.number <= epoch and other.in_sync_epoch < epoch
                 if missing:
                     self._fail(
                         "all_clear", f"{core.me} in ring epoch {epoch}: {owner} lacks copies"
@@ -147,7 +150,7 @@ class KvChecker:
     def _find_losses(self) -> None:
         for slot in self._slots:
             row = self.state.current[slot]
-            lost = bool(row) and sum(o in self._gone for o in row) >= wanted(len(row))
+            lost = bool(row) and sum(o in self._gone for o in row) >= quorum_size(len(row))
             if lost:
                 self._lost_until[slot] = inf
                 for key in self._keys:
@@ -304,12 +307,12 @@ class KvChecker:
         checked: dict[int, None] = {}
         for reader in cores.values():
             ring = reader.ring
-            chain = ring.chains[slot]
+            chain = ring.replica_sets[slot]
             if not chain or ring.revision in checked:
                 continue
             checked[ring.revision] = None
 
-            def lacks(owner: Owner, votes: bool, revision: int = ring.revision) -> bool:
+            def lacks(owner: ReplicaOwner, votes: bool, revision: int = ring.revision) -> bool:
                 core = cores.get(owner)
                 if core is None:
                     return False
@@ -319,14 +322,14 @@ class KvChecker:
                 if votes and (slot not in replica.synced or replica.ring.revision < revision):
                     return False
                 kept = replica.store.get(slot, name, 0)
-                if kept is None and number_of(replica.store.floor(slot)) >= operation.version:
+                if kept is None and version_to_int(replica.store.floor(slot)) >= operation.version:
                     # The value was deleted before its write was acknowledged, and the tombstone
                     # has been purged.
                     return not self._may_be_gone(operation.key, operation.version, self._sim.now)
-                return number_of(version_of(kept)) < operation.version
+                return version_to_int(version_of(kept)) < operation.version
 
-            def quorum_lacks(row: Row, votes: bool) -> bool:
-                return sum(lacks(owner, votes) for owner in row) >= wanted(len(row))
+            def quorum_lacks(row: ReplicaSet, votes: bool) -> bool:
+                return sum(lacks(owner, votes) for owner in row) >= quorum_size(len(row))
 
             if quorum_lacks(chain[0], True) and (len(chain) == 1 or quorum_lacks(chain[1], False)):
                 detail = f"{operation} is missing in a quorum of {reader.me}'s ring: {chain}"
@@ -383,7 +386,7 @@ class KvChecker:
             if not any(operation.one for operation in self._operations[key]):
                 self._linearizable(key)
 
-    def _final(self, key: bytes, cores: Mapping[Owner, StoreCore]) -> None:
+    def _final(self, key: bytes, cores: Mapping[ReplicaOwner, StoreCore]) -> None:
         slot, name = place_of(key)
         row = self.state.current[slot]
         if self.state.next[slot] or any(owner not in cores for owner in row):
@@ -391,7 +394,7 @@ class KvChecker:
             self._fail("settled", detail, "liveness")
             return
         entries = [cores[owner].replica.store.get(slot, name, 0) for owner in row]
-        found = [number_of(version_of(entry)) for entry in entries]
+        found = [version_to_int(version_of(entry)) for entry in entries]
         # Some owners may have purged a tombstone that others still have.
         is_gone = all(entry is None or is_tombstone(entry) for entry in entries)
         if len({*found}) != 1 and not is_gone:

@@ -24,7 +24,7 @@ from microos.errors import StorageError
 from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
 from microos.kv._durable_machine import DurableMachine, DurableNames
-from microos.kv._losses import LossMachine
+from microos.kv._losses import DataLossMachine
 from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
 from microos.raft.entry import RaftEntry
@@ -80,7 +80,7 @@ class NodesChecker(LogChecker):
             AuthMachine(),
             DurableMachine(),
             DurableNames(),
-            LossMachine(),
+            DataLossMachine(),
         )
         super().__init__(sim, CompositeMachine(EPOCH, machines))
         self.events = EventChecker(sim, groups)

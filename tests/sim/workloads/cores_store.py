@@ -13,7 +13,13 @@ from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
 from microos.errors import MicroosError
 from microos.ring.core import StoreCore
-from microos.ring.entry import is_tombstone, number_of, shown_version_of, value_of, version_of
+from microos.ring.entry import (
+    is_tombstone,
+    value_of,
+    version_of,
+    version_to_int,
+    visible_version_of,
+)
 from microos.testing._sim.simulation import SECOND
 from tests.sim.host import Host, node_id, node_name
 from tests.sim.layer import Layer
@@ -135,8 +141,8 @@ class StoreWorkload(StoreUsers):
             operation.version = operation.shown = result
             return
         assert result is None or isinstance(result, bytes)
-        operation.version = number_of(version_of(result))
-        operation.shown = number_of(shown_version_of(result))
+        operation.version = version_to_int(version_of(result))
+        operation.shown = version_to_int(visible_version_of(result))
         operation.is_gone = result is None or is_tombstone(result)
         if result is not None and not operation.is_gone:
             operation.found = int(msgspec.msgpack.decode(value_of(result)))

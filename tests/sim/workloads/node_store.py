@@ -19,7 +19,7 @@ import trio
 
 from microos._node.node import Node
 from microos.errors import MicroosError, RemoteError
-from microos.kv._bucket import Bucket, Level
+from microos.kv._bucket import Bucket, ConsistencyLevel
 from microos.router._policy import Retry
 from microos.service._remote import remote
 from microos.service._service import Service
@@ -153,7 +153,7 @@ class StoreWorkload(StoreUsers):
     async def _act_on_many(self, operation: KvOperation) -> None:
         """Do the same with the operations on many keys."""
         bucket, key, timeout = self._bucket, operation.key, operation.timeout
-        level: Level = "one" if operation.one else "quorum"
+        level: ConsistencyLevel = "one" if operation.one else "quorum"
         if operation.kind == "put":
             ttl = operation.ttl_ms / 1000.0 or None
             written = await bucket.put_many(
