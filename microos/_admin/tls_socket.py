@@ -26,7 +26,7 @@ class SealedSocket:
 
     Raises:
         ValueError: The secret is not valid.
-        SealError: The node belongs to another cluster or has another secret.
+        DecryptionError: The node belongs to another cluster or has another secret.
         OSError: The connection was closed.
     """
 

@@ -16,7 +16,7 @@ class NodeOpened(msgspec.Struct, frozen=True):
 class ClusterEstablished(msgspec.Struct, frozen=True):
     """This node knows its cluster now."""
 
-    _logged_as = ("info", "founded")
+    _logged_as = ("info", "cluster_established")
 
     cluster: str
     epoch: int = 1

@@ -76,7 +76,7 @@ def node_of(names: Sequence[tuple[str, str]], label: str) -> str:
         names: The subject alternative names of the certificate: (kind, value).
 
     Raises:
-        SealError: There is not exactly one name, or it names another cluster.
+        DecryptionError: There is not exactly one name, or it names another cluster.
     """
     if len(names) == 1 and names[0][0] == "URI":
         match names[0][1].split("/"):
@@ -107,7 +107,7 @@ def decrypt_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequenc
     """Return the names of a certificate in clear, for `node_of`.
 
     Raises:
-        SealError: A name was not sealed with a key of this cluster.
+        DecryptionError: A name was not sealed with a key of this cluster.
     """
     try:
         return [
@@ -176,7 +176,7 @@ def public_key_of(certificate: bytes) -> bytes:
     """Return the public key in a verified certificate (DER).
 
     Raises:
-        SealError: It is not an Ed25519 key. Any holder of the cluster key can sign such ones.
+        DecryptionError: It is not an Ed25519 key. Any holder of the cluster key can sign such ones.
     """
     try:
         key = x509.load_der_x509_certificate(certificate).public_key()
@@ -215,7 +215,7 @@ class MemberKey:
         """Return the data that `encrypt_for` has sealed for this member.
 
         Raises:
-            SealError: It was sealed for another one.
+            DecryptionError: It was sealed for another one.
         """
         try:
             sender = sealed[:32]

@@ -190,7 +190,7 @@ class HandshakeConnection:
         """Start TLS on the stream. `received` holds the bytes already read from it.
 
         Raises:
-            SealError: The peer does not use TLS, or does not belong to this cluster.
+            DecryptionError: The peer does not use TLS, or does not belong to this cluster.
             trio.BrokenResourceError: The connection ended first.
         """
         sealed = await start_tls(self.stream, session, clock, received)

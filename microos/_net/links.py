@@ -403,7 +403,7 @@ class LinkManager:
         """Refuse plain connections if there is a secret, except commands of the node's own user.
 
         Raises:
-            SealError: The connection must use TLS.
+            DecryptionError: The connection must use TLS.
         """
         is_control = bool(flags & wire.FLAG_CONTROL)
         if self.sealer is None or (is_control and connection.stream.peer == LOCAL):

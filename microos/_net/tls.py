@@ -182,7 +182,7 @@ class OpenSslSession:
         """Continue the handshake; return whether it is complete. If not, exchange data and retry.
 
         Raises:
-            SealError: The peer does not use TLS or is not in this cluster. `data_to_send` returns
+            DecryptionError: The peer does not use TLS or is not in this cluster. `data_to_send` returns
                 the alert to send.
         """
         try:
@@ -248,7 +248,7 @@ def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[s
     OpenSSL has already verified the chain.
 
     Raises:
-        SealError: The peer uses another protocol, or is not in this cluster.
+        DecryptionError: The peer uses another protocol, or is not in this cluster.
     """
     if peer.version() != "TLSv1.3" or peer.selected_alpn_protocol() != ALPN:
         raise DecryptionError(

@@ -61,7 +61,7 @@ async def start_tls(
         received: Bytes already read from the stream.
 
     Raises:
-        SealError: The peer does not use TLS or is not in this cluster. It was sent an alert.
+        DecryptionError: The peer does not use TLS or is not in this cluster. It was sent an alert.
         trio.BrokenResourceError, trio.ClosedResourceError: From the stream.
     """
     session.feed(received)

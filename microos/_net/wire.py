@@ -135,7 +135,7 @@ def pack_datagram(
     if keyring is not None:
         flags = FLAG_ENCRYPTED | (FLAG_CONTACT if is_contact else 0)
         head = _HEAD.pack(MAGIC, VERSION, flags, label, keyring.sealing, sender, counter)
-        return head + keyring.seal(sender, counter, head, payload)
+        return head + keyring.encrypt(sender, counter, head, payload)
     body = _HEAD.pack(MAGIC, VERSION, 0, label, 0, sender, counter) + payload
     return body + _CRC.pack(crc32(body))
 
@@ -145,7 +145,7 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
 
     Raises:
         WrongClusterError: The packet comes from a cluster with another label.
-        SealError: The packet is plain although a key is set, cannot be decrypted, or is forged.
+        DecryptionError: The packet is plain although a key is set, cannot be decrypted, or is forged.
         RemoteProtocolError: The data is not a microos packet, or is damaged.
     """
     if len(data) < limits.DATAGRAM_HEADER + limits.DATAGRAM_TRAILER or data[:2] != MAGIC:
@@ -167,7 +167,7 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
     if not sealed:
         raise DecryptionError("expected a sealed datagram, found a plain one", reason="plain")
     head, rest = data[: limits.DATAGRAM_HEADER], data[limits.DATAGRAM_HEADER :]
-    payload = keyring.open(key, BootId(sender), counter, head, rest)
+    payload = keyring.decrypt(key, BootId(sender), counter, head, rest)
     return Datagram(BootId(sender), counter, payload, bool(flags & FLAG_CONTACT))
 
 

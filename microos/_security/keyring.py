@@ -150,7 +150,7 @@ class Keyring:
         self._ciphers.clear()
         self.version += 1
 
-    def seal(self, sender: BootId, counter: int, head: bytes, payload: bytes) -> bytes:
+    def encrypt(self, sender: BootId, counter: int, head: bytes, payload: bytes) -> bytes:
         """Return the payload encrypted with the first key; it is 16 bytes longer.
 
         Args:
@@ -163,11 +163,11 @@ class Keyring:
         sealed: bytes = cipher.encrypt(_nonce(counter), payload, head)
         return sealed
 
-    def open(self, key: int, sender: BootId, counter: int, head: bytes, sealed: bytes) -> bytes:
+    def decrypt(self, key: int, sender: BootId, counter: int, head: bytes, sealed: bytes) -> bytes:
         """Return the decrypted payload.
 
         Raises:
-            SealError: `unknown_key`: this keyring has no key with this id. `forged`: authentication
+            DecryptionError: `unknown_key`: this keyring has no key with this id. `forged`: authentication
                 failed.
         """
         if key not in self._keys:
@@ -196,7 +196,7 @@ class Keyring:
         """Return the data that `encrypt_value` has sealed.
 
         Raises:
-            SealError: As `open`.
+            DecryptionError: As `open`.
         """
         key, nonce = sealed[0] if sealed else 0, sealed[1:13]
         if key not in self._keys:

@@ -119,7 +119,7 @@ class CompositeMachine:
         self.configuration = Configuration()
         """The last applied configuration."""
         self.level = 1
-        """The feature level of the cluster (`sessions.LEVEL`)."""
+        """The feature level of the cluster (`sessions.CLUSTER_VERSION`)."""
 
     def begin(self, mark: SnapshotMark) -> None:
         """Move the empty state to the position of `mark`, the first snapshot of a new cluster."""

@@ -34,8 +34,8 @@ CLUSTER_VERSION = 1
 """The newest feature level that this version supports.
 
 Raise it with any change that adds a command, a message or a field that older nodes must understand.
-Before a node uses a command or a message of a new level, it calls `kernel.log.require_level` or
-checks `kernel.log.level`.
+Before a node uses a command or a message of a new level, it calls `kernel.log.require_cluster_version` or
+checks `kernel.log.cluster_version`.
 """
 
 # Commands of machine 0.

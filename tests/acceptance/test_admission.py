@@ -52,14 +52,14 @@ from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
-FOUNDER = {"seeds": (), "bootstrap": "tokens"}
+FIRST_NODE = {"seeds": (), "bootstrap": "tokens"}
 SETTINGS = Settings.local(cluster="shop", bootstrap="tokens", raft={"dead_after": 5.0})
 """Joining machines replace `bootstrap`. The simulator hides random bytes of TLS because of it."""
 
 
 async def found(cluster: Cluster) -> None:
     """Start the first node."""
-    cluster.start(0, **FOUNDER)
+    cluster.start(0, **FIRST_NODE)
     await cluster.wait_until(lambda: is_ready(cluster, 0), 10.0, "the first node was ready")
 
 
@@ -106,7 +106,7 @@ async def ask(cluster: Cluster, token: str, disk: MemoryDisk | None = None) -> s
 
 
 def test_machines_join_with_one_token_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "GONE_AFTER", 3.0)
+    monkeypatch.setattr(admission, "REMOVE_AFTER", 3.0)
 
     async def scenario(cluster: Cluster) -> None:
         await found(cluster)
@@ -201,7 +201,7 @@ def test_an_excluded_leader_is_shut_out_everywhere_and_for_good() -> None:
         cluster.start(number, seeds=(cluster[others[0]].address,))
         await cluster.sleep(5.0)
         assert is_out()
-        assert "excluded" in cluster[number].statistics().reason
+        assert "revoked" in cluster[number].statistics().reason
         await cluster[others[0]].config.set("limits", 2)
         assert name not in cluster[others[0]].statistics().voters
 
@@ -244,7 +244,7 @@ def test_a_machine_whose_admission_was_not_answered_joins_after_its_token_has_en
             await answered(*args)
             raise UnavailableError("no answer")
 
-        monkeypatch.setattr(credentials, "ask_for_admission", unanswered)
+        monkeypatch.setattr(credentials, "request_admission", unanswered)
         assert await ask(cluster, token, disk) == "deadline"
         monkeypatch.undo()
         disk.kill()
@@ -447,10 +447,12 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
         await cluster[0].config.set("password", "hidden", secret=True)
         saved = await cluster[0].backup()
         old = cluster.machines[0]
-        await assert_cannot_open(cluster[0], old, "without join tokens", secret=secret, **FOUNDER)
+        await assert_cannot_open(
+            cluster[0], old, "without join tokens", secret=secret, **FIRST_NODE
+        )
         await cluster.stop(0)
 
-        cluster.start(1, secret=secret, **FOUNDER)
+        cluster.start(1, secret=secret, **FIRST_NODE)
         await cluster.wait_until(lambda: is_ready(cluster, 1), 10.0, "the new cluster was ready")
         await cluster[1].restore(saved)
         await cluster[1].auth.cluster.rotate_keys()

@@ -564,7 +564,7 @@ def encodings(secret: bytes) -> set[bytes]:
 def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyPatch) -> None:
     """Search all bytes of a scenario. The account `billing` is public, so it must be found."""
     sent: list[bytes] = []
-    original, seal = LinkManager.send_each, Keyring.seal
+    original, seal = LinkManager.send_each, Keyring.encrypt
 
     def send_each(self: LinkManager, node: Any, channel: Any, bodies: Any, **options: Any) -> int:
         sent.extend(bodies)
@@ -575,7 +575,7 @@ def test_no_secret_is_stored_sent_or_logged_in_clear(monkeypatch: pytest.MonkeyP
         return seal(self, *arguments)
 
     monkeypatch.setattr(LinkManager, "send_each", send_each)
-    monkeypatch.setattr(Keyring, "seal", seal_datagram)
+    monkeypatch.setattr(Keyring, "encrypt", seal_datagram)
     places: dict[str, bytes] = {}
     secrets: list[str] = ["correct horse", "battery staple", format_key(b"a" * 32)]
     keys: list[bytes] = [b"a" * 32]

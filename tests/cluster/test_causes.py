@@ -137,7 +137,7 @@ def test_a_node_that_starts_does_not_log_old_changes_as_news() -> None:
             records = [record_of(note.source, note.what) for note in early]
             assert {record.event for record in records if record is not None} <= {
                 "node.opened",
-                "node.founded",
+                "node.cluster_established",
                 "gossip.joined",
                 "gossip.restarted",
                 "raft.leader_changed",

@@ -66,14 +66,14 @@ async def test_links_to_events_can_contain_any_name() -> None:
     assert found.href == "#/config/50%25%3F%2Fa"
 
 
-async def test_excluded_machines_are_listed_with_the_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_revoked_machines_are_listed_with_the_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = AdmittedMachine(
-        "b", "2f", "10.0.0.6:7946", ("orders",), 0.0, 86400.0, is_excluded=False
+        "b", "2f", "10.0.0.6:7946", ("orders",), 0.0, 86400.0, is_revoked=False
     )
-    excluded = replace(machine, is_excluded=True)
+    revoked = replace(machine, is_revoked=True)
     node: Any = SimpleNamespace(
         kv=SimpleNamespace(_ring=lambda: SimpleNamespace(members=(), holdings={})),
-        auth=SimpleNamespace(cluster=SimpleNamespace(machines=lambda: (excluded,))),
+        auth=SimpleNamespace(cluster=SimpleNamespace(machines=lambda: (revoked,))),
     )
     monkeypatch.setattr(ClusterView, "with_traffic", AsyncMock(return_value=Mock(members=())))
 

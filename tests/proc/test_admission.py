@@ -1,4 +1,4 @@
-"""Real machines join with one token each, and are excluded again."""
+"""Real machines join with one token each, and are revoked again."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def microos(node: Process, *arguments: str) -> str:
     return eventually(run, f"microos {' '.join(arguments)}")
 
 
-def test_machine_joins_with_one_line_and_cannot_return_once_it_is_excluded(tmp_path: Path) -> None:
+def test_machine_joins_with_one_line_and_cannot_return_once_it_is_revoked(tmp_path: Path) -> None:
     with Processes(tmp_path) as nodes:
         a = nodes.add("a", free_port(), "", "--bootstrap", "tokens")
         a.start()
@@ -62,16 +62,16 @@ def test_machine_joins_with_one_line_and_cannot_return_once_it_is_excluded(tmp_p
         assert len(microos(a, "cluster", "secret")) > 20
         persistently(lambda: b.set("limits", 2), "b uses the new key")
 
-        def exclude() -> bool:
+        def revoke() -> bool:
             with suppress(ConflictError):  # An earlier try has succeeded.
                 a.ask("cluster.revoke", member="b")
             return a.states()["b"] == "left"
 
-        eventually(exclude, "a has excluded b")
+        eventually(revoke, "a has revoked b")
         assert "revoked" in microos(a, "cluster", "list")
-        assert a.ask("audit", since=0.0, limit=1)[0]["action"] == "exclude machine"
+        assert a.ask("audit", since=0.0, limit=1)[0]["action"] == "revoke machine"
         b.kill()
         b.start()
-        eventually(lambda: "excluded" in b.status()["reason"], "b knows that it is excluded")
+        eventually(lambda: "revoked" in b.status()["reason"], "b knows that it is revoked")
         assert persistently(a.states, "a answers")["b"] == "left"
         persistently(lambda: a.set("limits", 3), "a changes the config")

@@ -55,7 +55,7 @@ def test_a_node_of_the_last_release_works_with_this_version_and_is_upgraded(
 
         new.start()
         nodes.wait_until_formed()
-        assert new.status()["level_held_by"] in ([], ["a"])
+        assert new.status()["version_held_by"] in ([], ["a"])
         assert new.set("orders", 2) == 2
         assert old.read("orders")["value"] == 2
 

@@ -35,9 +35,9 @@ def keyring(*keys: bytes, label: str = "shop") -> Keyring:
 
 def reason_of(opener: Keyring, sealer: Keyring, *, sender: int = 7, head: bytes = HEAD) -> str:
     """Return the reason why `opener` rejects a payload of `sealer`."""
-    sealed = sealer.seal(BootId(7), 1, HEAD, b"payload")
+    sealed = sealer.encrypt(BootId(7), 1, HEAD, b"payload")
     with pytest.raises(DecryptionError) as caught:
-        opener.open(sealer.sealing, BootId(sender), 1, head, sealed)
+        opener.decrypt(sealer.sealing, BootId(sender), 1, head, sealed)
     opener.check()
     return caught.value.reason
 
@@ -82,10 +82,10 @@ def test_seal_matches_aes_gcm_with_an_hkdf_subkey(
     info = b"microos gossip 1" + boot.to_bytes(8, "big")
     oracle = AESGCM(HKDF(SHA256(), 32, b"shop", info).derive(A))
 
-    sealed = keyring().seal(boot, counter, head, payload)
+    sealed = keyring().encrypt(boot, counter, head, payload)
 
     assert sealed == oracle.encrypt(b"\0" * 4 + counter.to_bytes(8, "big"), payload, head)
-    assert keyring(B, A).open(key_id(A), boot, counter, head, sealed) == payload
+    assert keyring(B, A).decrypt(key_id(A), boot, counter, head, sealed) == payload
 
 
 @given(st.binary(max_size=60), st.data())
@@ -127,48 +127,50 @@ def test_another_key_with_the_same_id_does_not_open() -> None:
 
     assert reason_of(keyring(twin), keyring(A)) == "forged"
     ring = keyring(A)
-    sealed = ring.seal(BootId(7), 1, HEAD, b"payload")
+    sealed = ring.encrypt(BootId(7), 1, HEAD, b"payload")
     ring.replace((twin,))
     with pytest.raises(DecryptionError):
-        ring.open(key_id(A), BootId(7), 1, HEAD, sealed)
+        ring.decrypt(key_id(A), BootId(7), 1, HEAD, sealed)
 
 
 @given(boots, boots, counters)
 def test_every_sender_has_its_own_subkey(one: BootId, other: BootId, counter: int) -> None:
     ring = keyring()
 
-    same = ring.seal(one, counter, b"", b"x" * 16) == ring.seal(other, counter, b"", b"x" * 16)
+    same = ring.encrypt(one, counter, b"", b"x" * 16) == ring.encrypt(
+        other, counter, b"", b"x" * 16
+    )
 
     assert same == (one == other)
 
 
 def test_replaced_keys_apply_to_the_next_packet() -> None:
     ring = keyring(A)
-    before = ring.seal(BootId(7), 1, HEAD, b"before")
+    before = ring.encrypt(BootId(7), 1, HEAD, b"before")
 
     ring.replace((B, A))
-    after = ring.seal(BootId(7), 2, HEAD, b"after")
+    after = ring.encrypt(BootId(7), 2, HEAD, b"after")
 
     assert ring.sealing == key_id(B)
-    assert ring.open(key_id(A), BootId(7), 1, HEAD, before) == b"before"
-    assert keyring(B).open(key_id(B), BootId(7), 2, HEAD, after) == b"after"
+    assert ring.decrypt(key_id(A), BootId(7), 1, HEAD, before) == b"before"
+    assert keyring(B).decrypt(key_id(B), BootId(7), 2, HEAD, after) == b"after"
     ring.replace((B,))
     with pytest.raises(DecryptionError, match="expected a key of"):
-        ring.open(key_id(A), BootId(7), 1, HEAD, before)
+        ring.decrypt(key_id(A), BootId(7), 1, HEAD, before)
 
 
 def test_only_authenticated_senders_are_remembered_up_to_a_limit() -> None:
     ring, sealer = keyring(), keyring()
-    sealed = sealer.seal(BootId(1), 1, HEAD, b"x")
+    sealed = sealer.encrypt(BootId(1), 1, HEAD, b"x")
 
     for boot in range(2, 100):
         with pytest.raises(DecryptionError):
-            ring.open(ring.sealing, BootId(boot), 1, HEAD, sealed)
+            ring.decrypt(ring.sealing, BootId(boot), 1, HEAD, sealed)
     assert len(ring._ciphers) == 0
-    ring.open(ring.sealing, BootId(1), 1, HEAD, sealed)
+    ring.decrypt(ring.sealing, BootId(1), 1, HEAD, sealed)
     assert len(ring._ciphers) == 1
     for boot in range(1, limits.SENDERS_MAX + 10):
-        ring.seal(BootId(boot), 1, HEAD, b"x")
+        ring.encrypt(BootId(boot), 1, HEAD, b"x")
     ring.check()
     assert len(ring._ciphers) == limits.SENDERS_MAX
 

@@ -39,7 +39,7 @@ from tests.sim.checkers.raft import RaftChecker
 from tests.sim.checkers.witness import Witness
 from tests.sim.fake_membership import FakeMembership
 from tests.sim.faulty_member import FaultyMember
-from tests.sim.gossip_driver import GOSSIP, LINK, GossipDriver, address_of
+from tests.sim.gossip_driver import GOSSIP, LINK, SimGossipDriver, address_of
 from tests.sim.host import Host, node_id, node_name
 from tests.sim.layer import RESTART_AFTER, Layer
 from tests.sim.member import EPOCH, RAFT, HeapConsensus, Member
@@ -68,7 +68,7 @@ class CoresSimulation(Layer):
         self._number = {node_id(n): n for n in range(host_count)}
         self._at = {address_of(n): n for n in range(host_count)}
         self.machines = [Host(self, n, self._line(n)) for n in range(host_count)]
-        self._gossips: list[GossipDriver | None] = [None] * host_count
+        self._gossips: list[SimGossipDriver | None] = [None] * host_count
         self._gossip = GossipChecker(self.sim, self._running_gossip)
         self._membership = MembershipChecker(self.sim, config.gossip.reconnect_timeout)
         self._gone: list[NodeId] = []
@@ -307,19 +307,19 @@ class CoresSimulation(Layer):
 
     # For gossip.
 
-    def gossip_at(self, address: Address) -> GossipDriver | None:
+    def gossip_at(self, address: Address) -> SimGossipDriver | None:
         number = self._at.get(address)
         gossip = None if number is None else self._gossips[number]
         return gossip if gossip is not None and gossip.is_alive() else None
 
-    def gossip_of(self, node: NodeId) -> GossipDriver | None:
+    def gossip_of(self, node: NodeId) -> SimGossipDriver | None:
         return self.gossip_at(address_of(self._number[node])) if node in self._number else None
 
     def is_silent(self, address: Address) -> bool:
         number = self._at.get(address)
         return number is None or self.machines[number].silent
 
-    def _running_gossip(self) -> list[GossipDriver]:
+    def _running_gossip(self) -> list[SimGossipDriver]:
         return [r for r in self._gossips if r is not None and r.is_alive()]
 
     def note(self, machine: SimulatedMachine, source: str, what: object) -> None:
@@ -360,7 +360,7 @@ class CoresSimulation(Layer):
             return
         host.start()
         if node < self.config.members:
-            self._gossips[node] = GossipDriver(host, self, self.config.gossip)
+            self._gossips[node] = SimGossipDriver(host, self, self.config.gossip)
         if node >= self.config.nodes:
             return
         machine = SharingMachine(self._rings)

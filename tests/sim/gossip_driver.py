@@ -39,12 +39,12 @@ def address_of(number: int) -> Address:
 class Group(Protocol):
     """The other members, as one member reaches them."""
 
-    def gossip_at(self, address: Address) -> GossipDriver | None: ...
-    def gossip_of(self, node: NodeId) -> GossipDriver | None: ...
+    def gossip_at(self, address: Address) -> SimGossipDriver | None: ...
+    def gossip_of(self, node: NodeId) -> SimGossipDriver | None: ...
     def is_silent(self, address: Address) -> bool: ...
 
 
-class GossipDriver(GossipDriver):
+class SimGossipDriver(GossipDriver):
     """One boot of one member."""
 
     def __init__(self, host: Host, group: Group, settings: GossipSettings) -> None:
@@ -72,7 +72,7 @@ class GossipDriver(GossipDriver):
         self._boot_number = host.boot
         self._group = group
         self._sim = host.sim
-        self._linked: dict[NodeId, GossipDriver] = {}
+        self._linked: dict[NodeId, SimGossipDriver] = {}
         """Processes to which a link is open."""
         self._arrivals: dict[NodeId, int] = {}
         """By node: when the last frame sent to it arrives [ns]."""
@@ -116,7 +116,7 @@ class GossipDriver(GossipDriver):
             if delays is not None:
                 other.lose_link(self, delays[0])
 
-    def lose_link(self, other: GossipDriver, delay: int) -> None:
+    def lose_link(self, other: SimGossipDriver, delay: int) -> None:
         """Learn in `delay` that the link to a process is gone [ns]."""
         node = other.host.id
 
@@ -148,7 +148,7 @@ class GossipDriver(GossipDriver):
         cluster, sender = self.host.cluster, self.host.id
         self._sim.at(arrival, lambda: cluster.deliver(node, LINK + body, sender))
 
-    def _link(self, other: GossipDriver) -> None:
+    def _link(self, other: SimGossipDriver) -> None:
         self._linked[other.host.id] = other
         other._linked[self.host.id] = self
 

@@ -1,4 +1,4 @@
-"""Simulated worlds in which machines join, are excluded, and get new keys while others fail."""
+"""Simulated worlds in which machines join, are revoked, and get new keys while others fail."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Simulation:
 
 @pytest.mark.seeds(1)
 @pytest.mark.system
-def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None:
+def test_members_stay_together_and_revoked_machines_stay_out(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         sim = Simulation(cluster, Random(seed))
         cluster.set_fault_profile(loss=0.01)
@@ -98,15 +98,15 @@ def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None
         cluster.set_fault_profile()
         await cluster.sleep(10.0)  # Until the last machine has started again.
 
-        def excluded() -> set[int]:
-            """Return the machines that the leader has excluded."""
+        def revoked() -> set[int]:
+            """Return the machines that the leader has revoked."""
             machines = cluster[cluster.leader()].auth.cluster.machines()
-            return {int(machine.name[1:]) for machine in machines if machine.is_excluded}
+            return {int(machine.name[1:]) for machine in machines if machine.is_revoked}
 
         def is_whole() -> bool:
             """Whether the members see each other, and no other machine."""
             with suppress(AssertionError):
-                out = excluded()
+                out = revoked()
                 names = {f"n{number}" for number in sim.present - out}
                 return all(
                     sim.is_ready(number)
@@ -118,7 +118,7 @@ def test_members_stay_together_and_excluded_machines_stay_out(seed: int) -> None
             return False
 
         await cluster.wait_until(is_whole, 60.0, "the members were together")
-        staying = sorted(sim.present - excluded())
+        staying = sorted(sim.present - revoked())
         await cluster[staying[-1]].config.set("limits", 1)
 
     run_cluster(scenario, MACHINES, seed=seed, first=0, settings=SETTINGS)

@@ -130,7 +130,7 @@ def generator(rng: random.Random, machines: CompositeMachine) -> Nonsense:
             "copies": lambda: dict.fromkeys(known.remaining(rng.choice(["", "a"])), b"key"),
             "Write.items": one_of(((b"b\0k", b"1"),), ((b"b\0k", None), (b"", b"2"))),
             "Write.condition": one_of(None, None, bytes(16)),
-            "excluded": one_of("", "a"),
+            "revoked": one_of("", "a"),
         },
     )
     return nonsense

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.auth._cluster import AdmittedMachine
 
-GROUPS["cluster"] = """Admit machines with tokens, and exclude them again.
+GROUPS["cluster"] = """Admit machines with tokens, and revoke them again.
 
     This is for clusters whose first node was started with `--bootstrap tokens`.
     """
@@ -39,16 +39,16 @@ class BackupSecret(Struct):
     scope="node:read",
     show=table(
         "name state services joined until address node",
-        state=lambda row: "revoked" if row["is_excluded"] else "member",
+        state=lambda row: "revoked" if row["is_revoked"] else "member",
         services=lambda row: row["services"] or "all",
         joined=time_in("joined"),
         until=time_in("until"),
     ),
 )
 async def list_machines(node: Node) -> list[AdmittedMachine]:
-    """List the machines that have joined, what they may announce, and those that were excluded.
+    """List the machines that have joined, what they may announce, and those that were revoked.
 
-    UNTIL is the end of a member's certificate, which is renewed earlier. For an excluded machine,
+    UNTIL is the end of a member's certificate, which is renewed earlier. For an revoked machine,
     it is the time of the exclusion.
     """
     return list(node.auth.cluster.machines())
@@ -81,7 +81,7 @@ async def create_token(
     return JoinTokenCreated(token)
 
 
-@operation("cluster.revoke", scope=ADMIN, show="{member} is excluded")
+@operation("cluster.revoke", scope=ADMIN, show="{member} is revoked")
 async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRevoked:
     """Exclude the machine of MEMBER for good, even if it returns with its disk.
 

@@ -57,7 +57,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: Caller) -> list[
             each.name, each.node, each.address, "revoked", milliseconds(each.until)
         )
         for each in machines
-        if each.is_excluded
+        if each.is_revoked
     }
     rows = []
     for member in (each for each in cluster.members if each.node not in revoked):

@@ -91,7 +91,7 @@ REMOVE_AFTER = 600.0
 class MemberRevoked(msgspec.Struct, frozen=True):
     """A member was excluded."""
 
-    _logged_as = ("warning", "excluded")
+    _logged_as = ("warning", "revoked")
 
     node: str
     name: str
@@ -261,7 +261,7 @@ class Admission:
         """Return the answer to a machine that lacks the keys of the cluster.
 
         Raises:
-            SealError, RemoteProtocolError: It breaks the protocol.
+            DecryptionError, RemoteProtocolError: It breaks the protocol.
         """
         if self._sealer is None:
             self._sealer = admission_tls(

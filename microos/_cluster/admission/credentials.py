@@ -44,7 +44,7 @@ REJECTIONS = {
     "token_unknown": "this cluster does not know the join token, or has forgotten it",
     "token_expired": "the join token has expired",
     "token_used": "the join token was used before",
-    "revoked": "this node was excluded from the cluster; to admit the machine again, use an empty "
+    "revoked": "this node was revoked from the cluster; to admit the machine again, use an empty "
     "data directory",
     "identity": "another machine has the id of this node; use an empty data directory",
     "full": "the cluster has too many members",

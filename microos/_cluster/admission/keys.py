@@ -37,7 +37,7 @@ def _decrypt_secrets(sealed: bytes, traffic: bytes, label: str) -> tuple[bytes, 
     """Return the secrets of stored values.
 
     Raises:
-        SealError: A faulty member has sealed something else.
+        DecryptionError: A faulty member has sealed something else.
     """
     data = Keyring((traffic,), label).decrypt_value(sealed)
     secrets = tuple(data[at : at + KEY_SIZE] for at in range(0, len(data), KEY_SIZE))

@@ -158,8 +158,8 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
 
     def remaining(self, without: str = "") -> dict[NodeId, RegisteredMember]:
         """Return the members that are not excluded, except `without` and its former ids."""
-        excluded = self.members.get(NodeId(without))
-        key = excluded.key if excluded is not None else b""
+        omitted = self.members.get(NodeId(without))
+        key = omitted.key if omitted is not None else b""
         return {n: m for n, m in self.members.items() if not m.revoked and m.key != key}
 
     def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
@@ -220,7 +220,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         digest, member = hashlib.sha256(command.secret).digest(), command.member
         token, known = self.tokens.get(digest), self.members.get(member.node)
         if known is not None and known.revoked:
-            raise _denial("revoked", f"node {member.node} was excluded")
+            raise _denial("revoked", f"node {member.node} was revoked")
         if known is not None and (known.key, known.token) == (member.key, digest):
             return  # The node has repeated its request.
         if token is None:
@@ -260,7 +260,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         if command.excluded:
             self.tokens.clear()  # The member may have created some for itself.
             name = self.members[NodeId(command.excluded)].name
-            self._log(about, "exclude machine", name, command.excluded)
+            self._log(about, "revoke machine", name, command.excluded)
         else:
             self._log(about, "replace keys")
         for node, member in self.members.items():

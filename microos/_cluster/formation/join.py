@@ -43,7 +43,7 @@ STATE_CLUSTER = 1
 class BootstrappedAlone(msgspec.Struct, frozen=True):
     """The only seed is this node itself, so it created a cluster of one."""
 
-    _logged_as = ("warning", "founded_alone")
+    _logged_as = ("warning", "single_node")
 
     seed: Address
 

@@ -49,13 +49,13 @@ class Log:
             self.do(CreateJoinToken(ABOUT, sha256(secret).digest(), (), 3600_000_000, uses)) == ""
         )
 
-    def exclude(self, name: str) -> str:
+    def revoke(self, name: str) -> str:
         remaining = self.registry.remaining(without=name)
         number = self.registry.key_number + 1
         return self.do(RotateTrafficKey(ABOUT, number, dict.fromkeys(remaining, b""), b"", name))
 
 
-def test_excluded_machine_returns_neither_with_its_key_nor_under_a_new_id() -> None:
+def test_revoked_machine_returns_neither_with_its_key_nor_under_a_new_id() -> None:
     log = Log()
     log.offer(b"1", uses=3)
     assert log.do(RegisterMember(ABOUT, b"1", member("b", 2))) == ""
@@ -63,7 +63,7 @@ def test_excluded_machine_returns_neither_with_its_key_nor_under_a_new_id() -> N
     assert log.do(RegisterMember(ABOUT, b"", member("b2", 2))) == ""
     assert log.do(RegisterMember(ABOUT, b"", member("c", 3))) == "unregistered"
 
-    assert log.exclude("b2") == ""
+    assert log.revoke("b2") == ""
 
     assert [*log.registry.remaining()] == ["a"]
     for name in ("b", "b2"):
@@ -78,9 +78,9 @@ def test_key_is_not_replaced_without_a_copy_for_each_member() -> None:
     assert log.do(RegisterMember(ABOUT, b"1", member("b", 2))) == ""
 
     assert log.do(RotateTrafficKey(ABOUT, 2, copies, b"")) == "version"
-    assert log.exclude("x") == "absent"
-    assert log.exclude("b") == ""
-    assert log.exclude("a") == "bad_request"
+    assert log.revoke("x") == "absent"
+    assert log.revoke("b") == ""
+    assert log.revoke("a") == "bad_request"
 
 
 def test_new_tokens_replace_those_that_have_ended() -> None:
@@ -95,14 +95,14 @@ def test_new_tokens_replace_those_that_have_ended() -> None:
     assert log.do(RegisterMember(ABOUT, b"lasting", member("c", 3))) == ""
 
 
-def test_full_registry_forgets_only_excluded_members() -> None:
+def test_full_registry_forgets_only_revoked_members() -> None:
     log = Log()
     log.offer(b"1", uses=1000)
     for number in range(2, limits.REGISTERED_MAX + 1):
         assert log.do(RegisterMember(ABOUT, b"1", member(f"n{number}", number))) == ""
     assert log.do(RegisterMember(ABOUT, b"1", member("late", 1000))) == "full"
 
-    assert log.exclude("n7") == ""
+    assert log.revoke("n7") == ""
     assert log.do(RegisterMember(ABOUT, b"1", member("late", 1000))) == "token_unknown"
     log.offer(b"1")
     assert log.do(RegisterMember(ABOUT, b"1", member("late", 1000))) == ""

@@ -16,7 +16,7 @@ from microos._base.types import NodeId
 from microos.gossip.members import MemberState
 from microos.gossip.notes import MemberDied
 from microos.testing._sim.simulation import Simulation
-from tests.sim.gossip_driver import GossipDriver
+from tests.sim.gossip_driver import SimGossipDriver
 
 
 class GossipChecker:
@@ -26,7 +26,7 @@ class GossipChecker:
         gossips: Return the drivers of all running members.
     """
 
-    def __init__(self, sim: Simulation, gossips: Callable[[], Sequence[GossipDriver]]) -> None:
+    def __init__(self, sim: Simulation, gossips: Callable[[], Sequence[SimGossipDriver]]) -> None:
         self._sim = sim
         self._gossips = gossips
         self._known: dict[tuple[NodeId, int, NodeId], int] = {}
@@ -77,5 +77,5 @@ class GossipChecker:
         self._sim.fail(kind, f"gossip.{invariant}", detail)
 
 
-def _record(gossip: GossipDriver) -> bytes:
+def _record(gossip: SimGossipDriver) -> bytes:
     return next(m.record for m in gossip.gossip.members() if m.node == gossip.host.id)

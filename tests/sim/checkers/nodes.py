@@ -106,7 +106,7 @@ class NodesChecker(LogChecker):
     # During the run.
 
     def noted(self, process: SimulatedProcess, node: Node, source: str, note: object) -> None:
-        if source == "node" and type(note).__name__ == "Founded":
+        if source == "node" and type(note).__name__ == "ClusterEstablished":
             self._clusters[getattr(note, "cluster", "")] = None
             if len(self._clusters) > 1:
                 self._fail("safety", "bootstrap.two_clusters", ", ".join(self._clusters))

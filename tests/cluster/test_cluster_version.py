@@ -14,14 +14,14 @@ from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-NEXT_LEVEL = CLUSTER_VERSION + 1
+NEXT_VERSION = CLUSTER_VERSION + 1
 
 
 def install_next_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make nodes that start from now on announce support for the next feature level."""
+    """Make nodes that start from now on announce support for the next cluster version."""
     for name, module in list(sys.modules.items()):
-        if name.startswith("microos._cluster.") and hasattr(module, "LEVEL"):
-            monkeypatch.setattr(module, "LEVEL", NEXT_LEVEL)
+        if name.startswith("microos._cluster.") and hasattr(module, "CLUSTER_VERSION"):
+            monkeypatch.setattr(module, "CLUSTER_VERSION", NEXT_VERSION)
 
 
 @pytest.mark.operations
@@ -36,7 +36,7 @@ def test_a_rolling_upgrade_enables_new_features_with_the_last_node(
         for number in range(3):
             assert cluster[number].statistics().cluster_version == CLUSTER_VERSION
             with pytest.raises(UnavailableError, match=f"upgrade these nodes first: .*n{number}"):
-                cluster[number]._kernel.log.require_cluster_version(NEXT_LEVEL, "a new feature")
+                cluster[number]._kernel.log.require_cluster_version(NEXT_VERSION, "a new feature")
             await cluster.stop(number)
             cluster.start(number)
             await cluster.machines[number].opened.wait()
@@ -45,11 +45,13 @@ def test_a_rolling_upgrade_enables_new_features_with_the_last_node(
             assert sorted(cluster[number].statistics().version_held_by) == older
 
         await cluster.wait_until(
-            lambda: all(node.statistics().cluster_version == NEXT_LEVEL for node in cluster.nodes),
+            lambda: all(
+                node.statistics().cluster_version == NEXT_VERSION for node in cluster.nodes
+            ),
             5.0,
-            "the level was raised",
+            "the cluster version was raised",
         )
-        cluster[0]._kernel.log.require_cluster_version(NEXT_LEVEL, "a new feature")
+        cluster[0]._kernel.log.require_cluster_version(NEXT_VERSION, "a new feature")
 
     run_cluster(scenario, 3, seed=seed)
 
@@ -60,18 +62,18 @@ def test_a_node_that_is_too_old_for_the_log_ends_and_says_so(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(
-            lambda: cluster[0].statistics().cluster_version == NEXT_LEVEL,
+            lambda: cluster[0].statistics().cluster_version == NEXT_VERSION,
             5.0,
-            "the level was raised",
+            "the cluster version was raised",
         )
         cluster.crash(0)
-        monkeypatch.setattr(consensus, "LEVEL", CLUSTER_VERSION)
+        monkeypatch.setattr(consensus, "CLUSTER_VERSION", CLUSTER_VERSION)
         cluster.start(0)
         await cluster.machines[0].opened.wait()
 
         reason = await cluster[0].wait_failed()
 
-        assert f"uses feature level {NEXT_LEVEL}" in reason
+        assert f"uses cluster version {NEXT_VERSION}" in reason
         assert "upgrade this node" in reason
 
     install_next_version(monkeypatch)
