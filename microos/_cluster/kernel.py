@@ -165,7 +165,7 @@ class Kernel:
             voters=tuple(names.get(node, node) for node in all_voters(log.configuration)),
             voters_may_fail=voters_may_fail(log.configuration, self.members.adverts.group()),
             learners=tuple(names.get(node, node) for node in log.configuration.learners),
-            cluster_version=log.level,
+            cluster_version=log.cluster_version,
             version_held_by=log.older_than(CLUSTER_VERSION),
             members_alive=states[MemberState.ALIVE],
             members_suspect=states[MemberState.SUSPECT],

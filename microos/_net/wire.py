@@ -134,7 +134,7 @@ def pack_datagram(
     """Return one encoded packet: sealed if there is a keyring, otherwise plain with a CRC."""
     if keyring is not None:
         flags = FLAG_ENCRYPTED | (FLAG_CONTACT if is_contact else 0)
-        head = _HEAD.pack(MAGIC, VERSION, flags, label, keyring.sealing, sender, counter)
+        head = _HEAD.pack(MAGIC, VERSION, flags, label, keyring.primary_id, sender, counter)
         return head + keyring.encrypt(sender, counter, head, payload)
     body = _HEAD.pack(MAGIC, VERSION, 0, label, 0, sender, counter) + payload
     return body + _CRC.pack(crc32(body))

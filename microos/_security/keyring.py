@@ -130,17 +130,17 @@ class Keyring:
         self.replace(keys)
 
     def __repr__(self) -> str:
-        return f"<Keyring seals with {self.sealing}, opens {', '.join(map(str, self._keys))}>"
+        return f"<Keyring seals with {self.primary_id}, opens {', '.join(map(str, self._keys))}>"
 
     @property
-    def sealing(self) -> int:
+    def primary_id(self) -> int:
         """The id of the key that encrypts."""
         return next(iter(self._keys))
 
     @property
     def first(self) -> bytes:
         """The key that encrypts."""
-        return self._keys[self.sealing]
+        return self._keys[self.primary_id]
 
     def replace(self, keys: Sequence[bytes]) -> None:
         """Use these keys from now on; the first one encrypts. Open connections are not affected."""
@@ -158,8 +158,8 @@ class Keyring:
             counter: The packet counter. It must never repeat within one boot id.
             head: The plaintext header. It is authenticated together with the payload.
         """
-        cipher = self._cipher_of(self.sealing, sender)
-        self._remember((self.sealing, sender), cipher)
+        cipher = self._cipher_of(self.primary_id, sender)
+        self._remember((self.primary_id, sender), cipher)
         sealed: bytes = cipher.encrypt(_nonce(counter), payload, head)
         return sealed
 
@@ -188,9 +188,9 @@ class Keyring:
         Args:
             nonce: 12 random bytes. There are far fewer stored values than 2^32.
         """
-        cipher = self._cipher(self._derive(self._keys[self.sealing], _STORED_VALUE_INFO))
+        cipher = self._cipher(self._derive(self._keys[self.primary_id], _STORED_VALUE_INFO))
         sealed: bytes = cipher.encrypt(nonce, data, None)
-        return bytes([self.sealing]) + nonce + sealed
+        return bytes([self.primary_id]) + nonce + sealed
 
     def decrypt_value(self, sealed: bytes) -> bytes:
         """Return the data that `encrypt_value` has sealed.
@@ -212,7 +212,7 @@ class Keyring:
 
     def is_current(self, sealed: bytes) -> bool:
         """Return whether `encrypt_value` has sealed this with the key that encrypts now."""
-        return sealed[:1] == bytes([self.sealing])
+        return sealed[:1] == bytes([self.primary_id])
 
     def authorities(self) -> dict[int, bytes]:
         """Return the certificate authority seed of each key by key id, the encrypting key first."""

@@ -36,7 +36,7 @@ class AdmittedMachine(msgspec.Struct, frozen=True):
     """The Unix time of its admission."""
     until: float
     """The Unix time at which its certificate expires unless renewed, or at which it was revoked."""
-    is_excluded: bool
+    is_revoked: bool
     """Whether it has been revoked."""
 
 

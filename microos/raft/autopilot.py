@@ -73,7 +73,7 @@ class MemberHealth(msgspec.Struct, frozen=True):
     host: str = ""
     writable: bool = True
     """Whether the node can write to its disk."""
-    level: int = CLUSTER_VERSION
+    cluster_version: int = CLUSTER_VERSION
     """The newest feature level that it supports."""
     linked: bool = True
     """Whether the leader has a link to it."""
@@ -195,7 +195,7 @@ def common_cluster_version(
     """Return the newest feature level that all members of the group and all live nodes support."""
     alive = [node for node, member in members.items() if member.state == "alive"]
     nodes = dict.fromkeys((*configuration.members(), *alive))
-    return min((members[n].level if n in members else 1 for n in nodes), default=1)
+    return min((members[n].cluster_version if n in members else 1 for n in nodes), default=1)
 
 
 # Learners.

@@ -192,7 +192,7 @@ class BootstrapEffects(msgspec.Struct):
     persist: BootstrapState | None = None
     """Make this durable before sending any message."""
     messages: list[tuple[Address, BootstrapMessage]] = []
-    founded: InitialCluster | None = None
+    bootstrapped: InitialCluster | None = None
     """The cluster, returned once. It has no voters if only its id is known."""
     notes: list[object] = []
 
@@ -494,7 +494,7 @@ class Bootstrap:
     def _finish(self, cluster: InitialCluster, *, chosen_here: bool) -> None:
         if self._cluster is not None:
             return
-        self._cluster = self._out.founded = cluster
+        self._cluster = self._out.bootstrapped = cluster
         self._round = None
         self._out.notes.append(BootstrapEnded(cluster, chosen_here))
         if chosen_here:

@@ -89,7 +89,7 @@ class _SystemState(msgspec.Struct, frozen=True, array_like=True):
     time: int
     configuration: Configuration
     sessions: tuple[SessionSnapshot, ...]
-    level: int
+    cluster_version: int
 
 
 _decode_chunk: Decoder[_SnapshotChunk] = Decoder(_SnapshotChunk)
@@ -118,7 +118,7 @@ class CompositeMachine:
         """Log time of the last applied entry [µs]."""
         self.configuration = Configuration()
         """The last applied configuration."""
-        self.level = 1
+        self.cluster_version = 1
         """The feature level of the cluster (`sessions.CLUSTER_VERSION`)."""
 
     def begin(self, mark: SnapshotMark) -> None:
@@ -204,9 +204,9 @@ class CompositeMachine:
             )
         outcome = machine.apply(SessionId(command.session), command.body, stamp)
         events.extend((command.machine, event) for event in outcome.events)
-        if outcome.excluded:
+        if outcome.revoked:
             infos = self._sessions.infos.items()
-            ended = tuple(id for id, info in infos if info.node in outcome.excluded)
+            ended = tuple(id for id, info in infos if info.node in outcome.revoked)
             self._system(ExpireSessions(ended), stamp, events)
         return outcome.result
 
@@ -224,7 +224,7 @@ class CompositeMachine:
             case CheckpointSession():
                 result, system_events = self._sessions.checkpoint(body)
             case RaiseClusterVersion(level):
-                self.level = max(self.level, level)
+                self.cluster_version = max(self.cluster_version, cluster_version)
                 result, system_events = EndSessionsResult(()), ()
         events.extend((SYSTEM, event) for event in system_events)
         ended = tuple(event.session for event in system_events if isinstance(event, SessionEnded))
@@ -257,7 +257,11 @@ class CompositeMachine:
         """
         system = encode(
             _SystemState(
-                self.applied, self.time, self.configuration, self._sessions.snapshot(), self.level
+                self.applied,
+                self.time,
+                self.configuration,
+                self._sessions.snapshot(),
+                self.cluster_version,
             )
         )
         chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, system))
@@ -305,7 +309,7 @@ class CompositeMachine:
         self.applied = system.index
         self.time = system.time
         self.configuration = system.configuration
-        self.level = system.level
+        self.cluster_version = system.cluster_version
 
     def check_snapshot(self, mark: SnapshotMark, chunks: Iterable[bytes]) -> None:
         """Refuse a snapshot of another node that this one cannot restore. Cost: O(state).

@@ -47,7 +47,7 @@ class CommandOutcome(msgspec.Struct, frozen=True):
     """MessagePack of the state machine's own result Struct, or of `CommandRejected`. Kept for retries."""
     events: tuple[object, ...] = ()
     """Delivered to the listeners on this node, in log order. Never stored."""
-    excluded: tuple[NodeId, ...] = ()
+    revoked: tuple[NodeId, ...] = ()
     """The sessions of these nodes end with this command."""
 
 

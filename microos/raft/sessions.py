@@ -79,7 +79,7 @@ class RaiseClusterVersion(msgspec.Struct, frozen=True, array_like=True, tag=5):
     never misunderstands one of them.
     """
 
-    level: Annotated[int, msgspec.Meta(ge=1)]
+    cluster_version: Annotated[int, msgspec.Meta(ge=1)]
 
 
 SystemCommand = (

@@ -616,7 +616,7 @@ def test_a_machine_with_a_second_id_is_excluded_by_its_name() -> None:
         await cluster[0].auth.cluster.revoke_member("n2")
 
         machines = cluster[0].auth.cluster.machines()
-        assert [m.is_excluded for m in machines if m.name == "n2"] == [True, True]
+        assert [m.is_revoked for m in machines if m.name == "n2"] == [True, True]
 
     run_cluster(scenario, 3, seed=1, first=0, settings=SETTINGS)
 

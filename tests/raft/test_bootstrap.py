@@ -52,7 +52,7 @@ class Simulation:
         self.up: dict[Address, Bootstrap] = {}
         self.reachable = {acceptor: set(self.acceptors) for acceptor in self.acceptors}
         self.wire: list[tuple[Address, Address, bytes]] = []
-        self.founded: dict[Address, InitialCluster] = {}
+        self.bootstrapped: dict[Address, InitialCluster] = {}
         self.accepted: dict[tuple[PaxosBallot, bytes], set[Address]] = {}
         self.now = 100.0
         for acceptor in self.acceptors:
@@ -95,8 +95,8 @@ class Simulation:
             if effects.persist.value is not None:
                 key = (effects.persist.accepted, encode(effects.persist.value))
                 self.accepted.setdefault(key, set()).add(acceptor)
-        if effects.founded is not None:
-            self.founded[acceptor] = effects.founded
+        if effects.bootstrapped is not None:
+            self.bootstrapped[acceptor] = effects.bootstrapped
         if not crash:
             self.wire += [(acceptor, to, encode(message)) for to, message in effects.messages]
 
@@ -116,7 +116,7 @@ class Simulation:
 
     def settle(self, until: float) -> None:
         """Run on a healthy network until `until`, or until all nodes know the cluster."""
-        while len(self.founded) < len(self.up):
+        while len(self.bootstrapped) < len(self.up):
             while self.wire:
                 self.deliver(0)
             due = min(core.deadline for core in self.up.values())
@@ -140,10 +140,10 @@ def test_all_nodes_of_a_healthy_network_bootstrap_one_cluster_after_quiet() -> N
 
     sim.settle(sim.now + SETTINGS.quiet)
 
-    clusters = {encode(cluster) for cluster in sim.founded.values()}
-    assert len(sim.founded) == 5
+    clusters = {encode(cluster) for cluster in sim.bootstrapped.values()}
+    assert len(sim.bootstrapped) == 5
     assert len(clusters) == 1
-    assert sim.founded[FIVE[0]].voters == tuple(node(acceptor) for acceptor in FIVE)
+    assert sim.bootstrapped[FIVE[0]].voters == tuple(node(acceptor) for acceptor in FIVE)
     assert sim.now == 100.0 + SETTINGS.quiet
 
 
@@ -194,8 +194,8 @@ def test_a_node_that_hears_of_a_cluster_does_not_bootstrap() -> None:
 
     core.heard(heard, sim.now)
 
-    assert core.take().founded == heard
-    assert core.take().founded is None
+    assert core.take().bootstrapped == heard
+    assert core.take().bootstrapped is None
     assert core.deadline == inf
 
 
@@ -206,7 +206,7 @@ def test_the_voters_are_known_if_gossip_reports_the_accepted_cluster() -> None:
 
     core.heard(InitialCluster(cluster.id, 1), 0.0)
 
-    assert core.take().founded == cluster
+    assert core.take().bootstrapped == cluster
 
 
 def bootstrap_of_three(acceptor: Address | None, state: BootstrapState | None = None) -> Bootstrap:
@@ -240,7 +240,7 @@ def test_an_accepted_value_is_proposed_again_by_the_next_proposer() -> None:
 
     sim.settle(sim.now + 20.0)
 
-    assert {cluster.id for cluster in sim.founded.values()} == {value.value and value.value.id}
+    assert {cluster.id for cluster in sim.bootstrapped.values()} == {value.value and value.value.id}
 
 
 def test_a_promise_is_persisted_with_its_message() -> None:
@@ -305,7 +305,7 @@ def test_a_node_that_is_no_acceptor_waits_for_the_result() -> None:
 
     core.receive(BootstrapChosen(cluster), FIVE[0], 1.0)
 
-    assert core.take().founded == cluster
+    assert core.take().bootstrapped == cluster
 
 
 def test_a_single_acceptor_bootstraps_alone() -> None:
@@ -314,7 +314,7 @@ def test_a_single_acceptor_bootstraps_alone() -> None:
 
     sim.settle(sim.now + SETTINGS.quiet)
 
-    assert sim.founded[FIVE[0]].voters == (node(FIVE[0]),)
+    assert sim.bootstrapped[FIVE[0]].voters == (node(FIVE[0]),)
 
 
 def test_the_number_of_voters_is_odd_and_at_most_the_number_of_nodes() -> None:
@@ -340,7 +340,7 @@ def test_an_invalid_message_has_no_effect(message: BootstrapMessage) -> None:
     core.receive(message, FIVE[1], 0.0)
 
     effects = core.take()
-    assert (effects.persist, effects.messages, effects.founded) == (None, [], None)
+    assert (effects.persist, effects.messages, effects.bootstrapped) == (None, [], None)
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", encode([1, [-1, 0], []]), encode([6, [b"x", 1]])])
@@ -374,7 +374,7 @@ def test_nonsense_of_an_acceptor_does_not_prevent_a_bootstrap(seed: int) -> None
         sim.wake(acceptor)
 
     sim.settle(sim.now + 120.0)
-    assert len(sim.founded) == 4
+    assert len(sim.bootstrapped) == 4
 
 
 @pytest.mark.prop
@@ -407,14 +407,14 @@ def test_every_schedule_chooses_at_most_one_cluster_and_exactly_one_after_healin
             case _ if sim.wire:
                 sim.deliver(chance.randrange(len(sim.wire)), crash=crash)
         assert len(sim.chosen()) <= 1
-        assert {encode(cluster) for cluster in sim.founded.values()} <= sim.chosen()
+        assert {encode(cluster) for cluster in sim.bootstrapped.values()} <= sim.chosen()
 
     sim.heal()
-    for acceptor in list(sim.founded):
-        sim.up[acceptor].heard(sim.founded[acceptor], sim.now)
+    for acceptor in list(sim.bootstrapped):
+        sim.up[acceptor].heard(sim.bootstrapped[acceptor], sim.now)
         sim.turn(acceptor)
     sim.settle(sim.now + 120.0)
 
-    assert len(sim.founded) == count
-    assert {encode(cluster) for cluster in sim.founded.values()} == sim.chosen()
+    assert len(sim.bootstrapped) == count
+    assert {encode(cluster) for cluster in sim.bootstrapped.values()} == sim.chosen()
     assert len(sim.chosen()) == 1

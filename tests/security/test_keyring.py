@@ -37,7 +37,7 @@ def reason_of(opener: Keyring, sealer: Keyring, *, sender: int = 7, head: bytes 
     """Return the reason why `opener` rejects a payload of `sealer`."""
     sealed = sealer.encrypt(BootId(7), 1, HEAD, b"payload")
     with pytest.raises(DecryptionError) as caught:
-        opener.decrypt(sealer.sealing, BootId(sender), 1, head, sealed)
+        opener.decrypt(sealer.primary_id, BootId(sender), 1, head, sealed)
     opener.check()
     return caught.value.reason
 
@@ -151,7 +151,7 @@ def test_replaced_keys_apply_to_the_next_packet() -> None:
     ring.replace((B, A))
     after = ring.encrypt(BootId(7), 2, HEAD, b"after")
 
-    assert ring.sealing == key_id(B)
+    assert ring.primary_id == key_id(B)
     assert ring.decrypt(key_id(A), BootId(7), 1, HEAD, before) == b"before"
     assert keyring(B).decrypt(key_id(B), BootId(7), 2, HEAD, after) == b"after"
     ring.replace((B,))
@@ -165,9 +165,9 @@ def test_only_authenticated_senders_are_remembered_up_to_a_limit() -> None:
 
     for boot in range(2, 100):
         with pytest.raises(DecryptionError):
-            ring.decrypt(ring.sealing, BootId(boot), 1, HEAD, sealed)
+            ring.decrypt(ring.primary_id, BootId(boot), 1, HEAD, sealed)
     assert len(ring._ciphers) == 0
-    ring.decrypt(ring.sealing, BootId(1), 1, HEAD, sealed)
+    ring.decrypt(ring.primary_id, BootId(1), 1, HEAD, sealed)
     assert len(ring._ciphers) == 1
     for boot in range(1, limits.SENDERS_MAX + 10):
         ring.encrypt(BootId(boot), 1, HEAD, b"x")

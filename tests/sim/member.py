@@ -125,7 +125,7 @@ class Member:
             await write_snapshot(disk, mark, tuple(first.snapshot()))
             hard_state = HardState(Term(1), NodeId(""), Index(1))
             await wal.write([PersistBatch(PersistToken(0, Term(1)), (), hard_state, mark)])
-            self._checker.founded(self.host, mark, hard_state)
+            self._checker.bootstrapped(self.host, mark, hard_state)
         self.machines.restore(await read_snapshot(disk, mark))
         now = self.host.line.now()
         grant_after = now + self._config.raft.election_timeout_max / 2
@@ -160,7 +160,7 @@ class Member:
             send_snapshot=self._send_snapshot,
             on_event=lambda machine, event: self.on_event(machine, event),
             on_note=_ignore,
-            why_undecided=lambda leader, configuration: "",
+            explain_unavailability=lambda leader, configuration: "",
         )
         consensus.member = self
         consensus._nursery = self.nursery  # type: ignore[assignment]

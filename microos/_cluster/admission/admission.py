@@ -122,7 +122,7 @@ class Admission:
         self._reencryption = reencryption
         self._me = RegisteredMember(local.node_id, local.name, keys.own_key.public, local.address)
         self._sealer: TlsSessionFactory | None = None
-        self._excluded: dict[NodeId, None] = {}
+        self._revoked: dict[NodeId, None] = {}
         """The revoked members that have been reported."""
         self._must_save = False
         self._awake = trio.Event()
@@ -144,8 +144,8 @@ class Admission:
                 self.keys.fault = REJECTIONS["revoked"]
             elif member.revoked:
                 self._shut_out(member.node)
-                if member.node not in self._excluded:
-                    self._excluded[member.node] = None
+                if member.node not in self._revoked:
+                    self._revoked[member.node] = None
                     self._runtime.observe("cluster", MemberRevoked(member.node, member.name))
         self._must_save = True
         self._awake.set()
@@ -199,7 +199,7 @@ class Admission:
             )
         await self.rotate(timeout, found[0])
 
-    async def rotate(self, timeout: float, excluded: str = "", *, with_secret: bool = True) -> None:
+    async def rotate(self, timeout: float, revoked: str = "", *, with_secret: bool = True) -> None:
         """Replace the traffic key, and exclude the member with an id.
 
         Args:
@@ -216,9 +216,9 @@ class Admission:
             if with_secret and len(self.keys.credentials.cluster.secrets) >= KEYS_MAX:
                 await self._reencryption.run_once()  # The oldest secret is about to be dropped.
             present = self.keys.credentials.cluster
-            remaining, key = self.registry.remaining(without=excluded), self._new_key()
+            remaining, key = self.registry.remaining(without=revoked), self._new_key()
             # In each attempt, because another request may just have excluded a voter.
-            if excluded and not self._keeps_majority(remaining.keys()):
+            if revoked and not self._keeps_majority(remaining.keys()):
                 raise UnavailableError(
                     "the cluster would lose its majority of voters; first start the voters that "
                     "are down, or wait until others have replaced them"
@@ -232,7 +232,7 @@ class Admission:
             }
             number = self.registry.key_number + 1
             joined = encrypt_secrets(secrets, key, self._label, self._runtime.entropy(12))
-            command = RotateTrafficKey(self._about(), number, copies, joined, excluded)
+            command = RotateTrafficKey(self._about(), number, copies, joined, revoked)
             try:
                 await self._log.execute(
                     MemberRegistry, command, timeout=deadline - self._clock.now()

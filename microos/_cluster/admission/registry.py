@@ -97,7 +97,7 @@ class RotateTrafficKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The new key, sealed for each remaining member."""
     secrets: _Secrets
     """The secrets of stored values, sealed with the new key."""
-    excluded: str = ""
+    revoked: str = ""
 
 
 class RemoveMembers(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -167,8 +167,8 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         if not outcome.events:
             return outcome
         # End the sessions of revoked members, whose pending commands could still create tokens.
-        excluded = tuple(node for node, member in self.members.items() if member.revoked)
-        return msgspec.structs.replace(outcome, excluded=excluded)
+        revoked = tuple(node for node, member in self.members.items() if member.revoked)
+        return msgspec.structs.replace(outcome, revoked=revoked)
 
     def execute(
         self,
@@ -249,18 +249,18 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         self.members = {each.node: each for each in present}
 
     def _rotate(self, command: RotateTrafficKey) -> None:
-        remaining = self.remaining(without=command.excluded)
-        if command.excluded not in ("", *self.members):
-            raise ConflictError(f"{command.excluded} is not a member", reason="absent")
+        remaining = self.remaining(without=command.revoked)
+        if command.revoked not in ("", *self.members):
+            raise ConflictError(f"{command.revoked} is not a member", reason="absent")
         if not remaining:
             raise RejectedError("the last member must remain")
         if command.number != self.key_number + 1 or command.copies.keys() != remaining.keys():
             raise ConflictError("the members have changed; try again")
         about = command.about
-        if command.excluded:
+        if command.revoked:
             self.tokens.clear()  # The member may have created some for itself.
-            name = self.members[NodeId(command.excluded)].name
-            self._log(about, "revoke machine", name, command.excluded)
+            name = self.members[NodeId(command.revoked)].name
+            self._log(about, "revoke machine", name, command.revoked)
         else:
             self._log(about, "replace keys")
         for node, member in self.members.items():

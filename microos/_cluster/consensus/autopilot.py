@@ -79,10 +79,10 @@ class AutopilotDriver:
             case LeadershipTransfer(to):
                 self.consensus.transfer(to)
             case None if not view.pending and view.own_term_committed:
-                level = common_cluster_version(view.configuration, view.members)
-                if level > self.consensus.level:
+                cluster_version = common_cluster_version(view.configuration, view.members)
+                if cluster_version > self.consensus.cluster_version:
                     self.consensus.requests.propose_as_leader(
-                        LogCommand(0, 0, 0, 0, encode(RaiseClusterVersion(level)))
+                        LogCommand(0, 0, 0, 0, encode(RaiseClusterVersion(cluster_version)))
                     )
         return view.pending or change is not None
 

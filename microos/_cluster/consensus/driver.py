@@ -103,7 +103,7 @@ class RaftDriver:
         send_snapshot: Callable[[NodeId, InstallSnapshot], Awaitable[bool]],
         on_event: Callable[[int, object], None],
         on_note: Callable[[Note], None],
-        why_undecided: Callable[[NodeId | None, Configuration], str],
+        explain_unavailability: Callable[[NodeId | None, Configuration], str],
     ) -> None:
         self._runtime = runtime
         self._clock = clock = runtime.clock
@@ -111,7 +111,7 @@ class RaftDriver:
         self.storage = storage
         self.inbox = RaftInbox(clock, raft, machines, storage, guard, self._want_turn)
         self.requests = RaftRequests(
-            clock, settings, raft, machines, storage, self._want_turn, why_undecided
+            clock, settings, raft, machines, storage, self._want_turn, explain_unavailability
         )
         self._machines = machines
         self._send = send
@@ -196,9 +196,9 @@ class RaftDriver:
         return self.raft.hears_leader(self._clock.now())
 
     @property
-    def level(self) -> int:
+    def cluster_version(self) -> int:
         """The feature level of the cluster."""
-        return self._machines.level
+        return self._machines.cluster_version
 
     async def wait_progress(self) -> None:
         """Wait until more entries or a snapshot have been applied, or the leader has changed."""
@@ -348,7 +348,7 @@ class RaftDriver:
                 self._has_answered = True
             for machine, event in done.events:
                 self._on_event(machine, event)
-            if self._machines.level > CLUSTER_VERSION:
+            if self._machines.cluster_version > CLUSTER_VERSION:
                 self._check_level()
                 return
         self.inbox.pass_on(EntriesApplied(entries[-1].index))
@@ -357,11 +357,11 @@ class RaftDriver:
 
     def _check_level(self) -> None:
         """End this member if the next commands may be newer than this version of microos."""
-        level = self._machines.level
-        if level > CLUSTER_VERSION:
+        cluster_version = self._machines.cluster_version
+        if cluster_version > CLUSTER_VERSION:
             self._end(
                 UnavailableError(
-                    f"the cluster uses feature level {level}, and this version of microos supports "
+                    f"the cluster uses feature level {cluster_version}, and this version of microos supports "
                     f"{CLUSTER_VERSION}; upgrade this node"
                 )
             )
@@ -383,7 +383,7 @@ class RaftDriver:
     def _end(self, error: Exception) -> None:
         """End this member: it must not promise anything more."""
         why = str(error)
-        if self._machines.level <= CLUSTER_VERSION:
+        if self._machines.cluster_version <= CLUSTER_VERSION:
             why = f"the storage has failed; repair it and restart the node: {why}"
         self.storage.set_status("failed", why)
         self.requests.wake_all()

@@ -118,7 +118,7 @@ class MemberGroup:
             send_snapshot=self.snapshots.send,
             on_event=parts.machines.dispatch,
             on_note=self._noted,
-            why_undecided=self._why_undecided,
+            explain_unavailability=self._explain_unavailability,
         )
 
     async def run(self) -> None:
@@ -213,7 +213,7 @@ class MemberGroup:
         elif storage == "ok":  # `RaftRole` reports a failure once the group's tasks have exited.
             parts.telemetry.note("node", DiskWritable())
 
-    def _why_undecided(self, leader: NodeId | None, configuration: Configuration) -> str:
+    def _explain_unavailability(self, leader: NodeId | None, configuration: Configuration) -> str:
         members, other = self._parts.members, leader if leader != self._node else None
         views = members.adverts.group()
         return explain_unavailability(other, configuration, members.all(), views, members.former)

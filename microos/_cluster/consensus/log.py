@@ -273,11 +273,11 @@ class ReplicatedLog:
     # Rolling upgrades.
 
     @property
-    def level(self) -> int:
+    def cluster_version(self) -> int:
         """The feature level of the cluster."""
-        return self.group.machines.level if self.group is not None else 1
+        return self.group.machines.cluster_version if self.group is not None else 1
 
-    def older_than(self, level: int) -> tuple[str, ...]:
+    def older_than(self, cluster_version: int) -> tuple[str, ...]:
         """Return the names of the members that don't support a feature level."""
         if self.group is None:
             return ()
@@ -286,10 +286,10 @@ class ReplicatedLog:
         return tuple(
             names.get(node, node)
             for node in dict.fromkeys((*self.configuration.members(), *alive))
-            if node not in views or views[node].level < level
+            if node not in views or views[node].cluster_version < cluster_version
         )
 
-    def require_cluster_version(self, level: int, what: str) -> None:
+    def require_cluster_version(self, cluster_version: int, what: str) -> None:
         """Reject a command or a message that some members may not understand.
 
         Args:
@@ -299,10 +299,10 @@ class ReplicatedLog:
         Raises:
             UnavailableError: If the cluster has a lower level. The message names the members.
         """
-        if self.level < level:
-            older = ", ".join(self.older_than(level))
+        if self.cluster_version < cluster_version:
+            older = ", ".join(self.older_than(cluster_version))
             raise UnavailableError(
-                f"{what} needs feature level {level}, and the cluster has {self.level}; "
+                f"{what} needs feature level {cluster_version}, and the cluster has {self.cluster_version}; "
                 + (f"upgrade these nodes first: {older}" if older else "try again in a moment")
             )
 

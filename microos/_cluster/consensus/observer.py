@@ -311,9 +311,9 @@ class ClientGroup:
             self._applied_moved.unpark_all()
 
     def _check_level(self) -> None:
-        if self._begin_log is not None and self.machines.level > CLUSTER_VERSION:
+        if self._begin_log is not None and self.machines.cluster_version > CLUSTER_VERSION:
             raise UnavailableError(
-                f"the cluster uses feature level {self.machines.level}, and this version of "
+                f"the cluster uses feature level {self.machines.cluster_version}, and this version of "
                 f"microos supports {CLUSTER_VERSION}; upgrade this node"
             )
 

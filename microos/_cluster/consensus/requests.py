@@ -62,7 +62,7 @@ class RaftRequests:
     _machines: CompositeMachine
     _storage: RaftStorage
     _want_turn: Callable[[], None]
-    _why_undecided: Callable[[NodeId | None, Configuration], str]
+    _explain_unavailability: Callable[[NodeId | None, Configuration], str]
 
     def __post_init__(self) -> None:
         self._context = 0
@@ -179,7 +179,7 @@ class RaftRequests:
             return f"writes are refused, and reads may be outdated: {self._storage.failure}"
         if self._storage.status == "failed":
             return self._storage.failure
-        return self._why_undecided(self._raft.leader, self._machines.configuration)
+        return self._explain_unavailability(self._raft.leader, self._machines.configuration)
 
     # What the driver uses.
 

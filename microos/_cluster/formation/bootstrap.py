@@ -111,8 +111,8 @@ class Bootstrapper:
                     self._send(acceptors[address], Channel.BOOTSTRAP, encode(answer))
             for note in effects.notes:
                 self._on_note(note)
-            if effects.founded is not None:
-                return effects.founded
+            if effects.bootstrapped is not None:
+                return effects.bootstrapped
             if self._inbox:
                 continue
             self._awake = trio.Event()

@@ -40,7 +40,7 @@ class MemberDirectory:
             local.settings.ring,
             gossip,
             durable=local.settings.data_dir is not None,
-            is_excluded=self._is_revoked,
+            is_revoked=self._is_revoked,
         )
         self.former = local.remembered.members if local.remembered is not None else ()
         """The members that this node knew before it last stopped."""

@@ -50,7 +50,7 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     departure: Departure = ""
     writable: bool = True
     """Whether its disk accepts writes. A voter that cannot write acknowledges nothing."""
-    level: Annotated[int, msgspec.Meta(ge=1)] = 1
+    cluster_version: Annotated[int, msgspec.Meta(ge=1)] = 1
     """The newest feature level that it supports."""
     has_log: bool = True
     """Whether it holds a copy of the log, or expects one. Observers do not."""
@@ -95,17 +95,17 @@ class RingMembership:
         membership: GossipDriver,
         *,
         durable: bool,
-        is_excluded: Callable[[NodeId], bool],
+        is_revoked: Callable[[NodeId], bool],
     ) -> None:
         self._own = RingAdvert(
             settings.participate,
             settings.weight,
             settings.zone,
             durable=durable,
-            level=CLUSTER_VERSION,
+            cluster_version=CLUSTER_VERSION,
         )
         self._membership = membership
-        self._is_excluded = is_excluded
+        self._is_revoked = is_revoked
         self._adverts: dict[bytes, RingAdvert] = {}
 
     def begin(self) -> None:
@@ -170,7 +170,7 @@ class RingMembership:
         departure = advert.departure
         # A node that gives up its vote announces that, and waits, before it leaves gossip.
         has_stopped = departure == "stop" or (departure == "" and member.state is MemberState.LEFT)
-        has_left = departure == "leave" or self._is_excluded(member.node)
+        has_left = departure == "leave" or self._is_revoked(member.node)
         return MemberHealth(
             "left" if has_left else "stopped" if has_stopped else STATES[member.state],
             member.since,
@@ -178,7 +178,7 @@ class RingMembership:
             advert.zone,
             member.address.host,
             advert.writable,
-            advert.level,
+            advert.cluster_version,
             self._membership.links.is_linked(member.node),
             health_of(member).phase == "draining",
         )

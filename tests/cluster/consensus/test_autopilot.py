@@ -33,7 +33,7 @@ class Group:
     def __init__(self) -> None:
         self.requests = self.inbox = self
         self.leading = True
-        self.level = CLUSTER_VERSION
+        self.cluster_version = CLUSTER_VERSION
         self.configuration = Configuration(voters=(A, B, C))
         self.silent: dict[NodeId, float] = {}
         self.changes: list[ConfigurationChange] = []

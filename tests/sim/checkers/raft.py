@@ -142,7 +142,7 @@ class RaftChecker(LogChecker):
 
     # Storage.
 
-    def founded(self, host: Host, mark: SnapshotMark, hard: HardState) -> None:
+    def bootstrapped(self, host: Host, mark: SnapshotMark, hard: HardState) -> None:
         """Record the first state of a member that bootstraps the cluster."""
         durable = self.durable_of(host)
         durable.offset, durable.hard = mark.index, hard
